@@ -1,5 +1,6 @@
-//! Stores ballots. A ballot is a voter's statement, based on its own pings, that a member (the subject)
-//! is up or down. A quorum of recent `Down` ballots about one generation of the subject is a verdict.
+//! Stores ballots. A ballot is a voter's statement, based on its own pings, that a member (the
+//! subject) is up or down. A quorum of recent `Down` ballots about one generation of the subject is
+//! a verdict.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,6 +36,7 @@ impl BallotBox {
             reached!("ballot: an out-of-order ballot was ignored");
             return false;
         }
+
         let entry = BallotEntry {
             subject_generation: ballot.about.generation,
             voter_generation: ballot.voter_generation,

@@ -1,6 +1,7 @@
-//! Facts: the state that each member publishes about itself, such as the items that it holds and the
-//! items whose health checks fail there. A member's facts are versioned by its generation and a sequence
-//! number. A newer version replaces the older one as a whole, or follows from it by a delta.
+//! Facts: the state that each member publishes about itself, such as the items that it holds and
+//! the items whose health checks fail there. A member's facts are versioned by its generation and a
+//! sequence number. A newer version replaces the older one as a whole, or follows from it by a
+//! delta.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -26,7 +27,8 @@ pub struct FactStore {
     servers: BTreeMap<usize, MemberFacts>,
     /// Each item in [`MemberFacts::held`] with its server, to find the holders of an item at once.
     reporters: BTreeSet<(ItemId, usize)>,
-    /// Those of them that are `Failing`. Placement asks that of every item, and nearly always there are none.
+    /// The `reporters` whose state is `Failing`. Placement asks that of every item, and nearly
+    /// always there are none.
     failing: BTreeSet<(ItemId, usize)>,
     /// The servers with a [`MemberFacts::host_has`] that is not empty.
     with_host_items: BTreeSet<usize>,
@@ -59,6 +61,32 @@ pub struct MemberFacts {
     pub unfit: BTreeMap<ItemId, Fitness>,
     /// The items that the host has although flip did not put them there.
     pub host_has: BTreeSet<ItemId>,
+}
+
+impl MemberFacts {
+    fn unfit_in_standby(&self) -> impl Iterator<Item = (&ItemId, &Fitness)> {
+        self.unfit.iter().filter(|(item, _)| !self.held.contains_key(item))
+    }
+
+    /// Returns the items that are held, then those that are only unfit, then those of the host.
+    fn items_to_wire(&self, now: Time) -> Vec<ItemFact> {
+        let mut facts = Vec::new();
+        for (item, (state, since)) in &self.held {
+            let fitness = self.unfit.get(item).copied().unwrap_or_default();
+            if let Some(state) = pack(Some(*state), fitness) {
+                facts.push(ItemFact { item: item.0, state, age_ms: age_ms(*since, now) });
+            }
+        }
+        for (item, fitness) in self.unfit_in_standby() {
+            if let Some(state) = pack(None, *fitness) {
+                facts.push(ItemFact { item: item.0, state, age_ms: 0 });
+            }
+        }
+        for item in &self.host_has {
+            facts.push(ItemFact { item: item.0, state: WIRE_HOST_OWNED, age_ms: 0 });
+        }
+        facts
+    }
 }
 
 /// Stands for standby on the wire. The other states are sent as positions in [`STATES`].
@@ -136,7 +164,9 @@ impl FactStore {
                     index.iter().filter_map(|(item, server)| Some((*item, to.server(*server)?))).collect();
             }
         }
-        (*server_count, *configured_count) = (to.servers(), to.named_servers());
+
+        *server_count = to.servers();
+        *configured_count = to.named_servers();
         *digest = OnceLock::new();
     }
 
@@ -180,17 +210,19 @@ impl FactStore {
         if !self.is_newer(server, facts.generation, facts.seq) || held.len() > limits::MAX_FACTS_PER_MEMBER {
             return None;
         }
+
         let FactsMessage { generation, seq, departing, .. } = *facts;
         let mut new = MemberFacts { generation, seq, departing, ..MemberFacts::default() };
-        for held in held {
-            if held.state == WIRE_HOST_OWNED {
-                new.host_has.insert(ItemId(held.item));
+        for fact in held {
+            let id = ItemId(fact.item);
+            if fact.state == WIRE_HOST_OWNED {
+                new.host_has.insert(id);
                 continue;
             }
-            let Some((state, fitness)) = unpack(held.state) else { continue };
-            let id = ItemId(held.item);
+
+            let Some((state, fitness)) = unpack(fact.state) else { continue };
             if let Some(state) = state {
-                new.held.insert(id, (state, now - Duration::from_millis(u64::from(held.age_ms))));
+                new.held.insert(id, (state, now - Duration::from_millis(fact.age_ms.into())));
             }
             if fitness != Fitness::Fit {
                 new.unfit.insert(id, fitness);
@@ -211,6 +243,7 @@ impl FactStore {
         if !is_next || known.held.len() + delta.changes.len() > 2 * limits::MAX_FACTS_PER_MEMBER {
             return None;
         }
+
         known.seq = delta.seq;
         known.departing = delta.departing;
         self.digest = OnceLock::new();
@@ -235,8 +268,8 @@ impl FactStore {
         Some(changes)
     }
 
-    /// Returns the deltas that lead from the known facts of a server to `new`, one for each datagram. There
-    /// are none if more than the states of items has changed.
+    /// Returns the deltas that lead from the known facts of a server to `new`, one for each
+    /// datagram. There are none if more than the states of items has changed.
     pub(crate) fn deltas(&self, server: usize, new: &MemberFacts, now: Time) -> Vec<FactsDelta> {
         let old = self.of(server);
         if old.generation != new.generation || old.unfit != new.unfit || old.host_has != new.host_has {
@@ -283,16 +316,25 @@ impl FactStore {
 
         let old = self.servers.insert(server, facts).unwrap_or_default();
         let new = &self.of(server).held;
-        let state = |map: &BTreeMap<ItemId, (ItemState, Time)>, item| map.get(item).map(|(state, _)| *state);
-        let held = old.held.iter().map(|(item, (was, _))| (*item, Some(*was), state(new, item)));
-        let mut changes: ItemStateChanges = held.filter(|(_, was, is)| was != is).collect();
-        let added = new.iter().filter(|(item, _)| !old.held.contains_key(item));
-        changes.extend(added.map(|(item, (is, _))| (*item, None, Some(*is))));
+
+        let mut changes = ItemStateChanges::new();
+        for (item, (before, _)) in &old.held {
+            let after = new.get(item).map(|(state, _)| *state);
+            if after != Some(*before) {
+                changes.push((*item, Some(*before), after));
+            }
+        }
+        for (item, (after, _)) in new {
+            if !old.held.contains_key(item) {
+                changes.push((*item, None, Some(*after)));
+            }
+        }
 
         self.index(server, &changes);
         changes
     }
 
+    /// Updates `reporters` and `failing` after the facts of a server have changed.
     fn index(&mut self, server: usize, changes: &ItemStateChanges) {
         for (item, _, state) in changes {
             match state {
@@ -311,18 +353,8 @@ impl FactStore {
     #[must_use]
     pub fn to_wire(&self, server: usize, now: Time, by_stream: bool) -> FactsMessage {
         let facts = self.of(server);
-        let standby = facts.unfit.keys().filter(|item| !facts.held.contains_key(item));
-        let count = facts.held.len() + standby.clone().count() + facts.host_has.len();
-        let held = (by_stream || message::facts_fit(count)).then(|| {
-            let fitness = |item| facts.unfit.get(item).copied().unwrap_or_default();
-            let fact = |item: &ItemId, state, age_ms| ItemFact { item: item.0, state, age_ms };
-            let held = facts.held.iter().filter_map(|(item, (state, since))| {
-                Some(fact(item, pack(Some(*state), fitness(item))?, age_ms(*since, now)))
-            });
-            let standby = standby.filter_map(|item| Some(fact(item, pack(None, fitness(item))?, 0)));
-            let of_host = facts.host_has.iter().map(|item| fact(item, WIRE_HOST_OWNED, 0));
-            held.chain(standby).chain(of_host).collect()
-        });
+        let count = facts.held.len() + facts.unfit_in_standby().count() + facts.host_has.len();
+        let held = (by_stream || message::facts_fit(count)).then(|| facts.items_to_wire(now));
         FactsMessage { generation: facts.generation, seq: facts.seq, departing: facts.departing, held }
     }
 

@@ -162,11 +162,12 @@ impl SiteMembership {
     /// global items, which concern all sites.
     #[must_use]
     pub fn refuses(&self, edit: &Edit, global: bool, own: &str) -> Option<String> {
-        let (adds_item, changes_items) = match edit {
-            Edit::SetItem { new, .. } => (*new, true),
-            Edit::ChangeItem { .. } | Edit::RemoveItem { .. } | Edit::MoveItem { .. } => (false, true),
-            _ => (false, false),
-        };
+        let adds_item = matches!(edit, Edit::SetItem { new: true, .. });
+        let changes_items = matches!(
+            edit,
+            Edit::SetItem { .. } | Edit::ChangeItem { .. } | Edit::RemoveItem { .. } | Edit::MoveItem { .. }
+        );
+
         let refused = match self {
             Self::Standalone => global,
             Self::Member => false,
@@ -234,24 +235,27 @@ impl SiteAddition {
     /// Returns what is to be done now.
     #[must_use]
     pub fn next(&self) -> AdditionAction {
-        let candidate = || self.candidate.clone();
         match self.phase {
             AdditionPhase::Invite => AdditionAction::Invite,
             AdditionPhase::Review(at) => {
-                let step = SiteTransition::Review { candidate: candidate(), until_ms: self.until_ms };
+                let step =
+                    SiteTransition::Review { candidate: self.candidate.clone(), until_ms: self.until_ms };
                 AdditionAction::Tell(self.members[at].clone(), step)
             }
             AdditionPhase::AddToConfig => AdditionAction::Enter,
             AdditionPhase::AwaitMember => AdditionAction::Arrive,
             AdditionPhase::Remove => AdditionAction::Remove,
             AdditionPhase::End(at) => {
-                let step = SiteTransition::Over { candidate: candidate() };
+                let step = SiteTransition::Over { candidate: self.candidate.clone() };
                 match self.members.get(at) {
                     Some(member) => AdditionAction::Tell(member.clone(), step),
                     None => AdditionAction::Dismiss(step),
                 }
             }
-            AdditionPhase::Done => AdditionAction::End(self.failure.clone().map_or(Ok(()), Err)),
+            AdditionPhase::Done => match &self.failure {
+                Some(why) => AdditionAction::End(Err(why.clone())),
+                None => AdditionAction::End(Ok(())),
+            },
         }
     }
 
@@ -259,11 +263,14 @@ impl SiteAddition {
     pub fn done(&mut self, result: Result<(), String>) {
         let members = self.members.len();
         let failed = result.is_err();
+
+        // A failure while the addition is ended or rolled back does not change its result.
         if !matches!(self.phase, AdditionPhase::End(_) | AdditionPhase::Remove)
             && let Err(why) = result
         {
             self.failure = Some(why);
         }
+
         self.phase = match self.phase {
             AdditionPhase::Invite if failed => AdditionPhase::Done,
             AdditionPhase::Invite => AdditionPhase::Review(0),

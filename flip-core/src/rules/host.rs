@@ -1,15 +1,17 @@
 //! Checks of a host's network configuration against the items that it may hold. They are pure
 //! functions.
 //!
-//! A program reads the [`HostNetwork`] (`flip_systems::internal::host`) and shows the [`findings`], as
-//! `flip check`, the daemon's log and `flip status` do.
+//! A program reads the [`HostNetwork`] (`flip_systems::internal::host`) and shows the [`findings`],
+//! as `flip check`, the daemon's log and `flip status` do.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
-use crate::config::{Config, HANDLERS, Interface, IpItemAddress, System, SystemKind, reserved_address_kind};
+use crate::config::{
+    Config, HANDLERS, Interface, IpItemAddress, Item, System, SystemKind, reserved_address_kind,
+};
 
 /// An interface, as far as it matters to items.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -98,8 +100,11 @@ pub struct HostFinding {
     pub help: String,
 }
 
-/// The `text` and the `help` of a [`HostFinding`].
-type Problem = (String, String);
+/// A [`HostFinding`] without its item.
+struct Problem {
+    text: String,
+    help: String,
+}
 
 /// Number of findings that are reported at a time. If one item has a problem, usually all items
 /// have it.
@@ -109,47 +114,72 @@ const MAX_FINDINGS: usize = 10;
 /// there are many.
 #[must_use]
 pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
-    let items: BTreeSet<IpAddr> = (config.systems.iter().flat_map(|system| &system.items))
-        .flat_map(|item| item.ip.iter().flat_map(|ip| &ip.parts))
-        .map(|part| part.net.addr())
-        .collect();
+    let all_items = config.systems.iter().flat_map(|system| &system.items);
+    let items: BTreeSet<IpAddr> = all_items.flat_map(addresses_of).map(|part| part.net.addr()).collect();
+
     let mut found = Vec::new();
     check_own_address(host, config, &mut found);
-    let mut nics = BTreeSet::new();
+
+    let mut checked_nics = BTreeSet::new();
     let mut reported_sysctls = false;
-    for at in config.my().systems.iter().copied() {
-        let Some(system) = config.systems.get(at).filter(|system| system.alive == HANDLERS[0].0) else {
+    for ItemAddress { position, system, part } in possible_addresses(config) {
+        if system.alive != HANDLERS[0].0 {
             continue;
+        }
+        let ip = part.net.addr();
+        let nic = match &part.interface {
+            Interface::Name(name) => host.nic(name),
+            Interface::Auto => host.nics.iter().find(|nic| is_on_link(nic, ip, &items)),
         };
-        for (place, item) in system.items.iter().enumerate() {
-            for part in item.ip.iter().flat_map(|ip| &ip.parts) {
-                let ip = part.net.addr();
-                let named = match &part.interface {
-                    Interface::Name(name) => host.nic(name),
-                    Interface::Auto => host.nics.iter().find(|nic| is_on_link(nic, ip, &items)),
-                };
-                let Some(nic) = named else { continue };
-                let finding = |(text, help)| HostFinding { item: Some((at, place)), text, help };
-                let mut report = |problem: Option<Problem>| found.extend(problem.map(finding));
-                let is_routed =
-                    !part.routes.is_empty() || !part.rules.is_empty() || system.hooks.via.is_some();
-                report(check_subnet(host, nic, part.net, &items, system, is_routed));
-                report(check_dad(nic, ip));
-                report(check_ipv6_enabled(nic, part));
-                if part.mac.is_some() && !reported_sysctls {
-                    let lacking = check_macvlan_sysctls(host, nic, ip);
-                    reported_sysctls = lacking.is_some();
-                    report(lacking);
-                }
-                if nics.insert(nic.name.as_str()) {
-                    report(check_arp_flux(host, nic, ip, &items));
-                    report(check_proxy_arp(nic));
-                }
+        let Some(nic) = nic else { continue };
+
+        let mut report = |problem: Option<Problem>| {
+            if let Some(Problem { text, help }) = problem {
+                found.push(HostFinding { item: Some(position), text, help });
             }
+        };
+        let is_routed = !part.routes.is_empty() || !part.rules.is_empty() || system.hooks.via.is_some();
+        report(check_subnet(host, nic, part.net, &items, system, is_routed));
+        report(check_dad(nic, ip));
+        report(check_ipv6_enabled(nic, part));
+
+        // The remaining problems are those of the host or of an interface, so each is reported
+        // once.
+        if part.mac.is_some() && !reported_sysctls {
+            let lacking = check_macvlan_sysctls(host, nic, ip);
+            reported_sysctls = lacking.is_some();
+            report(lacking);
+        }
+        if checked_nics.insert(nic.name.as_str()) {
+            report(check_arp_flux(host, nic, ip, &items));
+            report(check_proxy_arp(nic));
         }
     }
+
     found.truncate(MAX_FINDINGS);
     found
+}
+
+/// One address of an item.
+struct ItemAddress<'a> {
+    /// As in [`HostFinding::item`].
+    position: (usize, usize),
+    system: &'a System,
+    part: &'a IpItemAddress,
+}
+
+fn addresses_of(item: &Item) -> impl Iterator<Item = &IpItemAddress> {
+    item.ip.iter().flat_map(|ip| &ip.parts)
+}
+
+/// Returns the addresses of all items in the systems of this server.
+fn possible_addresses(config: &Config) -> impl Iterator<Item = ItemAddress<'_>> {
+    let systems = config.my().systems.iter().filter_map(|at| Some((*at, config.systems.get(*at)?)));
+    systems.flat_map(|(at, system)| {
+        system.items.iter().enumerate().flat_map(move |(place, item)| {
+            addresses_of(item).map(move |part| ItemAddress { position: (at, place), system, part })
+        })
+    })
 }
 
 /// Reports the first item with a macvlan link if the firewall has rules for the parent interface
@@ -161,13 +191,8 @@ pub fn check_firewall(
     config: &Config,
     firewall_interfaces: impl FnOnce() -> BTreeSet<String>,
 ) -> Option<HostFinding> {
-    let systems = config.my().systems.iter().filter_map(|at| Some((*at, config.systems.get(*at)?)));
-    let items = systems.flat_map(|(at, system)| {
-        system.items.iter().enumerate().map(move |(place, item)| ((at, place), item))
-    });
-    let mut parts =
-        items.flat_map(|(at, item)| item.ip.iter().flat_map(|ip| &ip.parts).map(move |part| (at, part)));
-    let (at, part) = parts.find(|(_, part)| part.mac.is_some())?;
+    let ItemAddress { position, part, .. } =
+        possible_addresses(config).find(|address| address.part.mac.is_some())?;
     let ip = part.net.addr();
     let parent = match &part.interface {
         Interface::Name(name) => host.nic(name)?,
@@ -176,23 +201,29 @@ pub fn check_firewall(
         }
     };
     let parent = parent.name.as_str();
-    let matches_macvlan = |name: &String| match name.strip_suffix('*') {
-        Some(prefix) => MACVLAN_NAME_PREFIX.starts_with(prefix) || prefix.starts_with(MACVLAN_NAME_PREFIX),
-        None => name.starts_with(MACVLAN_NAME_PREFIX),
-    };
+
     let firewall_interfaces = firewall_interfaces();
-    if !firewall_interfaces.contains(parent) || firewall_interfaces.iter().any(matches_macvlan) {
+    if !firewall_interfaces.contains(parent) || firewall_interfaces.iter().any(|name| matches_macvlan(name)) {
         return None;
     }
+
     let text = format!(
         "the firewall drops packets for {ip}: they arrive on a macvlan link (\"mac\"), but the rules \
          only match {parent}"
     );
     let help = format!(
         "extend the firewall rules for {parent} to the interfaces named {MACVLAN_NAME_PREFIX}* \
-                        (docs/addresses.md)"
+         (docs/addresses.md)"
     );
-    Some(HostFinding { item: Some(at), text, help })
+    Some(HostFinding { item: Some(position), text, help })
+}
+
+/// Returns whether an interface name in a firewall rule can match a macvlan link of flip.
+fn matches_macvlan(name: &str) -> bool {
+    match name.strip_suffix('*') {
+        Some(prefix) => MACVLAN_NAME_PREFIX.starts_with(prefix) || prefix.starts_with(MACVLAN_NAME_PREFIX),
+        None => name.starts_with(MACVLAN_NAME_PREFIX),
+    }
 }
 
 /// Name prefix of the macvlan links that flip creates for items with a virtual MAC address.
@@ -215,8 +246,9 @@ fn check_own_address(host: &HostNetwork, config: &Config, found: &mut Vec<HostFi
     if let Some(help) = nat_hint(host, own) {
         found.push(HostFinding { item: None, text: format!("{own} is not an address of this host"), help });
     }
+
     for nic in &host.nics {
-        for (text, help) in config.my().ips().filter_map(|own| check_dad(nic, own)) {
+        for Problem { text, help } in config.my().ips().filter_map(|own| check_dad(nic, own)) {
             let suffix = if config.my().more.is_empty() { "" } else { " at this address" };
             let text = format!("{text}; the other servers cannot reach {}{suffix}", config.my().id);
             found.push(HostFinding { item: None, text, help });
@@ -228,22 +260,38 @@ fn check_own_address(host: &HostNetwork, config: &Config, found: &mut Vec<HostFi
 /// it is behind a cloud's NAT.
 #[must_use]
 pub fn nat_hint(host: &HostNetwork, own: IpAddr) -> Option<String> {
-    let is_local = |ip: &Ipv4Addr| ip.is_loopback() || ip.is_link_local() || ip.is_unspecified();
-    // 100.64.0.0/10 is for carrier-grade NAT (RFC 6598).
-    let is_private =
-        |ip: &Ipv4Addr| ip.is_private() || (ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64);
-    let v4 = |ip| if let IpAddr::V4(ip) = ip { Some(ip) } else { None };
-    let here = host.nics.iter().flat_map(|nic| &nic.addresses).filter_map(|address| v4(address.net.addr()));
-    let here: Vec<_> = here.filter(|ip| !is_local(ip)).collect();
-    let own = v4(own).filter(|own| !is_local(own) && !is_private(own))?;
-    if !here.iter().all(is_private) {
+    let IpAddr::V4(own) = own else { return None };
+    if is_local(own) || is_private(own) {
         return None;
     }
-    let private = here.first()?;
+
+    let mut private = None;
+    for address in host.nics.iter().flat_map(|nic| &nic.addresses) {
+        let IpAddr::V4(ip) = address.net.addr() else { continue };
+        if is_local(ip) {
+            continue;
+        }
+        if !is_private(ip) {
+            return None;
+        }
+        private.get_or_insert(ip);
+    }
+
+    let private = private?;
     Some(format!(
         "1:1 NAT from {own} to {private} is not supported; connect the servers through a VPN or peering \
          (\"NAT\" in docs/network.md)"
     ))
+}
+
+const fn is_local(ip: Ipv4Addr) -> bool {
+    ip.is_loopback() || ip.is_link_local() || ip.is_unspecified()
+}
+
+const fn is_private(ip: Ipv4Addr) -> bool {
+    // 100.64.0.0/10 is for carrier-grade NAT (RFC 6598).
+    let [first, second, ..] = ip.octets();
+    ip.is_private() || (first == 100 && second & 0xc0 == 64)
 }
 
 /// Reports an IPv6 address that is set up but cannot be used.
@@ -252,17 +300,17 @@ fn check_dad(nic: &Nic, ip: IpAddr) -> Option<Problem> {
     let name = &nic.name;
     match duplicate {
         DadState::None => None,
-        DadState::Tentative => Some((
-            format!("{ip} on {name} is tentative: duplicate address detection has not finished"),
-            format!("if this persists, check that {name} has a carrier: ip -6 addr show dev {name}"),
-        )),
-        DadState::Failed => Some((
-            format!("{ip} on {name} failed duplicate address detection: another host has this address"),
-            format!(
+        DadState::Tentative => Some(Problem {
+            text: format!("{ip} on {name} is tentative: duplicate address detection has not finished"),
+            help: format!("if this persists, check that {name} has a carrier: ip -6 addr show dev {name}"),
+        }),
+        DadState::Failed => Some(Problem {
+            text: format!("{ip} on {name} failed duplicate address detection: another host has this address"),
+            help: format!(
                 "remove the address from the other host, then run: ip addr del {net} dev {name}; \
                  ip addr add {net} dev {name}"
             ),
-        )),
+        }),
     }
 }
 
@@ -270,32 +318,44 @@ fn check_dad(nic: &Nic, ip: IpAddr) -> Option<Problem> {
 /// enables IPv6 itself.
 fn check_ipv6_enabled(nic: &Nic, part: &IpItemAddress) -> Option<Problem> {
     let ip = part.net.addr();
+    if !nic.ipv6_off || !ip.is_ipv6() || part.mac.is_some() {
+        return None;
+    }
+
     let name = &nic.name;
-    (nic.ipv6_off && ip.is_ipv6() && part.mac.is_none()).then(|| {
-        let help = format!("run: sysctl -w net.ipv6.conf.{}.disable_ipv6=0", name.replace('.', "/"));
-        (format!("IPv6 is disabled on {name}, so this server cannot hold {ip}"), help)
+    Some(Problem {
+        text: format!("IPv6 is disabled on {name}, so this server cannot hold {ip}"),
+        help: format!("run: sysctl -w net.ipv6.conf.{}.disable_ipv6=0", name.replace('.', "/")),
     })
 }
 
 /// Reports the sysctls that an item with a virtual MAC address needs, if flip cannot set them.
 fn check_macvlan_sysctls(host: &HostNetwork, nic: &Nic, ip: IpAddr) -> Option<Problem> {
     let defaults = host.fixed?;
-    let ipv4 = [
-        ("ipv4.conf.all.arp_ignore=1", defaults.arp_ignore.min(nic.arp_ignore) < 1),
-        ("ipv4.conf.all.arp_announce=2", defaults.arp_announce.min(nic.arp_announce) < 2),
-        ("ipv4.conf.all.rp_filter=2", defaults.rp_filter == 1),
-    ];
-    let ipv6 = [("ipv6.conf.default.disable_ipv6=0", defaults.ipv6_off)];
-    let needed = if ip.is_ipv4() { &ipv4[..] } else { &ipv6[..] };
-    let lacking = needed.iter().filter(|(_, lacks)| *lacks).map(|(setting, _)| format!(" net.{setting}"));
-    let lacking: String = lacking.collect();
-    (!lacking.is_empty()).then(|| {
-        let text = format!(
-            "cannot set the sysctls for the virtual MAC address of {ip} (/proc/sys is read-only): clients \
-             may learn the host's MAC address instead, or fail to connect"
-        );
-        (text, format!("run on the host, outside the container: sysctl -w{lacking}"))
-    })
+    let mut lacking = Vec::new();
+    if ip.is_ipv4() {
+        if defaults.arp_ignore.min(nic.arp_ignore) < 1 {
+            lacking.push("net.ipv4.conf.all.arp_ignore=1");
+        }
+        if defaults.arp_announce.min(nic.arp_announce) < 2 {
+            lacking.push("net.ipv4.conf.all.arp_announce=2");
+        }
+        if defaults.rp_filter == 1 {
+            lacking.push("net.ipv4.conf.all.rp_filter=2");
+        }
+    } else if defaults.ipv6_off {
+        lacking.push("net.ipv6.conf.default.disable_ipv6=0");
+    }
+    if lacking.is_empty() {
+        return None;
+    }
+
+    let text = format!(
+        "cannot set the sysctls for the virtual MAC address of {ip} (/proc/sys is read-only): clients \
+         may learn the host's MAC address instead, or fail to connect"
+    );
+    let help = format!("run on the host, outside the container: sysctl -w {}", lacking.join(" "));
+    Some(Problem { text, help })
 }
 
 /// Reports an address that hosts on the network of its interface cannot find.
@@ -309,7 +369,7 @@ fn check_subnet(
 ) -> Option<Problem> {
     let ip = item.addr();
     let name = &nic.name;
-    let same_family = |net: &IpNet| net.addr().is_ipv4() == ip.is_ipv4();
+
     if let Some(net) = own_networks(nic, items).find(|net| net.contains(&ip)) {
         // Errors in the address's own prefix were reported when the config was read.
         if item.trunc() == net.trunc() {
@@ -317,12 +377,14 @@ fn check_subnet(
         }
         let what = reserved_address_kind(ip, net.trunc())?;
         let text = format!("{ip} is {what} {} on {name}, not a host address", net.trunc());
-        return Some((text, "choose another address".into()));
+        return Some(Problem { text, help: "choose another address".into() });
     }
-    let other = host.nics.iter().find(|other| is_on_link(other, ip, items));
+
     if is_routed {
         return None;
     }
+
+    let other = host.nics.iter().find(|other| is_on_link(other, ip, items));
     if let Some(other) = other
         && other.has_neighbours
         && !nic.has_neighbours
@@ -332,16 +394,20 @@ fn check_subnet(
              a failover",
             other.name
         );
-        return Some((text, format!("set \"interface\": \"{}\"", other.name)));
+        return Some(Problem { text, help: format!("set \"interface\": \"{}\"", other.name) });
     }
-    let networks: Vec<_> =
-        own_networks(nic, items).filter(same_family).map(|net| net.trunc().to_string()).collect();
+
+    let networks: Vec<_> = own_networks(nic, items)
+        .filter(|net| net.addr().is_ipv4() == ip.is_ipv4())
+        .map(|net| net.trunc().to_string())
+        .collect();
     let link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let is_host_prefix = item.prefix_len() == item.max_prefix_len();
     let needs_route = is_host_prefix && !link_local && nic.has_neighbours && !networks.is_empty();
     if !needs_route || system.kind != SystemKind::Shard {
         return None;
     }
+
     let networks = networks.join(", ");
     let text = format!("{ip} is outside the subnets of {name} ({networks}): clients need a route to it");
     let help = match other {
@@ -352,7 +418,7 @@ fn check_subnet(
                  different networks, see docs/routed.md"
             .into(),
     };
-    Some((text, help))
+    Some(Problem { text, help })
 }
 
 /// Reports ARP flux: another interface in the same subnet also answers for the items of the first
@@ -362,25 +428,29 @@ fn check_arp_flux(host: &HostNetwork, nic: &Nic, ip: IpAddr, items: &BTreeSet<Ip
     if !ip.is_ipv4() || !holds(nic) {
         return None;
     }
+
     let other =
         host.nics.iter().find(|other| other.name != nic.name && other.arp_ignore == 0 && holds(other))?;
     let (name, other) = (&nic.name, &other.name);
     let text =
         format!("ARP flux: {other} is in the same subnet as {name}, and answers ARP for its addresses");
     let help = "run: sysctl -w net.ipv4.conf.all.arp_ignore=1 net.ipv4.conf.all.arp_announce=2";
-    Some((text, help.into()))
+    Some(Problem { text, help: help.into() })
 }
 
 /// Reports an interface that answers for addresses of other hosts.
 fn check_proxy_arp(nic: &Nic) -> Option<Problem> {
+    if !nic.proxy_arp {
+        return None;
+    }
+
     let name = &nic.name;
-    nic.proxy_arp.then(|| {
-        let text = format!(
-            "proxy_arp is enabled on {name}: this host may receive traffic intended for \
-             other servers"
-        );
-        let name = name.replace('.', "/");
-        (text, format!("run: sysctl -w net.ipv4.conf.all.proxy_arp=0 net.ipv4.conf.{name}.proxy_arp=0"))
+    let sysctl_name = name.replace('.', "/");
+    Some(Problem {
+        text: format!(
+            "proxy_arp is enabled on {name}: this host may receive traffic intended for other servers"
+        ),
+        help: format!("run: sysctl -w net.ipv4.conf.all.proxy_arp=0 net.ipv4.conf.{sysctl_name}.proxy_arp=0"),
     })
 }
 

@@ -16,11 +16,12 @@ mod bootstrap;
 use serde_json::{Map, Value};
 
 pub use self::bootstrap::{Bootstrap, BootstrapStep};
-use crate::catalog::{Catalog, FileLayer};
+use crate::catalog::{Catalog, CatalogKey, FileLayer};
 use crate::config::{ClusterKey, Config};
 use crate::wire::join::{
     JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
 };
+use crate::wire::message::CatalogExchange;
 
 /// The state that the requests of one attempt share.
 #[derive(Debug)]
@@ -58,7 +59,8 @@ pub struct Joiner {
     /// True if the server is in the cluster and only needs the catalog.
     is_member: bool,
     admitted: bool,
-    cursor: Option<(u16, Option<crate::catalog::CatalogKey>)>,
+    /// The bucket and key after which the next page begins; none for the first page.
+    cursor: Option<(u16, Option<CatalogKey>)>,
     catalog: Catalog,
     /// None before the first page; then true if the catalogs of all senders were complete.
     complete: Option<bool>,
@@ -122,9 +124,10 @@ impl Joiner {
     /// Returns the next frame to send to a member. `random` must be fresh.
     #[must_use]
     pub fn question(&self, random: [u8; 24]) -> Vec<u8> {
-        let request = match self.admitted {
-            false => JoinRequest::Enter { id: self.id.clone(), entry: self.entry.clone() },
-            true => JoinRequest::Page(self.cursor.clone()),
+        let request = if self.admitted {
+            JoinRequest::Page(self.cursor.clone())
+        } else {
+            JoinRequest::Enter { id: self.id.clone(), entry: self.entry.clone() }
         };
         self.session.seal(request, random)
     }
@@ -146,32 +149,38 @@ impl Joiner {
                 self.admitted = true;
                 JoinStep::Ask
             }
-            JoinResponse::Page(page) => {
-                if page.entries.iter().any(|entry| !Catalog::is_sound(entry)) {
-                    return Err(InvalidResponse);
-                }
-                if let Some((version, text)) = page.file {
-                    self.catalog.set_file(FileLayer::from_text(version, &text).ok_or(InvalidResponse)?);
-                }
-                // Removals that happen during the transfer are remembered by all servers until this
-                // one knows them too.
-                let first = self.complete.is_none();
-                self.complete = Some(self.complete.unwrap_or(true) && page.brief.complete);
-                for (key, record) in page.entries {
-                    self.catalog.merge_from_snapshot(key, record);
-                }
-                if first {
-                    self.catalog.raise_floor(page.brief.floor);
-                }
-                self.cursor = page.after;
-                if self.cursor.is_some() {
-                    return Ok(JoinStep::Ask);
-                }
-                let mut catalog = std::mem::take(&mut self.catalog);
-                catalog.set_complete(self.complete == Some(true));
-                JoinStep::Joined(Box::new(catalog))
-            }
+            JoinResponse::Page(page) => self.on_page(page)?,
         })
+    }
+
+    /// Adds a page to the catalog, and returns that after the last one.
+    fn on_page(&mut self, page: CatalogExchange) -> Result<JoinStep, InvalidResponse> {
+        if !page.entries.iter().all(Catalog::is_sound) {
+            return Err(InvalidResponse);
+        }
+        if let Some((version, text)) = page.file {
+            self.catalog.set_file(FileLayer::from_text(version, &text).ok_or(InvalidResponse)?);
+        }
+
+        let is_first_page = self.complete.is_none();
+        self.complete = Some(self.complete.unwrap_or(true) && page.brief.complete);
+        for (key, record) in page.entries {
+            self.catalog.merge_from_snapshot(key, record);
+        }
+        // Removals that happen during the transfer are remembered by all servers until this one
+        // knows them too.
+        if is_first_page {
+            self.catalog.raise_floor(page.brief.floor);
+        }
+
+        self.cursor = page.after;
+        if self.cursor.is_some() {
+            return Ok(JoinStep::Ask);
+        }
+
+        let mut catalog = std::mem::take(&mut self.catalog);
+        catalog.set_complete(self.complete == Some(true));
+        Ok(JoinStep::Joined(Box::new(catalog)))
     }
 }
 

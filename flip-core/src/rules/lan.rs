@@ -48,6 +48,8 @@ const UNANSWERED_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const SILENT_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of unanswered rounds in a row after which indirect probes start.
 const SILENT_ROUNDS: u32 = 3;
+/// Number of unanswered rounds in a row beyond which a silence is a long one.
+const LONG_SILENCE_ROUNDS: u32 = 3 * SILENT_ROUNDS;
 /// Number of further unanswered rounds, after a successful indirect probe, until this server counts
 /// as cut off.
 const CUT_OFF_ROUNDS: u32 = 2;
@@ -197,7 +199,7 @@ impl LanWatch {
         let dropped = self.unanswered_items.iter().filter(|(_, state)| state.dropped);
         let cut_off =
             self.indirect_neighbour.as_ref().is_some_and(|indirect| indirect.silent_rounds >= CUT_OFF_ROUNDS);
-        let silent = self.silent_rounds > 3 * SILENT_ROUNDS && self.indirect_neighbour.is_none();
+        let silent = self.silent_rounds > LONG_SILENCE_ROUNDS && self.indirect_neighbour.is_none();
         let awaits_first_answer = !self.answered_since_link_up && !self.holds_items && self.silent_rounds > 0;
         let new = awaits_first_answer && !cut_off && !silent;
         LanProblems { cut_off, dropped: dropped.map(|(item, _)| *item).collect(), new, silent }
@@ -215,8 +217,10 @@ impl LanWatch {
         if now < self.due {
             return actions;
         }
+
         self.holds_items = !here.items.is_empty();
         self.update_held_items(here.items, now);
+
         // If this server is late itself, answers may still wait in its socket.
         let is_late = now.since(self.due) > PROBE_TIMEOUT;
         if let Some(round) = self.round.take()
@@ -227,12 +231,14 @@ impl LanWatch {
                 return actions;
             }
         }
-        // After a start, the other servers soon report which hosts are there.
-        let is_starting = now.since(*self.started_at.get_or_insert(now)) < IDLE_PROBE_INTERVAL;
+
+        // After a start, the other servers soon report which hosts are there. So if no round can
+        // begin yet, the next attempt comes early.
+        let started_at = *self.started_at.get_or_insert(now);
+        let is_starting = now.since(started_at) < IDLE_PROBE_INTERVAL;
         self.due = now + if is_starting { PROBE_TIMEOUT } else { IDLE_PROBE_INTERVAL };
-        let item = self.next_item(here.items);
-        let Some(asker) = item.or(here.own) else { return actions };
-        let is_healthy = self.silent_rounds == 0 && !self.unanswered_items.contains_key(&asker);
+
+        let Some(asker) = self.next_item(here.items).or(here.own) else { return actions };
         let (targets, at) = match self.last_responder {
             Some((known, mac)) if self.silent_rounds == 0 => (vec![known], Some(mac)),
             _ => (self.next_neighbours(&neighbours()), None),
@@ -240,11 +246,12 @@ impl LanWatch {
         if targets.is_empty() {
             return actions;
         }
-        // If the item gets no answer, another address shows whether anybody would answer at all.
-        let other = || here.items.iter().copied().find(|other| *other != asker);
-        let second = if is_healthy { None } else { here.own.filter(|own| *own != asker).or_else(other) };
-        let sources: Vec<_> =
-            [Some(asker), second].into_iter().flatten().map(|asker| (asker, false)).collect();
+
+        let mut sources = vec![(asker, false)];
+        if let Some(control) = self.control_source(asker, here) {
+            sources.push((control, false));
+        }
+
         // Send two probes at most, because each packet delays low-priority announcements. The
         // source addresses alternate towards the first neighbour.
         let turns = sources.iter().cycle().skip(self.silent_rounds as usize % 2);
@@ -252,37 +259,55 @@ impl LanWatch {
         for (&(asker, _), &neighbour) in pairs {
             actions.questions.push(LanProbe { asker, neighbour, at });
         }
+
+        // An answer for a dropped item shows that another server serves it, and restarts its
+        // backoff.
         let dropped =
             self.unanswered_items.iter().filter(|(_, state)| state.dropped && state.left_at.is_some());
         if let Some((item, _)) = dropped.min_by_key(|(_, state)| state.left_at) {
             actions.questions.push(LanProbe { asker: here.own.unwrap_or(asker), neighbour: *item, at: None });
         }
+
         if self.needs_indirect_probe()
             && self.last_indirect_probe.is_none_or(|at| now.since(at) >= SILENT_PROBE_INTERVAL)
         {
             self.last_indirect_probe = Some(now);
             actions.look_for.clone_from(&self.silent_neighbours);
         }
+
         self.round = Some(LanProbeRound { started_at: now, sources, neighbours: targets });
         let is_undecided =
             self.indirect_neighbour.as_ref().is_some_and(|indirect| indirect.silent_rounds < CUT_OFF_ROUNDS);
-        let is_long_silence = self.silent_rounds > 3 * SILENT_ROUNDS && !is_undecided;
+        let is_long_silence = self.silent_rounds > LONG_SILENCE_ROUNDS && !is_undecided;
         self.due = now + if is_long_silence { SILENT_PROBE_INTERVAL } else { PROBE_TIMEOUT };
         actions
     }
 
+    /// Returns a second source address if `asker` may get no answer. It shows whether anybody would
+    /// answer at all.
+    fn control_source(&self, asker: IpAddr, here: LanAddresses<'_>) -> Option<IpAddr> {
+        let is_healthy = self.silent_rounds == 0 && !self.unanswered_items.contains_key(&asker);
+        if is_healthy {
+            return None;
+        }
+        here.own.iter().chain(here.items).copied().find(|other| *other != asker)
+    }
+
     /// Records a neighbour's reply to a probe from the source address `source`.
     pub fn answered(&mut self, source: IpAddr, neighbour: IpAddr, mac: [u8; 6], now: Time) {
-        if let Some(left) = self.unanswered_items.get_mut(&neighbour).and_then(|state| state.left_at.as_mut())
+        if let Some(state) = self.unanswered_items.get_mut(&neighbour)
+            && state.left_at.is_some()
         {
-            *left = now;
+            state.left_at = Some(now);
         }
+
         let Some(round) = self.round.as_mut().filter(|round| round.neighbours.contains(&neighbour)) else {
             return;
         };
         let Some((_, answered)) = round.sources.iter_mut().find(|(ip, _)| *ip == source) else { return };
         *answered = true;
         self.last_responder = Some((neighbour, mac));
+
         if round.sources.iter().all(|(_, answered)| *answered)
             && let Some(round) = self.round.take()
         {
@@ -309,27 +334,17 @@ impl LanWatch {
     /// has to probe.
     fn finish_round(&mut self, round: &LanProbeRound, now: Time) -> Option<IpAddr> {
         if !round.sources.iter().any(|(_, answered)| *answered) {
-            self.silent_rounds = self.silent_rounds.saturating_add(1);
-            for neighbour in &round.neighbours {
-                if self.silent_neighbours.len() < MAX_INDIRECT_TARGETS
-                    && !self.silent_neighbours.contains(neighbour)
-                {
-                    self.silent_neighbours.push(*neighbour);
-                }
-            }
-            if let Some(indirect) = &mut self.indirect_neighbour
-                && round.neighbours.contains(&indirect.neighbour)
-            {
-                indirect.silent_rounds = indirect.silent_rounds.saturating_add(1);
-            }
+            self.count_silent_round(round);
             return None;
         }
+
         self.answered_since_link_up = true;
         self.silent_rounds = 0;
         self.last_indirect_probe = None;
         self.indirect_neighbour = None;
         self.silent_neighbours.clear();
         self.due = round.started_at + if self.holds_items { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
+
         // The first address is the one whose turn it is; the second is only a control.
         let (item, answered) = *round.sources.first()?;
         if answered {
@@ -337,6 +352,7 @@ impl LanWatch {
             self.unanswered_items.remove(&item);
             return None;
         }
+
         let new = UnansweredItem { since: now, ..UnansweredItem::default() };
         let state = self.unanswered_items.entry(item).or_insert(new);
         state.rounds = state.rounds.saturating_add(1);
@@ -344,13 +360,34 @@ impl LanWatch {
         state.dropped = !state.seen_by_peer
             && state.rounds >= MIN_UNANSWERED_ROUNDS
             && now.since(state.since) >= UNANSWERED_ITEM_TIMEOUT;
-        state.drop_count += u32::from(state.dropped && !was_dropped);
+        if state.dropped && !was_dropped {
+            state.drop_count += 1;
+        }
+
         if state.dropped || state.seen_by_peer {
             self.probed_items.insert(item);
         } else {
             self.due = round.started_at + UNANSWERED_PROBE_INTERVAL;
         }
         (state.rounds == 1).then_some(item)
+    }
+
+    /// Records that no neighbour of a round has answered.
+    fn count_silent_round(&mut self, round: &LanProbeRound) {
+        self.silent_rounds = self.silent_rounds.saturating_add(1);
+        for neighbour in &round.neighbours {
+            if self.silent_neighbours.len() < MAX_INDIRECT_TARGETS
+                && !self.silent_neighbours.contains(neighbour)
+            {
+                self.silent_neighbours.push(*neighbour);
+            }
+        }
+
+        if let Some(indirect) = &mut self.indirect_neighbour
+            && round.neighbours.contains(&indirect.neighbour)
+        {
+            indirect.silent_rounds = indirect.silent_rounds.saturating_add(1);
+        }
     }
 
     const fn needs_indirect_probe(&self) -> bool {
@@ -370,11 +407,15 @@ impl LanWatch {
                 }
                 return true;
             }
-            let away = now.since(*state.left_at.get_or_insert(now));
-            let pause =
-                INITIAL_DROPPED_BACKOFF * 2u32.saturating_pow(state.drop_count.saturating_sub(1).min(6));
-            state.dropped &= away < pause.min(MAX_DROPPED_BACKOFF);
-            state.dropped || away < 2 * MAX_DROPPED_BACKOFF && state.drop_count > 0
+
+            let left_at = *state.left_at.get_or_insert(now);
+            let away = now.since(left_at);
+            let doublings = state.drop_count.saturating_sub(1).min(6);
+            let backoff = (INITIAL_DROPPED_BACKOFF * 2u32.pow(doublings)).min(MAX_DROPPED_BACKOFF);
+            state.dropped &= away < backoff;
+
+            // The count outlasts the backoff, so that the next one is longer.
+            state.dropped || (state.drop_count > 0 && away < 2 * MAX_DROPPED_BACKOFF)
         });
     }
 
@@ -383,8 +424,9 @@ impl LanWatch {
         if self.probed_items.len() >= items.len() {
             self.probed_items.clear();
         }
-        let rounds = |item: &IpAddr| self.unanswered_items.get(item).map_or(0, |state| state.rounds);
-        items.iter().copied().filter(|item| !self.probed_items.contains(item)).min_by_key(rounds)
+
+        let unprobed = items.iter().copied().filter(|item| !self.probed_items.contains(item));
+        unprobed.min_by_key(|item| self.unanswered_items.get(item).map_or(0, |state| state.rounds))
     }
 
     /// Returns the neighbours to probe if nobody has answered: the one that did before, and others
@@ -393,6 +435,7 @@ impl LanWatch {
         let seen = self.indirect_neighbour.as_ref().map(|indirect| indirect.neighbour);
         let first = seen.or(self.last_responder.map(|(known, _)| known));
         let mut chosen: Vec<_> = first.into_iter().collect();
+
         for _ in 0..all.len() {
             if chosen.len() >= NEIGHBOURS_PER_ROUND {
                 break;

@@ -5,7 +5,7 @@
 //! So a node estimates the loss to each peer from its own pings, and a case sends as many as bring
 //! that probability below one in a million.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::base::coverage::reached;
@@ -47,12 +47,23 @@ pub struct PendingPing {
     pub purpose: PingPurpose,
 }
 
+impl PendingPing {
+    /// Returns the ping with the positions of a new config; none if one of its servers is gone.
+    fn reindexed(self, to: &IndexMap) -> Option<Self> {
+        let purpose = match self.purpose {
+            PingPurpose::Contact(subject) => PingPurpose::Contact(to.server(subject)?),
+            purpose @ (PingPurpose::Probe | PingPurpose::Case) => purpose,
+        };
+        Some(Self { to: to.server(self.to)?, sent: self.sent, purpose })
+    }
+}
+
 /// All pings in flight, and the state of each path.
 #[derive(Debug, Default)]
 pub struct PingTracker {
     in_flight: BTreeMap<u32, PendingPing>,
     /// Nonces in the order in which they were sent.
-    order: std::collections::VecDeque<(Time, u32)>,
+    order: VecDeque<(Time, u32)>,
     /// The paths to all servers that were pinged. In a large cluster, those are few.
     paths: BTreeMap<usize, PeerPingStats>,
     /// Paths whose loss is not negligible. A large cluster has few of them.
@@ -86,14 +97,20 @@ impl PingTracker {
             return None;
         }
         let ping = self.in_flight.remove(&nonce)?;
+
         let path = self.paths.entry(from).or_default();
         // Silence before the first pong means that the peer was absent, not that pings were lost.
-        let was_there = path.last_pong.replace(now).is_some();
-        update_loss(&mut path.loss, if was_there { path.timed_out } else { 0 });
+        let lost = if path.last_pong.is_some() { path.timed_out } else { 0 };
+        update_loss(&mut path.loss, lost);
+        path.last_pong = Some(now);
         path.timed_out = 0;
+
         let took = now.since(ping.sent);
-        let smoothed = |before: Duration| (before * (RTT_EWMA_DIVISOR - 1) + took) / RTT_EWMA_DIVISOR;
-        path.round_trip = Some(path.round_trip.map_or(took, smoothed));
+        path.round_trip = Some(match path.round_trip {
+            Some(before) => (before * (RTT_EWMA_DIVISOR - 1) + took) / RTT_EWMA_DIVISOR,
+            None => took,
+        });
+
         if path.loss < NEGLIGIBLE_LOSS {
             self.lossy.remove(&from);
         } else {
@@ -132,16 +149,9 @@ impl PingTracker {
     /// Remaps the indices for a new config. Pings to servers that are gone, or because of them, are
     /// forgotten.
     pub fn reindex(&mut self, to: &IndexMap) {
-        let known = |ping: PendingPing| {
-            let purpose = match ping.purpose {
-                PingPurpose::Contact(subject) => PingPurpose::Contact(to.server(subject)?),
-                purpose @ (PingPurpose::Probe | PingPurpose::Case) => purpose,
-            };
-            Some(PendingPing { to: to.server(ping.to)?, sent: ping.sent, purpose })
-        };
         let Self { in_flight, order: _, paths, lossy } = self;
         let pings = std::mem::take(in_flight).into_iter();
-        *in_flight = pings.filter_map(|(nonce, ping)| Some((nonce, known(ping)?))).collect();
+        *in_flight = pings.filter_map(|(nonce, ping)| Some((nonce, ping.reindexed(to)?))).collect();
         to.by_server(paths);
         to.set_of_servers(lossy);
     }
@@ -196,6 +206,7 @@ pub fn pings_needed(loss: f64, at_least: u32) -> u32 {
         return at_least;
     }
     reached!("case: window stretched by loss");
+
     // The estimate lags behind a growing loss, so it gets a margin.
     let assumed = (loss * 1.1 + 0.03).min(0.9);
     let needed = (MAX_FALSE_POSITIVE_RATE.ln() / assumed.ln()).ceil();

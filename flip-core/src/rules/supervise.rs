@@ -57,6 +57,7 @@ impl NodeSummary {
         } else {
             format!("holds {held} {items}")
         };
+
         if failing > 0 {
             line += &format!(", {failing} failing");
         }
@@ -132,6 +133,7 @@ impl Supervisor {
         summary: impl FnOnce() -> NodeSummary,
     ) -> Vec<SupervisorNotice> {
         let mut notices = Vec::new();
+
         let previous_deadline = std::mem::replace(&mut self.node_deadline, due);
         if let Some(watchdog) = self.watchdog
             && now >= self.next_watchdog
@@ -142,10 +144,12 @@ impl Supervisor {
             notices.push(SupervisorNotice::Watchdog);
             self.next_watchdog = now + watchdog / 3;
         }
+
         // Report a shutdown at once: the node may exit before the next regular update.
         if now >= self.next_status_update || (leaving && self.phase != SupervisorPhase::Stopping) {
             self.update_status(now, &summary(), &mut notices);
         }
+
         if self.phase == SupervisorPhase::Stopping && now >= self.next_extension {
             notices.push(SupervisorNotice::Extend(STOP_EXTENSION_PERIOD));
             self.next_extension = now + STOP_EXTENSION_PERIOD / 3;
@@ -163,6 +167,7 @@ impl Supervisor {
 
     fn update_status(&mut self, now: Time, summary: &NodeSummary, notices: &mut Vec<SupervisorNotice>) {
         let line = summary.line();
+
         if self.phase != SupervisorPhase::Stopping && summary.leaving {
             self.phase = SupervisorPhase::Stopping;
             notices.push(SupervisorNotice::Stopping);
@@ -171,10 +176,12 @@ impl Supervisor {
             self.phase = SupervisorPhase::Running;
             notices.push(SupervisorNotice::Ready);
         }
+
         if self.status_line != line {
             notices.push(SupervisorNotice::Status(line.clone()));
             self.status_line = line;
         }
+
         let is_starting = self.phase == SupervisorPhase::Starting;
         self.next_status_update =
             now + if is_starting { STARTUP_STATUS_INTERVAL } else { STATUS_UPDATE_INTERVAL };

@@ -184,6 +184,7 @@ impl Swim {
         let outputs = std::mem::take(&mut self.runtime.outputs);
         self.foca = Foca::new(me, foca_config(timing, everybody_probed), rng, SwimCodec(self.gate.clone()));
         self.runtime = GatedRuntime { now, ..GatedRuntime::default() };
+
         let down: Vec<_> = down.collect();
         for peer in &down {
             self.gate.agree(*peer);
@@ -191,6 +192,7 @@ impl Swim {
         let up = up.map(|peer| Member::new(peer, 0, State::Alive));
         let members = up.chain(down.into_iter().map(|peer| Member::new(peer, 0, State::Down)));
         let _ = self.foca.apply_many(members, false, &mut self.runtime);
+
         // The node knows these members, so it needs no outputs about them.
         self.runtime.outputs = outputs;
     }
@@ -246,14 +248,15 @@ impl Swim {
 
 /// Returns foca's settings for these timings.
 fn foca_config(timing: &Timing, everybody_probed: bool) -> foca::Config {
-    let each = u32::try_from(timing.pings_per_interval).unwrap_or(u32::MAX).max(1);
+    let pings_per_interval = u32::try_from(timing.pings_per_interval).unwrap_or(u32::MAX).max(1);
     // If the node itself probes all servers, foca only has to spread updates, which does not need
     // its probes.
     let period = if everybody_probed {
         timing.probe_interval.max(Duration::from_secs(10))
     } else {
-        timing.probe_interval / each
+        timing.probe_interval / pings_per_interval
     };
+
     foca::Config {
         probe_period: period,
         probe_rtt: timing.open_after().min(period / 2),

@@ -36,6 +36,7 @@ impl<K: Ord + Copy> Timers<K> {
         if old == Some(at) {
             return;
         }
+
         self.by_time.push(Reverse((at, key)));
         if old.is_some() {
             self.prune_stale();
@@ -83,7 +84,7 @@ impl<K: Ord + Copy> Timers<K> {
     /// Replaces all keys. Those without a new key are removed.
     pub fn rename(&mut self, name: impl Fn(K) -> Option<K>) {
         rekey(&mut self.by_key, name);
-        self.by_time = self.by_key.iter().map(|(key, at)| Reverse((*at, *key))).collect();
+        self.rebuild_heap();
     }
 
     /// Returns whether `key` has a deadline.
@@ -98,9 +99,14 @@ impl<K: Ord + Copy> Timers<K> {
         while self.by_time.peek().is_some_and(|Reverse((at, key))| by_key.get(key) != Some(at)) {
             self.by_time.pop();
         }
+
         if self.by_time.len() > 64 + 4 * self.by_key.len() {
-            self.by_time = self.by_key.iter().map(|(key, at)| Reverse((*at, *key))).collect();
+            self.rebuild_heap();
         }
+    }
+
+    fn rebuild_heap(&mut self) {
+        self.by_time = self.by_key.iter().map(|(key, at)| Reverse((*at, *key))).collect();
     }
 }
 

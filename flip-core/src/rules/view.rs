@@ -152,22 +152,27 @@ impl MembershipView {
         let record = &mut self.records[server];
         self.up_count -= usize::from(record.life == Liveness::Up);
         self.up_count += usize::from(liveness == Liveness::Up);
-        (record.life, record.generation, record.since) = (liveness, generation, now);
+
+        record.life = liveness;
+        record.generation = generation;
+        record.since = now;
         self.digest = OnceLock::new();
     }
 
     /// Records that a server is alive in `generation`.
     pub fn alive(&mut self, server: usize, generation: u64, now: Time) -> AliveOutcome {
         let record = &self.records[server];
-        if generation == 0 || generation < record.generation && generation > record.last_ended_generation() {
+        let last_ended = record.last_ended_generation();
+        if generation == 0 || (last_ended < generation && generation < record.generation) {
             return AliveOutcome::Old;
         }
-        if generation <= record.last_ended_generation() {
+        if generation <= last_ended {
             return AliveOutcome::Over;
         }
         if record.life == Liveness::Up && generation == record.generation {
             return AliveOutcome::Known;
         }
+
         self.set_liveness(server, Liveness::Up, generation, now);
         AliveOutcome::NewlyUp
     }
@@ -205,6 +210,7 @@ impl MembershipView {
         if generation < record.generation || has_ended {
             return false;
         }
+
         record.verdict = Some(Box::new(verdict));
         self.set_liveness(server, Liveness::Down, generation, now);
         true
@@ -220,6 +226,7 @@ impl MembershipView {
         if generation < record.generation {
             return false;
         }
+
         let changed = record.life != Liveness::Left;
         self.set_liveness(server, Liveness::Left, generation, now);
         changed

@@ -1,6 +1,7 @@
-//! Founding by seeds (rule V9): servers with the same file, of which none is in a cluster, choose the
-//! founders by single-decree Paxos. Each founder then starts with a catalog that names them all, as if
-//! they had a file with `servers`. Everybody else joins, and so does a founder that learns of it late.
+//! Founding by seeds (rule V9): servers with the same file, of which none is in a cluster, choose
+//! the founders by single-decree Paxos. Each founder then starts with a catalog that names them
+//! all, as if they had a file with `servers`. Everybody else joins, and so does a founder that
+//! learns of it late.
 //!
 //! ```text
 //!  lookup ─► query ─► prepare ─► accept ─► chosen, and this server is a founder ─► start
@@ -8,13 +9,14 @@
 //!    └─────────┴─ no quorum, a rival, files that differ, or no founder ─► wait
 //! ```
 //!
-//! A quorum is a majority of the seeds if `join` lists addresses. A name may show only a part of them, so
-//! then it is all addresses of one lookup, but for a minority that has been silent for long. Either way two
-//! quorums share a seed (assumption A7).
+//! If `join` lists addresses, a quorum is a majority of the seeds. A DNS name may show only some of
+//! them, so a quorum then is all addresses of one lookup, except for a minority that has been
+//! silent for long. Either way, two quorums share a seed (assumption A7).
 //!
-//! Each waiting seed is proposer and acceptor, and asks itself like the others. It stores its vote before
-//! it answers. It does not vote while it sees something that may be a member, nor once it has a catalog.
-//! It withdraws its vote for founders of which the name has long shown too few, or all would wait for ever.
+//! Each waiting seed is proposer and acceptor, and asks itself like the others. It stores its vote
+//! before it answers. It does not vote while it sees something that may be a member, nor once it
+//! has a catalog. If the lookups have long shown too few of the founders for which it voted, it
+//! withdraws that vote, because all seeds would otherwise wait forever.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +40,7 @@ pub struct Bootstrap<'a> {
     rng: StdRng,
     /// This server's response, and the nonce of its own request.
     own: SeedMessage,
-    /// True if the last responses had none of something that may be a member.
+    /// True if none of the last responses came from something that may be a member.
     may_vote: bool,
     /// True while a cluster outside of the seeds may still make itself known.
     is_listening: bool,
@@ -46,13 +48,15 @@ pub struct Bootstrap<'a> {
     seeds: BTreeSet<SocketAddr>,
     /// The addresses that have been silent for so long that nobody waits for them.
     dead: BTreeSet<SocketAddr>,
-    /// True if the last query has shown that the seeds lack most of the founders for which this server voted.
+    /// True if the last query has shown that the seeds lack most of the founders for which this
+    /// server voted.
     lacks_founders: bool,
     /// The founders for which it has withdrawn its vote. It refuses them while they are missing,
     /// or seeds that withdraw at different times would keep passing that vote to each other.
     rejected_founders: Option<Vec<Founder>>,
-    /// The vote that its request asks for, and the highest round that it has used or seen.
+    /// The vote that its request asks for. Its round is zero in a query.
     proposal: SeedVote,
+    /// The highest round that it has used or seen.
     round: u64,
 }
 
@@ -77,7 +81,8 @@ pub enum BootstrapStep {
 }
 
 impl<'a> Bootstrap<'a> {
-    /// `stored` is the last vote that [`Self::serve`] has returned, or empty. `seed` must be random.
+    /// `stored` is the last vote that [`Self::serve`] has returned, or empty. `seed` must be
+    /// random.
     #[must_use]
     pub fn new(file: &'a JoinConfig, settings: &'a BootstrapSettings, stored: &[u8], seed: [u8; 32]) -> Self {
         Self::with(Cow::Borrowed(file), Cow::Borrowed(settings), stored, seed)
@@ -96,7 +101,8 @@ impl<'a> Bootstrap<'a> {
         &self.file
     }
 
-    /// Sets whether this server neither proposes nor votes, because it listens for an existing cluster.
+    /// Sets whether this server neither proposes nor votes, because it listens for an existing
+    /// cluster.
     pub(crate) const fn set_listening(&mut self, is_listening: bool) {
         self.is_listening = is_listening;
     }
@@ -121,12 +127,17 @@ impl<'a> Bootstrap<'a> {
         stored: &[u8],
         seed: [u8; 32],
     ) -> Self {
-        let entry: serde_json::Value = file.entry.clone().into_iter().filter(|it| it.0 != VOTES).collect();
-        let sender = Founder { id: file.config.my().id.clone(), entry: entry.to_string() };
-        let (mut rng, vote) = (StdRng::from_seed(seed), codec::decode(stored).unwrap_or_default());
-        let digest = settings.digest(&file.members);
-        let own = SeedMessage { nonce: 0, session: rng.random(), digest, sender, vote };
-        let (seeds, dead, proposal) = Default::default();
+        let entry: serde_json::Value =
+            file.entry.clone().into_iter().filter(|(key, _)| key != VOTES).collect();
+        let mut rng = StdRng::from_seed(seed);
+        let own = SeedMessage {
+            nonce: 0,
+            session: rng.random(),
+            digest: settings.digest(&file.members),
+            sender: Founder { id: file.config.my().id.clone(), entry: entry.to_string() },
+            vote: codec::decode(stored).unwrap_or_default(),
+        };
+
         Self {
             file,
             settings,
@@ -134,65 +145,83 @@ impl<'a> Bootstrap<'a> {
             own,
             may_vote: false,
             is_listening: false,
-            seeds,
-            dead,
+            seeds: BTreeSet::new(),
+            dead: BTreeSet::new(),
             lacks_founders: false,
             rejected_founders: None,
-            proposal,
+            proposal: SeedVote::default(),
             round: 0,
         }
     }
 
-    /// Returns the response to a frame, and this server's vote if that has changed; else nothing. The vote
-    /// must be on the disk before this or any later response leaves.
+    /// Returns the response to a frame, and the vote to store, which is empty unless this server
+    /// has voted. The vote must be on the disk before this or any later response leaves.
     pub fn serve(&mut self, frame: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-        let (config @ Config { key, cluster_id, .. }, mut stored) = (&self.file.config, Vec::new());
+        let config = &self.file.config;
+        let Config { key, cluster_id, .. } = config;
+
+        // Requests to join and greetings are for members, and this server is none yet.
         if let Some((_, JoinRequestFrame { attempt, .. })) = open([key], cluster_id, Question, frame) {
             let said = JoinResponse::Refused { why: "it has not joined a cluster yet".into(), again: true };
             let response = JoinResponseFrame { attempt, said };
-            return Some((seal(key, cluster_id, Answer, &response, self.rng.random()), stored));
+            return Some((seal(key, cluster_id, Answer, &response, self.rng.random()), Vec::new()));
         }
         if let Some((_, Greeting { nonce, .. })) = Greeting::open([key], cluster_id, frame) {
             let reply = GreetingReply { nonce, member: None };
-            return Some((reply.seal(key, cluster_id, self.rng.random()), stored));
+            return Some((reply.seal(key, cluster_id, self.rng.random()), Vec::new()));
         }
+
         let SeedMessage { nonce, session, vote, .. } = SeedMessage::open(config, Question, frame)?;
         let proposed = vote.accepted.as_ref().map(|(_, founders)| founders);
         let is_rejected = proposed.is_some() && proposed == self.rejected_founders.as_ref();
         let may_vote = self.may_vote && !self.is_listening && !is_rejected;
+
+        let mut stored = Vec::new();
         if may_vote && session == self.own.session && vote.promised >= self.own.vote.promised {
-            self.own.vote = SeedVote { accepted: vote.accepted.or(self.own.vote.accepted.take()), ..vote };
+            self.own.vote.promised = vote.promised;
+            if vote.accepted.is_some() {
+                self.own.vote.accepted = vote.accepted;
+            }
             codec::encode(&self.own.vote, &mut stored);
         }
-        Some((SeedMessage { nonce, ..self.own.clone() }.seal(config, Answer, self.rng.random()), stored))
+
+        let response = SeedMessage { nonce, ..self.own.clone() };
+        Some((response.seal(config, Answer, self.rng.random()), stored))
     }
 
-    /// Begins a round with the present addresses of the seeds. Those of another address family do not
-    /// count, because they cannot be in one cluster with this server.
+    /// Begins a round with the present addresses of the seeds. Those of another address family do
+    /// not count, because they cannot be in one cluster with this server.
     pub fn begin_round(&mut self, lookup: &[SocketAddr]) -> BootstrapStep {
         let is_ipv4 = self.file.config.my().addr.is_ipv4();
         self.seeds = lookup.iter().copied().filter(|seed| seed.is_ipv4() == is_ipv4).collect();
         self.ask(SeedVote::default(), self.seeds.iter().map(|seed| (*seed, 0)).collect())
     }
 
-    /// Takes a frame for each seed that has accepted the connection: an empty one if it has sent none.
+    /// Takes a frame for each seed that has accepted the connection: an empty one if it has sent
+    /// none.
     pub fn on_responses(&mut self, frames: &[(SocketAddr, Vec<u8>)]) -> BootstrapStep {
-        let (mut waiting, mut members) = (BTreeMap::new(), Vec::new());
+        let mut waiting = Responses::new();
+        let mut members = Vec::new();
         for (from, frame) in frames {
             match SeedMessage::open(&self.file.config, Answer, frame) {
-                Some(response) if response.nonce == self.own.nonce => drop(waiting.insert(*from, response)),
+                Some(response) if response.nonce == self.own.nonce => {
+                    waiting.insert(*from, response);
+                }
+                // Anything but the response of a waiting seed may come from a member.
                 _ => members.push(*from),
             }
         }
+
         self.may_vote = members.is_empty();
-        if self.proposal.promised.round == 0 {
+        let was_query = self.proposal.promised.round == 0;
+        if was_query {
             self.check_founders(&waiting);
         }
 
         match members.choose(&mut self.rng) {
             Some(member) => BootstrapStep::Join(*member),
             None if self.is_listening => BootstrapStep::Wait("listening for an existing cluster".into()),
-            None if self.proposal.promised.round == 0 => self.on_queried(&waiting),
+            None if was_query => self.on_queried(&waiting),
             None => self.on_votes(&waiting),
         }
     }
@@ -211,11 +240,14 @@ impl<'a> Bootstrap<'a> {
     /// Returns whether too few of these founders can be among the seeds. A lookup without this
     /// server shows nothing.
     fn are_unlisted(&self, founders: &[Founder], waiting: &Responses) -> bool {
-        let is_seed = waiting.values().any(|seed| seed.session == self.own.session);
-
         let waiting_founders = waiting.values().filter(|seed| founders.contains(&seed.sender)).count();
         let unknown_seeds = self.seeds.len().saturating_sub(waiting.len());
-        is_seed && waiting_founders + unknown_seeds < majority(founders.len())
+        self.is_among(waiting) && waiting_founders + unknown_seeds < majority(founders.len())
+    }
+
+    /// Returns whether this server is one of the seeds that have answered.
+    fn is_among(&self, waiting: &Responses) -> bool {
+        waiting.values().any(|seed| seed.session == self.own.session)
     }
 
     /// Begins phase 1 of Paxos, with a round above all that the seeds have promised.
@@ -223,14 +255,15 @@ impl<'a> Bootstrap<'a> {
         if let Some(why) = self.check_seeds(waiting) {
             return BootstrapStep::Wait(why);
         }
+
         let rounds = waiting.values().map(|response| response.vote.promised.round);
         self.round = rounds.fold(self.round, u64::max).saturating_add(1);
         let promised = ProposalNumber { round: self.round, session: self.own.session };
         self.ask(SeedVote { promised, accepted: None }, sessions(waiting))
     }
 
-    /// Ends a phase of Paxos. After the first, it proposes the highest accepted founders, or else its
-    /// own choice.
+    /// Ends a phase of Paxos. After the first, it proposes the highest accepted founders, or else
+    /// its own choice.
     fn on_votes(&mut self, waiting: &Responses) -> BootstrapStep {
         let SeedVote { promised, accepted } = self.proposal.clone();
         let votes = waiting.values().map(|response| &response.vote);
@@ -239,19 +272,21 @@ impl<'a> Bootstrap<'a> {
         if agreeing.clone().count() < self.quorum() {
             return BootstrapStep::Wait("choosing the founders".into());
         }
+
         if let Some((_, founders)) = &accepted {
             return self.on_chosen(founders);
         }
-        let founders =
-            match agreeing.filter_map(|vote| vote.accepted.as_ref()).max_by_key(|(number, _)| *number) {
-                Some((_, founders)) => founders.clone(),
-                None => self.choose_founders(waiting),
-            };
+
+        let highest = agreeing.filter_map(|vote| vote.accepted.as_ref()).max_by_key(|(number, _)| *number);
+        let founders = match highest {
+            Some((_, founders)) => founders.clone(),
+            None => self.choose_founders(waiting),
+        };
         self.ask(SeedVote { promised, accepted: Some((promised, founders)) }, sessions(waiting))
     }
 
-    /// Returns as many of the waiting seeds as are expected. They are not those with the lowest addresses,
-    /// which often share a machine.
+    /// Returns as many of the waiting seeds as are expected. They are not those with the lowest
+    /// addresses, which often share a machine.
     fn choose_founders(&self, waiting: &Responses) -> Vec<Founder> {
         let mut founders: Vec<_> = waiting.values().map(|seed| seed.sender.clone()).collect();
         if founders.len() > self.settings.expect {
@@ -269,19 +304,24 @@ impl<'a> Bootstrap<'a> {
 
     /// Returns why this server does not propose, given the seeds that have answered its query.
     fn check_seeds(&self, waiting: &Responses) -> Option<String> {
-        let (mut ids, seeds, expect) = (BTreeMap::new(), self.seeds.len(), self.settings.expect);
+        let mut addr_by_id = BTreeMap::new();
         for (addr, SeedMessage { digest, sender: Founder { id, .. }, .. }) in waiting {
-            if *digest != self.own.digest && self.settings.is_library {
-                return Some(format!(
-                    "the seed {id} at {addr} has other `seeds`, `expect`, `profile` or `forget_after`; give all the same"
-                ));
-            } else if *digest != self.own.digest {
-                return Some(format!("the config of seed {id} at {addr} differs from this one"));
-            } else if let Some(first) = ids.insert(id, addr) {
+            if *digest != self.own.digest {
+                return Some(if self.settings.is_library {
+                    format!(
+                        "the seed {id} at {addr} has other `seeds`, `expect`, `profile` or `forget_after`; \
+                         give all the same"
+                    )
+                } else {
+                    format!("the config of seed {id} at {addr} differs from this one")
+                });
+            }
+            if let Some(first) = addr_by_id.insert(id, addr) {
                 return Some(format!("the seeds at {first} and {addr} have the same id {id}"));
             }
         }
-        let absent = self.seeds.iter().filter(|seed| !waiting.contains_key(seed));
+
+        let (seeds, expect) = (self.seeds.len(), self.settings.expect);
         if seeds < expect && self.settings.is_library {
             Some(format!(
                 "`seeds` has {seeds} of {expect} addresses; for fewer processes set `expect`, and in Kubernetes \
@@ -290,28 +330,38 @@ impl<'a> Bootstrap<'a> {
         } else if seeds < expect {
             Some(format!("found {seeds} of {expect} expected seeds in `join`"))
         } else if waiting.len() < self.quorum() {
-            Some(format!("waiting for seeds: no answer from {:?}", Vec::from_iter(absent)))
+            let absent: Vec<_> = self.seeds.iter().filter(|seed| !waiting.contains_key(seed)).collect();
+            Some(format!("waiting for seeds: no answer from {absent:?}"))
+        } else if !self.is_among(waiting) {
+            Some("waiting for the seeds to found the cluster".to_owned())
         } else {
-            let is_seed = waiting.values().any(|seed| seed.session == self.own.session);
-            (!is_seed).then(|| "waiting for the seeds to found the cluster".to_owned())
+            None
         }
     }
 
     fn on_chosen(&self, founders: &[Founder]) -> BootstrapStep {
-        let all = founders.iter().map(|founder| (&*founder.id, &*founder.entry));
-        let file = self.settings.first_file(all.clone()).filter(|_| founders.contains(&self.own.sender));
-        let why = format!("waiting for one of the founders {:?}", Vec::from_iter(all.map(|(id, _)| id)));
-        file.map_or(BootstrapStep::Wait(why), |file| BootstrapStep::Found(Catalog::new(file).into()))
+        let entries = founders.iter().map(|founder| (&*founder.id, &*founder.entry));
+        if founders.contains(&self.own.sender)
+            && let Some(file) = self.settings.first_file(entries)
+        {
+            return BootstrapStep::Found(Catalog::new(file).into());
+        }
+
+        let ids: Vec<_> = founders.iter().map(|founder| &founder.id).collect();
+        BootstrapStep::Wait(format!("waiting for one of the founders {ids:?}"))
     }
 
     /// Asks these seeds, each with its session, for a vote.
     fn ask(&mut self, vote: SeedVote, to: Vec<(SocketAddr, u64)>) -> BootstrapStep {
-        (self.proposal, self.own.nonce) = (vote, self.rng.random());
-        let frames = to.into_iter().map(|(seed, session)| {
+        self.proposal = vote;
+        self.own.nonce = self.rng.random();
+
+        let mut frames = Vec::new();
+        for (seed, session) in to {
             let request = SeedMessage { session, vote: self.proposal.clone(), ..self.own.clone() };
-            (seed, request.seal(&self.file.config, Question, self.rng.random()))
-        });
-        BootstrapStep::Ask(frames.collect())
+            frames.push((seed, request.seal(&self.file.config, Question, self.rng.random())));
+        }
+        BootstrapStep::Ask(frames)
     }
 }
 

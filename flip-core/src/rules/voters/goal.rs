@@ -60,15 +60,25 @@ impl VoterGoal {
         if let Some(leaver) = unwanted.min_by_key(|voter| ready(&voter.name).is_some()) {
             next.retain(|voter| voter != leaver);
         }
-        next.extend(self.candidates(current).find_map(&ready));
-        (next != current && is_majority(&next, |name| ready(name)?.disk)).then_some(next)
+        if let Some(newcomer) = self.candidates(current).find_map(&ready) {
+            next.push(newcomer);
+        }
+
+        let is_viable = next != current && is_majority(&next, |name| ready(name)?.disk);
+        is_viable.then_some(next)
     }
 }
 
 /// Returns the voters with their present disks, if any of them has a new one (V13).
 pub(crate) fn with_new_disks(current: &[Voter], ready: impl Fn(&str) -> Option<Voter>) -> Option<Vec<Voter>> {
-    let updated = |voter: &Voter| ready(&voter.name).filter(|new| new.disk != voter.disk);
-    let next: Vec<_> = current.iter().map(|voter| updated(voter).unwrap_or_else(|| voter.clone())).collect();
+    let mut next = current.to_vec();
+    for voter in &mut next {
+        if let Some(present) = ready(&voter.name)
+            && present.disk != voter.disk
+        {
+            *voter = present;
+        }
+    }
     (next != current).then_some(next)
 }
 

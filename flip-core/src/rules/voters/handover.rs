@@ -27,8 +27,8 @@ impl VoterGoal {
     /// Returns the voters after a hand-over; none if it changes nothing, or would leave no majority
     /// that is `ready` (as in [`Self::step`]) and stays.
     ///
-    /// Without a spare, seats are given up only if that lowers the quorum. So one of three keeps its
-    /// seat through a restart, and the second one to stop leaves the third as the only voter.
+    /// Without a spare, seats are given up only if that lowers the quorum. So one of three keeps
+    /// its seat through a restart, and the second one to stop leaves the third as the only voter.
     pub(crate) fn hand_over(
         &self,
         current: &[Voter],
@@ -36,7 +36,8 @@ impl VoterGoal {
         ready: impl Fn(&str) -> Option<Voter>,
     ) -> Option<Vec<Voter>> {
         let stays = |name: &str| presence(name) == Presence::Staying;
-        let staying = |voters: &[Voter]| voters.iter().filter(|voter| stays(&voter.name)).count();
+        let count_staying = |voters: &[Voter]| voters.iter().filter(|voter| stays(&voter.name)).count();
+
         let mut next = current.to_vec();
         for (seat, voter) in current.iter().enumerate() {
             let is_vacant = match presence(&voter.name) {
@@ -44,7 +45,9 @@ impl VoterGoal {
                 // One that the config names may be back soon, and would get a further seat then.
                 Presence::Down => !self.voters.contains(&voter.name),
                 // It gets its vote back when it returns, so each restart would add a voter.
-                Presence::Leaving if self.voters.contains(&voter.name) => staying(&next) < AUTO_VOTER_TARGET,
+                Presence::Leaving if self.voters.contains(&voter.name) => {
+                    count_staying(&next) < AUTO_VOTER_TARGET
+                }
                 Presence::Leaving | Presence::Left | Presence::Dead => true,
             };
             if !is_vacant {
@@ -63,19 +66,21 @@ impl VoterGoal {
 
         // Failures alone leave at least three seats.
         let is_planned = next.iter().any(|voter| presence(&voter.name) == Presence::Leaving);
-        if is_planned && majority(staying(&next)) < majority(next.len()) {
+        if is_planned && majority(count_staying(&next)) < majority(next.len()) {
             next.retain(|voter| stays(&voter.name));
         }
         next.retain(|voter| presence(&voter.name) != Presence::Left);
-        let answer = |name: &str| ready(name).filter(|_| stays(name))?.disk;
-        (next != current && is_majority(&next, answer)).then_some(next)
+
+        let is_viable =
+            next != current && is_majority(&next, |name| if stays(name) { ready(name)?.disk } else { None });
+        is_viable.then_some(next)
     }
 
-    /// Gives up the seats above three that no spare has filled: at once if that lowers the quorum, or else
-    /// once their voters are dead.
+    /// Gives up the seats above three that no spare has filled: at once if that lowers the quorum,
+    /// or else once their voters are dead.
     fn shrink(&self, next: &mut Vec<Voter>, presence: impl Fn(&str) -> Presence) {
-        let is_gone = |voter: &Voter| presence(&voter.name) != Presence::Staying;
-        let remaining = next.iter().filter(|voter| !is_gone(voter)).count().max(AUTO_VOTER_TARGET);
+        let staying = next.iter().filter(|voter| presence(&voter.name) == Presence::Staying).count();
+        let remaining = staying.max(AUTO_VOTER_TARGET);
         let lowers_quorum = majority(remaining) < majority(next.len());
 
         let may_go = |voter: &Voter| match presence(&voter.name) {

@@ -1,6 +1,6 @@
 //! The rules by which the voter set changes. There is no leader and no log: single-decree Paxos
-//! chooses each set, and leases cross a change by a joint quorum. `docs/internals/guarantees.md` has
-//! the assumptions.
+//! chooses each set, and leases cross a change by a joint quorum. `docs/internals/guarantees.md`
+//! has the assumptions.
 //!
 //! ```text
 //!  catalog ─► goal ─► next voters ─► paxos ─► set n+1, joint with n ─► settlement ─► set n+1
@@ -29,9 +29,9 @@
 //! | V19 recovery | A member of the library founds anew if the missing voters are gone: by its program's word, by DNS, or by a closed port. | `node::discovery::recovery` |
 //!
 //! Two claimants that count a common set share a voter, which has promised the item to one of them.
-//! Otherwise a settled set lies between theirs: a majority has stopped granting the older claims (V5),
-//! and what it had granted is over (V6). A set that only adds disks counts as common with the one
-//! before.
+//! Otherwise a settled set lies between theirs: a majority has stopped granting the older claims
+//! (V5), and what it had granted is over (V6). A set that only adds disks counts as common with the
+//! one before.
 
 pub(crate) mod goal;
 pub(crate) mod handover;

@@ -57,6 +57,7 @@ impl Proposer {
             None => vote.promised == self.number,
             Some(_) => accepted == Some(self.number),
         };
+
         if agrees {
             self.agreed.insert(name.to_owned(), disk);
             if accepted > self.highest.as_ref().map(|proposal| proposal.number) {

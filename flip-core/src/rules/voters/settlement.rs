@@ -61,8 +61,11 @@ impl Settlement {
     }
 
     fn has_quorum_of_reports(&self, set: &VoterSet, counts: impl Fn(&StoreReport) -> bool) -> bool {
-        let answer = |name: &str| Some(self.reports.get(name).filter(|report| counts(report))?.disk);
-        set.former.as_ref().is_none_or(|former| is_quorum(former, answer))
+        let Some(former) = &set.former else { return true };
+        is_quorum(former, |name| {
+            let report = self.reports.get(name)?;
+            counts(report).then_some(report.disk)
+        })
     }
 }
 

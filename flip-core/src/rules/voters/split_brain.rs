@@ -51,8 +51,8 @@ impl Side<'_> {
             return Encounter::Harmless;
         }
 
-        // Two sets of one founding have majorities only if a disk went back to a snapshot. Its server may
-        // have chosen sets since, so the number alone does not decide.
+        // Two sets of one founding have majorities only if a disk went back to a snapshot. Its
+        // server may have chosen sets since, so the number alone does not decide.
         if self.rank() > theirs.rank() {
             Encounter::Prevails
         } else if is_newer {

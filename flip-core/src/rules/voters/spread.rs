@@ -1,7 +1,8 @@
 //! Chooses the spares that vote, so that one failure takes as few voters as possible (rule V12).
 //!
-//! A seat goes to the failure domain that has the fewest, and within it to any server but the next in
-//! alphabetical order. That domain is the zone that a member names, or else its subnet.
+//! A seat goes to the failure domain that has the fewest. Within it, the servers are ordered by a
+//! hash of their names, not alphabetically. A member's domain is the zone that it names, or else
+//! its subnet.
 
 use std::net::IpAddr;
 
@@ -65,11 +66,11 @@ impl VoterGoal {
         self.crowded_seat(current).map_or_else(Vec::new, |seat| self.replacements(current, seat))
     }
 
-    /// Returns five voters in place of fewer, or else voters that are spread better; none if `ready` (as in
-    /// [`Self::step`]) lacks the servers for that.
+    /// Returns five voters in place of fewer, or else voters that are spread better; none if
+    /// `ready` (as in [`Self::step`]) lacks the servers for that.
     ///
-    /// Voters may disagree about an address or a zone, and would undo each other's spreading for good. So only
-    /// the first of them by name is a `proposer` of that, and it keeps its own seat.
+    /// Voters may disagree about an address or a zone, and would undo each other's spreading for
+    /// good. So only the first of them by name is a `proposer` of that, and it keeps its own seat.
     pub(crate) fn improve(
         &self,
         current: &[Voter],
@@ -113,9 +114,11 @@ impl VoterGoal {
     /// Returns the seat of a spare in the domain with the most seats.
     fn crowded_seat(&self, current: &[Voter]) -> Option<usize> {
         let seated = self.domains_of(current);
-        let may_move =
-            |voter: &Voter| self.spares.contains_key(&voter.name) && first_name(current) != Some(&voter.name);
-        let movable = (0..current.len()).filter(|seat| may_move(&current[*seat]));
+        let movable = (0..current.len()).filter(|seat| {
+            let name = &current[*seat].name;
+            // The first voter proposes the change, and keeps its own seat.
+            self.spares.contains_key(name) && first_name(current) != Some(name)
+        });
         movable.max_by_key(|seat| count(&seated, seated[*seat]))
     }
 

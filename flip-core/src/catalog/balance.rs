@@ -1,7 +1,8 @@
 //! Evens out the items of programs over the members that can have them now, in rounds.
 //!
-//! A round starts from where the items are: a member's items become its own, also those of one that is gone,
-//! and then the fewest move. Homes grant nothing, so a wrong round costs moves, and never safety.
+//! A round starts from where the items are: a member's items become its own, also those of one that
+//! is gone, and then the fewest move. Homes grant nothing, so a wrong round costs moves, and never
+//! safety.
 
 use super::entry::{CatalogKey, HomeKey};
 use super::homes::{SystemChange, rehome};
@@ -30,20 +31,22 @@ pub(crate) trait BalanceSource {
     fn has_warm_ups(&self) -> bool;
 }
 
-/// Returns whether rounds give a system's new members their items. Otherwise the edit that adds one does.
+/// Returns whether rounds give a system's new members their items. Otherwise the edit that adds one
+/// does.
 pub(crate) fn is_balanced_in_rounds(system: &System) -> bool {
     system.kind == SystemKind::Shard && system.is_embedded()
 }
 
-/// Returns whether a system has many items, and no round has stored their homes yet. Until one does, each
-/// member that joins shifts nearly all of them.
+/// Returns whether a system has many items, and no round has stored their homes yet. Until one
+/// does, each member that joins shifts nearly all of them.
 pub(crate) fn awaits_first_round(system: &System) -> bool {
     is_balanced_in_rounds(system)
         && system.items.len() > limits::MAX_SMALL_CONFIG_ITEMS
         && system.items.iter().all(|item| item.home.is_none())
 }
 
-/// Returns the homes that the next round stores, with the ids of their servers; none if all is even.
+/// Returns the homes that the next round stores, with the ids of their servers; none if all is
+/// even.
 pub(crate) fn next_round(
     config: &Config,
     catalog: &Catalog,
@@ -90,9 +93,9 @@ struct Round<'a, S> {
     catalog: &'a Catalog,
     source: &'a S,
     system: usize,
-    /// The available ones.
+    /// The members of the system that are available.
     members: Vec<usize>,
-    /// By item.
+    /// The home of each item.
     homes: Vec<usize>,
 }
 
@@ -112,17 +115,20 @@ impl<S: BalanceSource> Round<'_, S> {
 
     fn is_uneven(&self) -> bool {
         let loads = self.loads();
-        let of_members = || self.members.iter().map(|member| loads[*member]);
-        of_members().max() > of_members().min().map(|fewest| fewest + 1)
+        let member_loads = self.members.iter().map(|member| loads[*member]);
+        let (Some(fewest), Some(most)) = (member_loads.clone().min(), member_loads.max()) else {
+            return false;
+        };
+        most > fewest + 1
     }
 
-    /// Returns whether an item is assigned to another server than its home. Placement would move some of
-    /// those again at the next failure.
+    /// Returns whether an item is assigned to another server than its home. Placement would move
+    /// some of those again at the next failure.
     fn has_orphans(&self) -> bool {
-        let is_orphan = |item: &usize| {
-            self.source.assignee(self.item_ref(*item)).is_some_and(|server| server != self.homes[*item])
-        };
-        (0..self.homes.len()).filter(is_orphan).any(|item| self.may_move(item))
+        (0..self.homes.len()).any(|item| {
+            let assignee = self.source.assignee(self.item_ref(item));
+            assignee.is_some_and(|server| server != self.homes[item]) && self.may_move(item)
+        })
     }
 
     /// Returns false for an item that an operator has placed, or that stays where it is served.
@@ -131,14 +137,15 @@ impl<S: BalanceSource> Round<'_, S> {
         let spec = &system.items[item];
         let stays = spec.policy.failback != Failback::Auto
             && (spec.stay.is_some() || !self.source.is_unserved(self.item_ref(item)));
-        let is_chosen = || {
-            let chosen = self.catalog.value(&CatalogKey::chosen(&system.name, &spec.name));
-            chosen.is_some_and(|id| *id == *self.config.servers[self.homes[item]].id)
-        };
+        if spec.prefer.is_some() || spec.placing.is_some() || stays {
+            return false;
+        }
 
-        spec.prefer.is_none() && spec.placing.is_none() && !stays && !is_chosen()
+        let home = &self.config.servers[self.homes[item]].id;
+        !self.catalog.is_chosen_home(&system.name, &spec.name, home)
     }
 
+    /// Gives the items the homes that even out the loads, as far as one round may move them.
     fn even_out(&mut self) {
         let count = self.homes.len();
         let places: Vec<_> = (0..count).map(|item| self.source.assignee(self.item_ref(item))).collect();
@@ -147,10 +154,12 @@ impl<S: BalanceSource> Round<'_, S> {
             .collect();
 
         // A member that returns gets the items that it had, of which it may have kept something.
-        let returned = |item| {
-            self.source.former_home(self.item_ref(item)).filter(|home| self.source.is_available(*home))
-        };
-        let before = (0..count).map(|item| returned(item).or(places[item])).collect();
+        let before = (0..count)
+            .map(|item| {
+                let former_home = self.source.former_home(self.item_ref(item));
+                former_home.filter(|home| self.source.is_available(*home)).or(places[item])
+            })
+            .collect();
 
         // For each item that counts as removed, one may move to the member with the fewest.
         let change = SystemChange {
@@ -180,8 +189,8 @@ impl<S: BalanceSource> Round<'_, S> {
         }
     }
 
-    /// In a system that has too few items for all members, such as a singleton, gives those that nobody has
-    /// served yet to the members with the fewest items of all systems.
+    /// In a system that has too few items for all members, such as a singleton, gives those that
+    /// nobody has served yet to the members with the fewest items of all systems.
     fn spread_unserved(&mut self, total_loads: &mut [usize]) {
         if self.homes.len() >= self.members.len() {
             return;
@@ -189,9 +198,10 @@ impl<S: BalanceSource> Round<'_, S> {
 
         let mut loads = self.loads();
         for item in 0..self.homes.len() {
-            let (at, home) = (self.item_ref(item), self.homes[item]);
-            if !self.source.is_unserved(at) || self.source.assignee(at) != Some(home) || !self.may_move(item)
-            {
+            let at = self.item_ref(item);
+            let home = self.homes[item];
+            let waits_at_home = self.source.is_unserved(at) && self.source.assignee(at) == Some(home);
+            if !waits_at_home || !self.may_move(item) {
                 continue;
             }
 
@@ -219,8 +229,8 @@ pub(crate) fn homes_after_removal(
         for (item, home) in placement::homes(config, system).into_iter().enumerate() {
             if is_removed(home)
                 && spec.items[item].prefer.is_none()
-                && let Some(holder) =
-                    holder(ItemRef { system, item }).filter(|holder| config.takes_part(*holder, system))
+                && let Some(holder) = holder(ItemRef { system, item })
+                && config.takes_part(holder, system)
             {
                 let key = HomeKey::Home { system: &spec.name, item: &spec.items[item].name }.encode();
                 to_store.push((key, config.servers[holder].id.clone()));

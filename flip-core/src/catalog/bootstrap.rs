@@ -1,5 +1,6 @@
-//! The cluster-wide settings in a file with `bootstrap_expect`. With the founders as `servers`, they make
-//! the first file layer of a new cluster. Later changes of them have no effect, and are reported.
+//! The cluster-wide settings in a file with `bootstrap_expect`. With the founders as `servers`,
+//! they make the first file layer of a new cluster. Later changes of them have no effect, and are
+//! reported.
 
 use serde_json::{Map, Value, json};
 

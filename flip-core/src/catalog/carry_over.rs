@@ -1,7 +1,8 @@
 //! Takes the systems and items of a server's own catalog into that of the cluster which it joins.
 //!
-//! Two catalogs that were edited apart cannot simply be merged: each would take the other's entries below
-//! its floor for removed ones. So the missing entries are written again, with stamps of the new catalog.
+//! Two catalogs that were edited apart cannot simply be merged: each would take the other's entries
+//! below its floor for removed ones. So the missing entries are written again, with stamps of the
+//! new catalog.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ pub(crate) enum History {
 }
 
 impl Catalog {
-    /// Adds what `own` has and this catalog lacks, and the systems that the server takes part in. Returns the
-    /// systems that were left out, because they make no valid config here.
+    /// Adds what `own` has and this catalog lacks, and the systems that the server takes part in.
+    /// Returns the systems that were left out, because they make no valid config here.
     pub(crate) fn carry_over(&mut self, own: &Self, history: History, local: &LocalSettings) -> Vec<String> {
         let writer = ShortId::of(&local.id).0;
         let mut left_out = Vec::new();
@@ -65,6 +66,7 @@ impl Catalog {
         history: History,
     ) -> Vec<(CatalogKey, Arc<str>)> {
         let system_key = CatalogKey::System(system.name.clone());
+
         // A system has one number of shards.
         let present = self.value(&system_key).map(|value| parse_value(&value));
         if present.is_some_and(|settings| !settings["config"][SHARD_COUNT].is_null()) {
@@ -76,6 +78,8 @@ impl Catalog {
             missing.push((CatalogKey::Item(system.name.clone(), item.clone()), value));
         }
         missing.retain(|(key, _)| self.lacks(own, key, history));
+
+        // Items cannot come without their system, which would be the first of the missing entries.
         if self.value(&system_key).is_none() && missing.first().is_none_or(|(key, _)| *key != system_key) {
             return Vec::new();
         }
@@ -95,6 +99,7 @@ impl Catalog {
         }
     }
 
+    /// Adds the systems that the server has in `own` to its entry here, as far as they exist.
     fn carry_participation(&mut self, own: &Self, id: &str, writer: u16) {
         let key = CatalogKey::Server(id.to_owned());
         let systems_in =
@@ -114,6 +119,8 @@ impl Catalog {
         self.count_stamp(stamp.count);
     }
 
+    /// Sets the counter after a record was written with this count, which a transaction does not
+    /// do.
     fn count_stamp(&mut self, count: u64) {
         let (_, max_tombstone_count) = self.counters();
         self.set_counters(count, max_tombstone_count);

@@ -1,20 +1,17 @@
-//! Compares a config file with the running config, for `flip reload` and its dry run, and exports the
-//! running config as a file.
+//! Compares a config file with the running config, for `flip reload` and its dry run.
 //!
-//! Servers may run different files with the same `version` (a file conflict). The same file then changes
-//! different entries on different servers, so a [`FileChange`] lists the changes by server.
+//! Servers may run different files with the same `version` (a file conflict). The same file then
+//! changes different entries on different servers, so a [`FileChange`] lists the changes by server.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
 use super::entry::CatalogKey;
-use super::file::{self, FileLayer, drop_interface, parse_value};
-use super::list::{
-    ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedSystem, ListedValue, Listing,
-};
+use super::file::{FileLayer, drop_interface, parse_value};
+use super::list::{ConflictingEntry, EntryOrigin, ListedFileConflict, ListedValue, Listing};
 use super::store::Catalog;
 use crate::base::id::ServerHash;
 
@@ -68,11 +65,16 @@ impl EntryChanges {
                 differing_settings(running, new, "", &mut settings);
                 self.interface |= !matches!(key, CatalogKey::Server(_))
                     && settings.iter().any(|setting| setting.ends_with("config.interface"));
+
                 let name = match settings.as_slice() {
                     [] => key.to_string(),
                     names => format!("{key} ({})", format_names(names)),
                 };
-                if edited { self.taken_back.push(name) } else { self.changed.push(name) }
+                if edited {
+                    self.taken_back.push(name);
+                } else {
+                    self.changed.push(name);
+                }
             }
         }
     }
@@ -85,14 +87,18 @@ impl EntryChanges {
 /// Finds the settings in which two values differ, as paths like `config.interface`.
 fn differing_settings(one: &Value, other: &Value, above: &str, found: &mut Vec<String>) {
     let (Value::Object(one), Value::Object(other)) = (one, other) else {
-        found.extend(Some(above.to_owned()).filter(|path| !path.is_empty()));
+        if !above.is_empty() {
+            found.push(above.to_owned());
+        }
         return;
     };
+
     let names: BTreeSet<_> = one.keys().chain(other.keys()).collect();
     for name in names.into_iter().filter(|name| one.get(*name) != other.get(*name)) {
         let path = if above.is_empty() { name.clone() } else { format!("{above}.{name}") };
-        let value = |object: &Map<String, Value>| object.get(name).cloned().unwrap_or_default();
-        differing_settings(&value(one), &value(other), &path, found);
+        let in_one = one.get(name).unwrap_or(&Value::Null);
+        let in_other = other.get(name).unwrap_or(&Value::Null);
+        differing_settings(in_one, in_other, &path, found);
     }
 }
 
@@ -108,14 +114,16 @@ impl Catalog {
             servers.push(name(*server));
             *file = file.or(other.file.as_ref());
         }
-        let conflicts = by_hash.into_values().map(|(servers, file)| {
+
+        let mut conflicts = Vec::new();
+        for (servers, file) in by_hash.into_values() {
             let entries = file.map(|file| {
-                let entry = |key: &CatalogKey| ConflictingEntry::new(key, file.value(key).as_deref());
-                self.differing_keys(file).into_iter().map(entry).collect()
+                let keys = self.differing_keys(file).into_iter();
+                keys.map(|key| ConflictingEntry::new(key, file.value(key).as_deref())).collect()
             });
-            ListedFileConflict { servers, entries }
-        });
-        conflicts.collect()
+            conflicts.push(ListedFileConflict { servers, entries });
+        }
+        conflicts
     }
 
     /// Returns the changes that this server's file would make where another one of the same version
@@ -123,8 +131,8 @@ impl Catalog {
     pub(crate) fn changes_to(&self, theirs: &FileLayer) -> EntryChanges {
         let mut changes = EntryChanges::default();
         for key in self.differing_keys(theirs) {
-            let [running, new] =
-                [theirs, self.file()].map(|file| file.value(key).as_deref().map(parse_value));
+            let running = theirs.value(key).as_deref().map(parse_value);
+            let new = self.file().value(key).as_deref().map(parse_value);
             changes.record(key, running.as_ref(), new.as_ref(), false);
         }
         changes
@@ -134,19 +142,28 @@ impl Catalog {
     /// because edits apply on all servers.
     fn differing_keys<'c>(&'c self, theirs: &'c FileLayer) -> Vec<&'c CatalogKey> {
         let (here, there) = (&self.file().parts.by_key, &theirs.parts.by_key);
-        let differs = |key: &&CatalogKey| match (here.get(*key), there.get(*key)) {
-            (Some(here), Some(there)) if here == there => false,
-            (Some(here), Some(there)) if matches!(key, CatalogKey::Server(_)) => {
-                let (mut here, mut there) = (parse_value(here), parse_value(there));
-                drop_interface(&mut here);
-                drop_interface(&mut there);
-                here != there
-            }
-            (_, _) => true,
-        };
-        let keys: BTreeSet<_> = here.keys().chain(there.keys()).collect();
-        keys.into_iter().filter(differs).filter(|key| self.active(key).is_none()).collect()
+        let mut keys: BTreeSet<_> = here.keys().chain(there.keys()).collect();
+        keys.retain(|key| match (here.get(*key), there.get(*key)) {
+            (Some(here), Some(there)) => !is_same_entry(key, here, there),
+            _ => true,
+        });
+        keys.into_iter().filter(|key| self.active(key).is_none()).collect()
     }
+}
+
+/// Returns whether two files have the same value for a key, apart from a server's interface.
+fn is_same_entry(key: &CatalogKey, here: &str, there: &str) -> bool {
+    if here == there {
+        return true;
+    }
+    if !matches!(key, CatalogKey::Server(_)) {
+        return false;
+    }
+
+    let (mut here, mut there) = (parse_value(here), parse_value(there));
+    drop_interface(&mut here);
+    drop_interface(&mut there);
+    here == there
 }
 
 impl ConflictingEntry {
@@ -159,8 +176,13 @@ impl ConflictingEntry {
                 (None, Some(system), Some(item))
             }
         };
-        let [server, system, item] = [server, system, item].map(Option::<&String>::cloned);
-        Self { server, system, item, value: value.and_then(|text| serde_json::from_str(text).ok()) }
+
+        Self {
+            server: server.cloned(),
+            system: system.cloned(),
+            item: item.cloned(),
+            value: value.and_then(|text| serde_json::from_str(text).ok()),
+        }
     }
 
     fn key(&self) -> CatalogKey {
@@ -183,40 +205,52 @@ impl Listing {
         if file.is_empty() {
             return change;
         }
+
         change.here = self.changes(file, &[]);
-        let differs = |id: &String| self.others.iter().any(|other| other.servers.contains(id));
-        let ids = self.servers.iter().map(|server| &server.id);
-        change.servers = ids.filter(|id| !differs(id)).cloned().collect();
-        let changes =
-            |other: &ListedFileConflict| other.entries.as_ref().map(|entries| self.changes(file, entries));
-        let elsewhere = self.others.iter().map(|other| (other.servers.clone(), changes(other)));
-        change.elsewhere = elsewhere.filter(|(_, changes)| changes.as_ref() != Some(&change.here)).collect();
+        for server in &self.servers {
+            if !self.others.iter().any(|other| other.servers.contains(&server.id)) {
+                change.servers.push(server.id.clone());
+            }
+        }
+
+        for other in &self.others {
+            let changes = other.entries.as_ref().map(|entries| self.changes(file, entries));
+            if changes.as_ref() != Some(&change.here) {
+                change.elsewhere.push((other.servers.clone(), changes));
+            }
+        }
         change
     }
 
     /// Returns what a file would change on servers where these entries are different.
-    fn changes(&self, file: &FileLayer, other: &[ConflictingEntry]) -> EntryChanges {
-        let mut changes = EntryChanges::default();
-        let mut other: BTreeMap<CatalogKey, Option<&Value>> =
-            other.iter().map(|entry| (entry.key(), entry.value.as_ref())).collect();
-        let mut new: BTreeMap<&CatalogKey, Value> =
+    fn changes(&self, file: &FileLayer, conflicting: &[ConflictingEntry]) -> EntryChanges {
+        let mut running_there: BTreeMap<CatalogKey, Option<&Value>> =
+            conflicting.iter().map(|entry| (entry.key(), entry.value.as_ref())).collect();
+        let mut in_file: BTreeMap<&CatalogKey, Value> =
             file.parts.by_key.iter().map(|(key, value)| (key, parse_value(value))).collect();
         let moved: BTreeMap<CatalogKey, Value> = self.moved_items().collect();
+
+        let mut changes = EntryChanges::default();
         for (key, entry) in self.entries() {
-            let running = other.remove(&key).unwrap_or(Some(&entry.value));
-            let new = new.remove(&key);
-            if new.is_some() && new.as_ref() == moved.get(&key) {
-                continue;
-            }
-            if new.is_some() || !matches!(entry.from, EntryOrigin::Edit { until: None, .. }) {
+            let running = running_there.remove(&key).unwrap_or(Some(&entry.value));
+            let new = in_file.remove(&key);
+            let changes_nothing = match &new {
+                // The file only says with `prefer` what `flip move` has done.
+                Some(new) => moved.get(&key) == Some(new),
+                // An entry that a command has added outlasts the file.
+                None => matches!(entry.from, EntryOrigin::Edit { until: None, .. }),
+            };
+            if !changes_nothing {
                 let edited = matches!(entry.from, EntryOrigin::Edit { .. });
                 changes.record(&key, running, new.as_ref(), edited);
             }
         }
-        for (key, running) in other {
-            changes.record(&key, running, new.remove(&key).as_ref(), false);
+
+        // The entries that are left in both maps do not exist on this server.
+        for (key, running) in running_there {
+            changes.record(&key, running, in_file.remove(&key).as_ref(), false);
         }
-        for (key, value) in new {
+        for (key, value) in in_file {
             changes.record(key, None, Some(&value), false);
         }
         changes
@@ -243,51 +277,6 @@ impl Listing {
             })
         })
     }
-
-    /// Returns an item as a config file has it: what `flip move` set is `prefer` there.
-    fn item_as_config(&self, system: &ListedSystem, item: &ListedItem) -> Value {
-        let value = &item.entry.value;
-        let ListedItem { home: Some(home), moved: true, .. } = item else { return value.clone() };
-        let is_ip = file::is_ip(&system.name, &system.entry.value);
-        let is_server = |name: &Value| self.servers.iter().any(|server| *name == *server.id);
-        let name = if is_ip { "ip" } else { "name" };
-        let mut settings = match value {
-            Value::Object(settings) => settings.clone(),
-            // A list may begin with the home.
-            Value::Array(list) if !is_ip || list.first().is_some_and(is_server) => return value.clone(),
-            _ => Map::from_iter([(name.to_owned(), value.clone())]),
-        };
-        if settings.get("prefer").is_none_or(Value::is_null) {
-            settings.insert("prefer".to_owned(), json!(home));
-        }
-        Value::Object(settings)
-    }
-
-    /// Returns the running config as the content of a config file, with the next `version`. `own`
-    /// has the keys of one server alone.
-    #[must_use]
-    pub fn to_file(&self, own: Map<String, Value>) -> Value {
-        let mut root = Map::from_iter([("version".to_owned(), json!(self.version + 1))]);
-        root.extend(own);
-        let mut cluster = Map::new();
-        for (name, value) in self.cluster.value.as_object().into_iter().flatten() {
-            match value {
-                Value::Object(settings) if name == "cluster" => cluster = settings.clone(),
-                _ => drop(root.insert(name.clone(), value.clone())),
-            }
-        }
-        let servers = self.servers.iter().map(|server| (server.id.clone(), server.entry.value.clone()));
-        root.insert("servers".to_owned(), Value::Object(servers.collect()));
-        let systems = self.systems.iter().map(|system| {
-            let mut value = system.entry.value.as_object().cloned().unwrap_or_default();
-            let items = system.items.iter().map(|item| self.item_as_config(system, item));
-            value.insert("data".to_owned(), items.collect());
-            (system.name.clone(), Value::Object(value))
-        });
-        cluster.insert("system".to_owned(), Value::Object(systems.collect()));
-        root.insert("cluster".to_owned(), Value::Object(cluster));
-        Value::Object(root)
-    }
 }
 
 /// Maximum number of names that a message lists.
@@ -302,12 +291,20 @@ pub(super) fn format_names(names: &[String]) -> String {
 
 impl fmt::Display for EntryChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { added, removed, changed, taken_back: edits, interface: _ } = self;
-        let kinds =
-            [("add", added), ("remove", removed), ("change", changed), ("revert runtime edits of", edits)];
-        let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
-        let kinds: Vec<_> = kinds.map(|(what, names)| format!("{what} {}", format_names(names))).collect();
-        f.write_str(&kinds.join("; "))
+        let Self { added, removed, changed, taken_back, interface: _ } = self;
+        let mut separator = "";
+        for (verb, names) in [
+            ("add", added),
+            ("remove", removed),
+            ("change", changed),
+            ("revert runtime edits of", taken_back),
+        ] {
+            if !names.is_empty() {
+                write!(f, "{separator}{verb} {}", format_names(names))?;
+                separator = "; ";
+            }
+        }
+        Ok(())
     }
 }
 
@@ -328,6 +325,7 @@ pub(crate) fn describe_changes_by_server<'c>(
             None => groups.push((text, ids.collect())),
         }
     }
+
     let groups = groups.iter().map(|(text, ids)| format!("on {}, {text}", ids.join(" and ")));
     groups.collect::<Vec<_>>().join("; and ")
 }
@@ -361,7 +359,8 @@ impl FileChange {
                 text += &format!(". The effect on {servers} is unknown; run this command on {servers}");
             }
         }
-        if self.elsewhere.iter().any(|(_, changes)| changes.as_ref().is_some_and(|it| it.interface)) {
+
+        if self.changes_on_other_servers().any(|(_, changes)| changes.interface) {
             text += &format!(" ({PER_HOST_INTERFACE_HINT})");
         }
         text
@@ -385,6 +384,7 @@ impl FileChange {
             [] => String::new(),
             names => format!("; removed: {}", format_names(names)),
         };
+
         let others = self.describe_other_servers();
         if !applies_to_all && !others.is_empty() {
             let next = self.running + 1;
@@ -401,6 +401,7 @@ impl fmt::Display for FileChange {
         let others = self.describe_other_servers();
         let remarks = self.remarks();
         let next = running + 1;
+
         if here.is_empty() && others.is_empty() {
             return write!(f, "would change nothing: the file matches the running config{remarks}");
         }
@@ -428,6 +429,8 @@ impl fmt::Display for FileChange {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Map, json};
+
     use super::*;
     use crate::catalog::{Catalog, CatalogTransaction, Edit};
 

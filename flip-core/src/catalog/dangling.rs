@@ -24,6 +24,23 @@ struct DefinedNames {
 }
 
 impl DefinedNames {
+    /// `before` are the servers that the catalog had before the request.
+    fn new(effective: &EffectiveEntries, before: &[String]) -> Self {
+        let servers: BTreeMap<_, _> =
+            effective.servers.iter().map(|(id, value)| (id.clone(), systems_of(value))).collect();
+        let systems = effective.systems.iter().map(|system| (system.name.clone(), system.value.clone()));
+        let removed_servers = before.iter().filter(|id| !servers.contains_key(*id)).cloned().collect();
+        Self { servers, systems: systems.collect(), removed_servers }
+    }
+
+    fn is_server(&self, id: &Value) -> bool {
+        id.as_str().is_some_and(|id| self.servers.contains_key(id))
+    }
+
+    fn is_system(&self, name: &Value) -> bool {
+        name.as_str().is_some_and(|name| self.systems.contains_key(name))
+    }
+
     fn takes_part(&self, id: &Value, system: &str) -> bool {
         id.as_str().and_then(|id| self.servers.get(id)).is_some_and(|systems| systems.contains(system))
     }
@@ -53,11 +70,8 @@ impl CatalogTransaction {
     ) -> Vec<CatalogKey> {
         let written: BTreeSet<CatalogKey> = self.keys().skip(start).cloned().collect();
         let effective = catalog.effective();
-        let servers: BTreeMap<_, _> =
-            effective.servers.iter().map(|(id, value)| (id.clone(), systems_of(value))).collect();
-        let systems = effective.systems.iter().map(|system| (system.name.clone(), system.value.clone()));
-        let removed_servers = before.iter().filter(|id| !servers.contains_key(*id)).cloned().collect();
-        let names = DefinedNames { servers, systems: systems.collect(), removed_servers };
+        let names = DefinedNames::new(&effective, before);
+
         let mut changed = Vec::new();
         for (key, text) in entries_with_references(&effective) {
             if written.contains(&key) && key != CatalogKey::Cluster {
@@ -88,14 +102,17 @@ fn entries_with_references(effective: &EffectiveEntries) -> Vec<(CatalogKey, Str
     }
     for system in &effective.systems {
         all.push((CatalogKey::System(system.name.clone()), system.value.to_string()));
-        let has_references = |value: &str| {
-            value.starts_with('[') || value.contains("\"prefer\"") || value.contains("\"servers\"")
-        };
-        for (name, value) in system.items.iter().filter(|(_, value)| has_references(value)) {
+        for (name, value) in system.items.iter().filter(|(_, value)| may_name_servers(value)) {
             all.push((CatalogKey::Item(system.name.clone(), name.clone()), value.to_string()));
         }
     }
     all
+}
+
+/// Returns whether an item is a group, or may have `prefer` or `servers`. It does not parse the
+/// JSON.
+fn may_name_servers(item: &str) -> bool {
+    item.starts_with('[') || item.contains("\"prefer\"") || item.contains("\"servers\"")
 }
 
 /// Removes the dangling references from one entry. Returns whether there were any.
@@ -103,9 +120,11 @@ fn clean_entry(key: &CatalogKey, value: &mut Value, names: &DefinedNames) -> boo
     match (key, value) {
         (CatalogKey::Cluster, Value::Object(settings)) => clean_settings(settings, names),
         (CatalogKey::Server(_), Value::Object(server)) => {
-            let known = |name: &Value| name.as_str().is_some_and(|name| names.systems.contains_key(name));
-            let systems = retain_references(server, "systems", known);
-            retain_references(server, "system", known) || systems
+            let mut changed = false;
+            for key in ["systems", "system"] {
+                changed |= retain_references(server, key, |name| names.is_system(name));
+            }
+            changed
         }
         (CatalogKey::System(name), Value::Object(system)) => {
             retain_references(system, "servers", |id| names.takes_part(id, name))
@@ -124,12 +143,13 @@ fn clean_entry(key: &CatalogKey, value: &mut Value, names: &DefinedNames) -> boo
 }
 
 fn clean_settings(settings: &mut Map<String, Value>, names: &DefinedNames) -> bool {
-    let known = |id: &Value| id.as_str().is_some_and(|id| names.servers.contains_key(id));
-    let mut changed = retain_references(settings, "voters", known);
+    let mut changed = retain_references(settings, "voters", |id| names.is_server(id));
     if settings.get("voters").is_some_and(|voters| voters == &Value::Array(Vec::new())) {
         settings.shift_remove("voters");
         changed = true;
     }
+
+    // The quorum must not exceed the number of voters that are left.
     let voters = match settings.get("voters").and_then(Value::as_array) {
         Some(voters) => voters.len(),
         None if names.servers.len() <= limits::MAX_ALL_VOTING_SERVERS => names.servers.len(),
@@ -150,15 +170,18 @@ fn clean_item(item: &mut Map<String, Value>, system: &str, is_ip: bool, names: &
         Some(id) => names.was_server(id),
         None => false,
     };
-    let mut changed =
-        (is_ip || is_list) && retain_references(item, "servers", |id| names.takes_part(id, system));
-    let servers = item.get("servers").cloned();
-    let allowed = |id: &Value| match &servers {
-        Some(Value::Array(ids)) if is_ip || is_list => ids.contains(id),
-        Some(only) if is_ip || is_list => only == id,
-        Some(_) | None => true,
-    };
-    changed |= retain_references(item, "prefer", |id| names.takes_part(id, system) && allowed(id));
+    let is_constraint = is_ip || is_list;
+    let mut changed = is_constraint && retain_references(item, "servers", |id| names.takes_part(id, system));
+
+    let allowed = if is_constraint { item.get("servers").cloned() } else { None };
+    changed |= retain_references(item, "prefer", |id| {
+        let is_allowed = match &allowed {
+            Some(Value::Array(ids)) => ids.contains(id),
+            Some(only) => only == id,
+            None => true,
+        };
+        is_allowed && names.takes_part(id, system)
+    });
     if item.get("prefer").is_some_and(|prefer| prefer == &Value::Array(Vec::new())) {
         item.shift_remove("prefer");
     }

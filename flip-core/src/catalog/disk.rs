@@ -44,10 +44,13 @@ pub fn frame(file: Option<&FileLayer>, catalog: &Catalog, entries: Vec<CatalogEn
     let floor = catalog.floor();
     let complete = catalog.is_complete();
     let new_page = |file, entries| DiskPage { file, floor, complete, entries };
+
     let mut content = Vec::new();
     let file = file.map(|file| (file.version, file.text.to_string()));
     encode_page(&new_page(file, Vec::new()), &mut content);
-    let (mut page, mut size) = (Vec::new(), 0);
+
+    let mut page = Vec::new();
+    let mut size = 0;
     for entry in entries {
         size += size_of_entry(&entry);
         page.push(entry);
@@ -59,6 +62,7 @@ pub fn frame(file: Option<&FileLayer>, catalog: &Catalog, entries: Vec<CatalogEn
     if !page.is_empty() {
         encode_page(&new_page(None, page), &mut content);
     }
+
     with_frame_header(&content)
 }
 
@@ -109,18 +113,16 @@ pub fn read(bytes: &[u8]) -> Result<(Catalog, bool), CorruptFile> {
 /// Reads one frame. Returns none if it is the last one and incomplete.
 fn read_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Option<&'b [u8]>, CorruptFile> {
     let Some((head, rest)) = bytes.split_at_checked(FRAME_HEADER_LEN) else { return Ok(None) };
-    // After an interrupted write, a file system has the beginning of the data, and maybe zeros
-    // after it.
-    let torn_if_zeros =
-        |rest: &[u8]| if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err(CorruptFile) };
     if frame_checksum(&head[..20])[..4] != head[20..] {
         return torn_if_zeros(rest);
     }
+
     let len = u32::from_be_bytes(std::array::from_fn(|at| head[at])) as usize;
     let Some((content, after)) = rest.split_at_checked(len) else { return Ok(None) };
     if frame_checksum(content) != head[4..20] {
         return torn_if_zeros(after);
     }
+
     let mut pages = content;
     while let Some((len, rest)) = pages.split_at_checked(4) {
         let len = u32::from_be_bytes(std::array::from_fn(|at| len[at])) as usize;
@@ -131,17 +133,25 @@ fn read_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Option<&'b [
     if pages.is_empty() { Ok(Some(after)) } else { Err(CorruptFile) }
 }
 
+/// Tells a torn frame from a damaged one by the bytes that follow it. After an interrupted write, a
+/// file system has the beginning of the data, and maybe zeros after it.
+fn torn_if_zeros(rest: &[u8]) -> Result<Option<&[u8]>, CorruptFile> {
+    if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err(CorruptFile) }
+}
+
 fn apply_page(page: DiskPage, catalog: &mut Catalog) -> Result<(), CorruptFile> {
     if let Some((version, text)) = page.file {
         catalog.set_file(FileLayer::from_text(version, &text).ok_or(CorruptFile)?);
     }
     catalog.raise_floor(page.floor);
     catalog.set_complete(page.complete);
+
     for entry in page.entries {
         if !Catalog::is_sound(&entry) {
             return Err(CorruptFile);
         }
-        catalog.merge_from_snapshot(entry.0, entry.1);
+        let (key, record) = entry;
+        catalog.merge_from_snapshot(key, record);
     }
     Ok(())
 }

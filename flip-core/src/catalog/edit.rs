@@ -159,16 +159,13 @@ impl Edit {
         let mut found = BTreeSet::new();
         match self {
             Self::SetServer { id, value: change, .. } | Self::ChangeServer { id, change } if id == me => {
-                change.values().for_each(|value| find_interfaces(value, &mut found));
+                find_interfaces_below(change, &mut found);
             }
             Self::SetSystem { value: change, .. } | Self::ChangeSystem { change, .. } => {
-                change.values().for_each(|value| find_interfaces(value, &mut found));
+                find_interfaces_below(change, &mut found);
             }
             Self::SetItem { value, .. } => find_interfaces(value, &mut found),
-            Self::ChangeItem { change, .. } => {
-                found.extend(change.get("interface").and_then(Value::as_str));
-                change.values().for_each(|value| find_interfaces(value, &mut found));
-            }
+            Self::ChangeItem { change, .. } => find_interfaces_in(change, &mut found),
             _ => {}
         }
         found.remove(AUTO);
@@ -180,15 +177,33 @@ impl Edit {
 fn find_interfaces<'v>(value: &'v Value, found: &mut BTreeSet<&'v str>) {
     match value {
         Value::String(text) => {
-            let place = text.split_once('@').filter(|(address, _)| parse_vip(address).is_ok());
-            found.extend(place.map(|(_, interface)| interface));
+            if let Some((address, interface)) = text.split_once('@')
+                && parse_vip(address).is_ok()
+            {
+                found.insert(interface);
+            }
         }
-        Value::Array(values) => values.iter().for_each(|value| find_interfaces(value, found)),
-        Value::Object(keys) => {
-            found.extend(keys.get("interface").and_then(Value::as_str));
-            keys.values().for_each(|value| find_interfaces(value, found));
+        Value::Array(values) => {
+            for value in values {
+                find_interfaces(value, found);
+            }
         }
+        Value::Object(keys) => find_interfaces_in(keys, found),
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Collects the interfaces of an object, with that of its own key `interface`.
+fn find_interfaces_in<'v>(keys: &'v Map<String, Value>, found: &mut BTreeSet<&'v str>) {
+    if let Some(Value::String(interface)) = keys.get("interface") {
+        found.insert(interface);
+    }
+    find_interfaces_below(keys, found);
+}
+
+fn find_interfaces_below<'v>(keys: &'v Map<String, Value>, found: &mut BTreeSet<&'v str>) {
+    for value in keys.values() {
+        find_interfaces(value, found);
     }
 }
 

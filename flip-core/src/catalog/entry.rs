@@ -1,5 +1,6 @@
-//! The entries of a catalog. An entry is a key (a server, a system, an item, …) and a record: the key's
-//! value with a Lamport stamp. If two servers write the same key, the record with the later stamp wins.
+//! The entries of a catalog. An entry is a key (a server, a system, an item, …) and a record: the
+//! key's value with a Lamport stamp. If two servers write the same key, the record with the later
+//! stamp wins.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,8 +27,8 @@ pub enum CatalogKey {
     Home(String, String),
 }
 
-/// The key of a server, a system, an item or the cluster's settings, as notes have it in JSON: the name
-/// of a system, and that of its item or else of a server.
+/// The key of a server, a system, an item or the cluster's settings, as notes have it in JSON: the
+/// name of a system, and that of its item or else of a server.
 #[derive(Clone, Deserialize, Serialize)]
 pub(super) struct EntryName(Option<String>, Option<String>);
 
@@ -104,7 +105,9 @@ impl<'k> HomeKey<'k> {
     fn decode(system: &'k str, name: &'k str) -> Self {
         if system.is_empty() && name == Self::FREEZE_NAME {
             Self::Freeze
-        } else if let ("", Some(note)) = (system, name.strip_prefix(Self::NOTE_PREFIX)) {
+        } else if system.is_empty()
+            && let Some(note) = name.strip_prefix(Self::NOTE_PREFIX)
+        {
             Self::Note(note)
         } else if let Some(item) = name.strip_suffix(Self::STAY_SUFFIX) {
             Self::Stay { system, item }

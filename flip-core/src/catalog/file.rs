@@ -1,6 +1,6 @@
-//! Splits a config file into two parts. The [`FileLayer`] has the settings of the whole cluster: it is
-//! the base layer of the catalog, and is replicated to all servers. [`LocalSettings`] apply only to the
-//! server that read the file, and never leave it.
+//! Splits a config file into two parts. The [`FileLayer`] has the settings of the whole cluster: it
+//! is the base layer of the catalog, and is replicated to all servers. [`LocalSettings`] apply only
+//! to the server that read the file, and never leave it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -217,8 +217,11 @@ impl LocalSettings {
     /// start.
     pub(crate) fn pending_restart(&self) -> Vec<&'static str> {
         let Some(at_start) = &self.keys_at_start else { return Vec::new() };
-        let differs = |name: &&str| self.top_level_keys.get(*name) != at_start.get(*name);
-        LOCAL_KEYS.iter().copied().filter(differs).collect()
+        LOCAL_KEYS
+            .iter()
+            .copied()
+            .filter(|name| self.top_level_keys.get(*name) != at_start.get(*name))
+            .collect()
     }
 
     /// Returns the end of an answer that names those keys; empty if there are none.
@@ -249,6 +252,7 @@ impl LocalSettings {
         } else {
             config::load_with_key(source, &overrides, &self.key)?;
         }
+
         let (file, mut local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
         local.keys_at_start = Some(self.keys_at_start.as_ref().unwrap_or(&self.top_level_keys).clone());
         local.address_change = self.address_change;
@@ -272,6 +276,7 @@ pub fn open(
 fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) -> (FileLayer, LocalSettings) {
     let mut local = LocalSettings::alone(id, key).with_scripts(scripts);
     let Some(Value::Object(mut root)) = config::to_json(text) else { return (FileLayer::default(), local) };
+
     local.merges = config::ReloadMode::of(&root) == config::ReloadMode::Merge;
     let version = root.remove("version").and_then(|version| version.as_u64()).unwrap_or_default();
     for name in LOCAL_KEYS.iter().copied() {
@@ -281,6 +286,7 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
             local.top_level_keys.insert(name.to_owned(), value);
         }
     }
+
     // This key is valid only in the file of a server that joins.
     if root.contains_key(config::BIND) {
         local.joins = true;
@@ -288,6 +294,7 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
         local.bootstrap = BootstrapSettings::of(root);
         return (FileLayer::default(), local);
     }
+
     let own = root.get("servers").and_then(|servers| servers.get(id));
     local.interface = own.and_then(|own| own.get("config")?.get("interface")).cloned();
     let file = FileLayer::new(version, &Value::Object(root)).unwrap_or_default();
@@ -310,10 +317,12 @@ impl FileLayer {
         if text.len() > limits::MAX_CATALOG_FILE_LEN {
             return None;
         }
+
         let root: Value = serde_json::from_str(text).ok()?;
         if canonical_json(&root) != text {
             return None;
         }
+
         let parts = split_into_parts(&root, true)?;
         let hash = hash_without_interfaces(version, root);
         Some(Self { version, hash, text: text.into(), parts: Arc::new(parts) })
@@ -343,11 +352,14 @@ impl FileLayer {
 
         let Ok(root) = serde_json::from_str::<Value>(&self.text) else { return Vec::new() };
         let systems = ["system", "systems"].iter().filter_map(|key| root["cluster"][key].as_object());
-        let items = systems.flatten().flat_map(|(name, system)| {
+        let mut items = Vec::new();
+        for (name, system) in systems.flatten() {
             let data = system["data"].as_array().into_iter().flatten();
-            data.filter(|item| is_global(item)).map(|item| (name.clone(), item.clone()))
-        });
-        items.collect()
+            for item in data.filter(|item| is_global(item)) {
+                items.push((name.clone(), item.clone()));
+            }
+        }
+        items
     }
 
     /// Returns whether there is no file.
@@ -361,7 +373,8 @@ impl FileLayer {
         self.parts.by_key.get(key).cloned()
     }
 
-    /// Returns the keys of all entries: the cluster's settings, the servers, and each system before its items.
+    /// Returns the keys of all entries: the cluster's settings, the servers, and each system before
+    /// its items.
     pub(super) fn keys_in_order(&self) -> impl Iterator<Item = CatalogKey> {
         let servers = self.parts.servers.iter().map(|(id, _)| CatalogKey::Server(id.clone()));
         let systems = self.parts.systems.iter().flat_map(|system| {
@@ -400,7 +413,9 @@ pub(super) fn drop_interface(server: &mut Value) {
 /// Hashes a file without its interfaces, because each server's file has its own.
 fn hash_without_interfaces(version: u64, mut root: Value) -> u64 {
     if let Some(Value::Object(servers)) = root.get_mut("servers") {
-        servers.values_mut().for_each(drop_interface);
+        for server in servers.values_mut() {
+            drop_interface(server);
+        }
     }
     let mut hasher = blake3::Hasher::new_derive_key("flip catalog file v1");
     finalize_u64(hasher.update(&version.to_be_bytes()).update(canonical_json(&root).as_bytes()))
@@ -413,18 +428,21 @@ fn split_into_parts(root: &Value, federated: bool) -> Option<FileParts> {
     if let Some(Value::Object(listed)) = root.remove("servers") {
         servers.extend(listed.into_iter().map(|(id, value)| (id, canonical_json(&value).into())));
     }
+
     let mut systems = Vec::new();
     let mut omits_global_script_items = false;
     if let Some(Value::Object(cluster)) = root.get_mut("cluster") {
         let listed = cluster.remove("system").or_else(|| cluster.remove("systems"));
         if let Some(Value::Object(listed)) = listed {
             for (name, value) in &listed {
-                let (system, scripts) = split_system(name, value, federated);
+                let (system, omits_items) = split_system(name, value, federated);
                 systems.push(system);
-                omits_global_script_items |= scripts;
+                omits_global_script_items |= omits_items;
             }
         }
     }
+
+    // The rest of the file is the cluster's settings.
     let cluster: Arc<str> = canonical_json(&Value::Object(root)).into();
     let mut by_key = BTreeMap::from([(CatalogKey::Cluster, cluster)]);
     for (id, value) in &servers {
@@ -448,6 +466,7 @@ fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem,
     let mut value = value.clone();
     let data = value.as_object_mut().and_then(|system| system.shift_remove("data"));
     let is_ip = is_ip(name, &value);
+
     let mut items: Vec<(String, Arc<str>)> = Vec::new();
     let mut names = BTreeSet::new();
     let mut omits_global_script_items = false;
@@ -464,6 +483,7 @@ fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem,
             items.push((item_name, canonical_json(item).into()));
         }
     }
+
     let value = canonical_json(&value).into();
     (FileLayerSystem { name: name.to_owned(), value, items }, omits_global_script_items)
 }

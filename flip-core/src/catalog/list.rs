@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::change::allowed_servers;
+use super::compose::{EffectiveEntries, EffectiveSystem};
 use super::dangling::systems_of;
 use super::entry::CatalogKey;
 use super::file::parse_value;
@@ -138,61 +139,85 @@ impl Catalog {
     #[must_use]
     pub fn list(&self) -> Listing {
         let effective = self.effective();
-        let ids = || effective.servers.iter().map(|(id, _)| id.as_str());
-        let writers: Vec<(u16, &str)> =
-            ShortId::of_all(ids()).into_iter().map(|short| short.0).zip(ids()).collect();
-        let name = |writer: u16| {
-            let known = writers.iter().find(|(short, _)| *short == writer);
-            known.map_or_else(|| format!("{writer:04x}"), |(_, id)| (*id).to_owned())
-        };
-        let entry = |key: &CatalogKey, value: &str| ListedValue {
-            value: parse_value(value),
-            from: match self.active(key) {
-                Some(record) if record.value.is_some() => EntryOrigin::Edit {
-                    count: record.stamp.count,
-                    by: name(self.last_writer(key, record)),
-                    until: record.bound,
-                },
-                Some(_) | None => EntryOrigin::File(self.file().version),
-            },
-        };
-        // A home counts only where the item may be.
-        let is_chosen = |system: &str, item: &str, home: &str| {
-            let server = self.value(&CatalogKey::Server(home.to_owned()));
-            self.value(&CatalogKey::chosen(system, item)).is_some_and(|id| *id == *home)
-                && server.is_some_and(|server| systems_of(&server).contains(system))
-                && allowed_servers(self, system, item).is_none_or(|ids| ids.iter().any(|id| id == home))
-        };
+        let ids: Vec<&str> = effective.servers.iter().map(|(id, _)| id.as_str()).collect();
+        let short_ids = ShortId::of_all(ids.iter().copied());
+        let lister = Lister { catalog: self, effective: &effective, ids, short_ids };
+
         let servers = effective.servers.iter().map(|(id, value)| ListedServer {
             id: id.clone(),
-            entry: entry(&CatalogKey::Server(id.clone()), value),
-        });
-        let item = |system: &str, item: &str, value: &str| {
-            let home = effective.homes.get(&(system.to_owned(), item.to_owned()));
-            ListedItem {
-                name: item.to_owned(),
-                entry: entry(&CatalogKey::Item(system.to_owned(), item.to_owned()), value),
-                home: home.map(ToString::to_string),
-                moved: home.is_some_and(|home| is_chosen(system, item, home)),
-            }
-        };
-        let systems = effective.systems.iter().map(|system| ListedSystem {
-            name: system.name.clone(),
-            entry: entry(&CatalogKey::System(system.name.clone()), &system.value),
-            items: system.items.iter().map(|(name, value)| item(&system.name, name, value)).collect(),
+            entry: lister.value(&CatalogKey::Server(id.clone()), value),
         });
         Listing {
             version: self.file().version,
             hash: (!self.file().is_empty()).then(|| format!("{:016x}", self.file().hash)),
-            cluster: entry(&CatalogKey::Cluster, &effective.cluster),
+            cluster: lister.value(&CatalogKey::Cluster, &effective.cluster),
             servers: servers.collect(),
-            systems: systems.collect(),
-            others: self.list_conflicting_files(|server| {
-                match ids().find(|id| ServerHash::of(id) == server) {
-                    Some(id) => id.to_owned(),
-                    None => format!("{:?}", server.first_short_id()),
-                }
-            }),
+            systems: effective.systems.iter().map(|system| lister.system(system)).collect(),
+            others: self.list_conflicting_files(|server| lister.server_name(server)),
+        }
+    }
+}
+
+/// Builds the parts of a [`Listing`].
+struct Lister<'a> {
+    catalog: &'a Catalog,
+    effective: &'a EffectiveEntries,
+    /// The ids of the servers, and their short ids in the same order.
+    ids: Vec<&'a str>,
+    short_ids: Vec<ShortId>,
+}
+
+impl Lister<'_> {
+    fn system(&self, system: &EffectiveSystem) -> ListedSystem {
+        ListedSystem {
+            name: system.name.clone(),
+            entry: self.value(&CatalogKey::System(system.name.clone()), &system.value),
+            items: system.items.iter().map(|(name, value)| self.item(&system.name, name, value)).collect(),
+        }
+    }
+
+    fn item(&self, system: &str, item: &str, value: &str) -> ListedItem {
+        let home = self.effective.homes.get(&(system.to_owned(), item.to_owned()));
+        ListedItem {
+            name: item.to_owned(),
+            entry: self.value(&CatalogKey::Item(system.to_owned(), item.to_owned()), value),
+            home: home.map(ToString::to_string),
+            moved: home.is_some_and(|home| self.was_moved_to(system, item, home)),
+        }
+    }
+
+    /// Returns whether an operator has chosen this home. That counts only where the item may be.
+    fn was_moved_to(&self, system: &str, item: &str, home: &str) -> bool {
+        let server = self.catalog.value(&CatalogKey::Server(home.to_owned()));
+        self.catalog.is_chosen_home(system, item, home)
+            && server.is_some_and(|server| systems_of(&server).contains(system))
+            && allowed_servers(self.catalog, system, item).is_none_or(|ids| ids.iter().any(|id| id == home))
+    }
+
+    fn value(&self, key: &CatalogKey, value: &str) -> ListedValue {
+        let from = match self.catalog.active(key) {
+            Some(record) if record.value.is_some() => EntryOrigin::Edit {
+                count: record.stamp.count,
+                by: self.writer_name(self.catalog.last_writer(key, record)),
+                until: record.bound,
+            },
+            Some(_) | None => EntryOrigin::File(self.catalog.file().version),
+        };
+        ListedValue { value: parse_value(value), from }
+    }
+
+    /// Returns the id of the writer in a stamp, or its short id if no server has that now.
+    fn writer_name(&self, writer: u16) -> String {
+        match self.short_ids.iter().position(|short| short.0 == writer) {
+            Some(at) => self.ids[at].to_owned(),
+            None => format!("{writer:04x}"),
+        }
+    }
+
+    fn server_name(&self, server: ServerHash) -> String {
+        match self.ids.iter().find(|id| ServerHash::of(id) == server) {
+            Some(id) => (*id).to_owned(),
+            None => format!("{:?}", server.first_short_id()),
         }
     }
 }

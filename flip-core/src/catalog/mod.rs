@@ -13,11 +13,11 @@
 //! `version`. The highest version is in effect everywhere. Above it are **records**, one for each
 //! key that an edit changed. The last writer wins, by a stamp. A record that changes or hides an
 //! entry of the file is bound to the file's version and expires with it. A record of an entry that
-//! an edit added stays until an edit removes it. Concurrent changes of different settings of one entry
-//! are merged (`patches`).
+//! an edit added stays until an edit removes it. Concurrent changes of different settings of one
+//! entry are merged (`patches`).
 //!
-//! With `"reload": "merge"`, the file layer stays the cluster's first file, and later files become records
-//! (`merge`).
+//! With `"reload": "merge"`, the file layer stays the cluster's first file, and later files become
+//! records (`merge`).
 
 pub(crate) mod balance;
 mod bootstrap;
@@ -31,6 +31,7 @@ mod dangling;
 pub mod disk;
 mod edit;
 mod entry;
+mod export;
 mod file;
 mod forgotten;
 #[doc(hidden)]

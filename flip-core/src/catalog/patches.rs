@@ -1,15 +1,17 @@
 //! Merges concurrent changes of different keys of one entry.
 //!
-//! An entry is one record, and the last writer wins. So a merge patch also writes the entry's *patch log*:
-//! a note with the same stamp, which lists the latest change of each key since the entry was last
-//! replaced. A server that sees two logs of one entry adds the loser's changes to the winner, and applies
-//! the result to the entry. Older releases store and replicate both as ordinary records.
+//! An entry is one record, and the last writer wins. So a merge patch also writes the entry's
+//! *patch log*: a note with the same stamp, which lists the latest change of each key since the
+//! entry was last replaced. A server that sees two logs of one entry adds the loser's changes to
+//! the winner, and applies the result to the entry. Older releases store and replicate both as
+//! ordinary records.
 //!
-//! - A merged record gets the *successor* of the winner's stamp. Whatever beats the winner beats it too,
-//!   so a merge undoes no removal, replacement or edit of an older release, whenever that arrives.
+//! - A merged record gets the *successor* of the winner's stamp. Whatever beats the winner beats it
+//!   too, so a merge undoes no removal, replacement or edit of an older release, whenever that
+//!   arrives.
 //! - A log applies only to the record that was written with it, and expires with the same file.
-//! - Each merge adds a change to the winner, so merging ends. Equal inputs give equal records on all
-//!   servers.
+//! - Each merge adds a change to the winner, so merging ends. Equal inputs give equal records on
+//!   all servers.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -56,16 +58,30 @@ struct KeyChange {
 impl KeyChange {
     fn supersedes(&self, other: &Self) -> bool {
         // In a merge patch, an empty object keeps what is below it.
-        let replaces = !self.value.is_object() || self.path == other.path && other.value.is_object();
+        let replaces = !self.value.is_object() || (self.path == other.path && other.value.is_object());
         self.stamp > other.stamp && other.path.starts_with(&self.path) && replaces
+    }
+
+    /// Returns the merge patch that makes only this change.
+    fn to_patch(&self) -> Value {
+        let mut patch = self.value.clone();
+        for name in self.path.iter().rev() {
+            patch = Value::Object(Map::from_iter([(name.clone(), patch)]));
+        }
+        patch
     }
 }
 
 impl PatchLog {
     /// Reads a record; none if it is not a patch log.
     fn parse(key: &CatalogKey, record: &CatalogRecord) -> Option<Self> {
-        let text = record.value.as_ref().filter(|_| key.is_patch_log())?;
-        serde_json::from_str(text).ok().filter(|log: &Self| log.entry().patch_log().as_ref() == Some(key))
+        if !key.is_patch_log() {
+            return None;
+        }
+
+        let log: Self = serde_json::from_str(record.value.as_ref()?).ok()?;
+        let belongs_to_key = log.entry().patch_log().as_ref() == Some(key);
+        belongs_to_key.then_some(log)
     }
 
     fn entry(&self) -> CatalogKey {
@@ -77,7 +93,9 @@ impl PatchLog {
             let path = [path, std::slice::from_ref(name)].concat();
             match value {
                 Value::Object(inner) if !inner.is_empty() => self.add_patch(&path, inner, stamp),
-                _ => drop(self.add(KeyChange { stamp, path, value: value.clone() })),
+                _ => {
+                    self.add(KeyChange { stamp, path, value: value.clone() });
+                }
             }
         }
     }
@@ -87,6 +105,7 @@ impl PatchLog {
         if new.stamp <= self.base || self.changes.iter().any(|old| *old == new || old.supersedes(&new)) {
             return false;
         }
+
         self.changes.retain(|old| !new.supersedes(old));
         self.changes.insert(self.changes.partition_point(|old| old.stamp <= new.stamp), new);
         true
@@ -97,19 +116,26 @@ impl PatchLog {
     }
 
     fn apply_to(&self, value: &Value) -> Value {
-        self.changes.iter().fold(value.clone(), |value, change| {
-            let nest = |inner, name: &String| Value::Object(Map::from_iter([(name.clone(), inner)]));
-            match change.path.iter().rev().fold(change.value.clone(), nest) {
-                Value::Object(patch) => apply_merge_patch(value, &patch),
-                _ => value,
+        let mut value = value.clone();
+        for change in &self.changes {
+            if let Value::Object(patch) = change.to_patch() {
+                value = apply_merge_patch(value, &patch);
             }
-        })
+        }
+        value
     }
 
     /// Returns the log as JSON; none if it is too long for a record.
     fn encode(&self) -> Option<String> {
         serde_json::to_string(self).ok().filter(|text| text.len() <= MAX_CATALOG_ENTRY_LEN)
     }
+}
+
+/// Another patch log of an entry, which may have lost against the stored one.
+struct RivalLog {
+    log: PatchLog,
+    /// As [`CatalogRecord::bound`] of its note.
+    bound: Option<u64>,
 }
 
 impl CatalogKey {
@@ -127,11 +153,16 @@ impl CatalogKey {
 impl Catalog {
     /// Returns the log that belongs to the present record of an entry, and the entry's value.
     fn current_log(&self, key: &CatalogKey) -> Option<(PatchLog, Value)> {
-        let (entry, log_key) = (self.get(key)?, key.patch_log()?);
+        let entry = self.get(key)?;
+        let log_key = key.patch_log()?;
         let note = self.get(&log_key).filter(|note| note.bound == entry.bound)?;
         let log = PatchLog::parse(&log_key, note)?;
+
         let belongs = (log.last_stamp()?..=pair(note.stamp)).contains(&pair(entry.stamp));
-        belongs.then_some((log, parse_value(entry.value.as_ref()?)))
+        if !belongs {
+            return None;
+        }
+        Some((log, parse_value(entry.value.as_ref()?)))
     }
 
     /// Returns the short id of the server that made the last edit of an entry.
@@ -140,18 +171,65 @@ impl Catalog {
         last.map_or(record.stamp.writer, |(_, writer)| writer)
     }
 
-    /// Returns whether the patch that made an entry of a push survives its merge into the record here.
+    /// Returns whether the patch that made an entry of a push survives its merge into the record
+    /// here.
     pub(crate) fn can_merge_patch(&self, (key, record): &CatalogEntry, push: &[CatalogEntry]) -> bool {
         let Some((own, _)) = self.current_log(key) else { return false };
         let log_key = key.patch_log();
         let note = push.iter().find(|(key, _)| Some(key) == log_key.as_ref());
         let Some(theirs) = note.and_then(|(key, note)| PatchLog::parse(key, note)) else { return false };
-        let is_overwritten = |change: &KeyChange| {
+        if theirs.base != own.base || self.get(key).is_none_or(|known| known.bound != record.bound) {
+            return false;
+        }
+
+        let mut patch = theirs.changes.iter().filter(|change| change.stamp == pair(record.stamp));
+        let is_overwritten = patch.any(|change| {
             own.changes.iter().any(|later| later.supersedes(change) && later.value != change.value)
-        };
-        theirs.base == own.base
-            && self.get(key).is_some_and(|known| known.bound == record.bound)
-            && !theirs.changes.iter().filter(|change| change.stamp == pair(record.stamp)).any(is_overwritten)
+        });
+        !is_overwritten
+    }
+
+    /// Returns the JSON of an entry's patch log with one more patch; none if the patch is empty, or
+    /// too long even for a new log.
+    fn log_with_patch(&self, key: &CatalogKey, patch: &Map<String, Value>, stamp: Stamp) -> Option<String> {
+        if patch.is_empty() {
+            return None;
+        }
+
+        // A log whose merge was rejected has changes that the entry lacks. It is not continued.
+        let active = self.active(key).filter(|record| record.value.is_some());
+        if active.is_some()
+            && let Some((mut log, value)) = self.current_log(key)
+            && log.apply_to(&value) == value
+        {
+            log.add_patch(&[], patch, stamp);
+            if let Some(text) = log.encode() {
+                return Some(text);
+            }
+        }
+
+        let base = active.map(|record| pair(record.stamp)).unwrap_or_default();
+        let mut log = PatchLog { entry: EntryName::of(key), base, changes: Vec::new() };
+        log.add_patch(&[], patch, stamp);
+        log.encode()
+    }
+
+    /// Returns the JSON of an entry after the changes of a log; none if the entry stays as it is,
+    /// would get another name, or would be too long.
+    fn merged_value(&self, key: &CatalogKey, log: &PatchLog) -> Option<String> {
+        let (_, value) = self.current_log(key)?;
+        let merged = log.apply_to(&value);
+        if merged == value {
+            return None;
+        }
+        if let CatalogKey::Item(system, _) = key
+            && item_key(self, system, &merged).is_ok_and(|new| new != *key)
+        {
+            return None;
+        }
+
+        let text = canonical_json(&merged);
+        (text.len() <= MAX_CATALOG_ENTRY_LEN).then_some(text)
     }
 }
 
@@ -165,31 +243,25 @@ impl CatalogTransaction {
         patch: &Map<String, Value>,
         stamp: LamportStamp,
     ) {
-        // Otherwise only the list of voters changes in the cluster's settings, and a log would be of no use.
+        // Unless files are merged, only the list of voters changes in the cluster's settings, and a
+        // log would be of no use.
         if key == CatalogKey::Cluster && !catalog.merges_files() {
             return self.set(catalog, key, text.into(), stamp);
         }
 
-        let entry = EntryName::of(&key);
-        let active = catalog.active(&key).filter(|record| record.value.is_some());
-        let base = active.map(|record| pair(record.stamp)).unwrap_or_default();
-        // A log whose merge was rejected has changes that the entry lacks. It is not continued.
-        let current = active.and_then(|_| catalog.current_log(&key));
-        let current = current.filter(|(log, value)| log.apply_to(value) == *value).map(|(log, _)| log);
-        let mut logs = current.into_iter().chain([PatchLog { entry, base, changes: Vec::new() }]);
-        let log = logs.find_map(|mut log| {
-            log.add_patch(&[], patch, pair(stamp));
-            log.encode().filter(|_| !patch.is_empty())
-        });
+        let log = catalog.log_with_patch(&key, patch, pair(stamp));
         self.set(catalog, key.clone(), text.into(), stamp);
-        if let (Some(log), Some(log_key), Some(entry)) = (log, key.patch_log(), catalog.get(&key)) {
+        if let Some(log) = log
+            && let Some(log_key) = key.patch_log()
+            && let Some(entry) = catalog.get(&key)
+        {
             let note = CatalogRecord { value: Some(log.into()), stamp, born: stamp, bound: entry.bound };
             self.put(catalog, log_key, note);
         }
     }
 
-    /// Merges the records of other servers, and the keys that they changed concurrently. Keys that are
-    /// valid only one at a time are not merged, so the last writer wins.
+    /// Merges the records of other servers, and the keys that they changed concurrently. Keys that
+    /// are valid only one at a time are not merged, so the last writer wins.
     pub(crate) fn merge_all(
         &mut self,
         catalog: &mut Catalog,
@@ -199,28 +271,36 @@ impl CatalogTransaction {
         // Each entry that may need a merge, with a log that may have lost.
         let mut candidates = Vec::new();
         for (key, record) in entries {
-            let known = key.is_patch_log().then(|| catalog.get(key).cloned()).flatten();
-            for note in known.iter().chain([record]) {
-                candidates
-                    .extend(PatchLog::parse(key, note).map(|log| (log.entry(), Some((log, note.bound)))));
+            if key.is_patch_log() {
+                // Either of the two may lose in the merge below.
+                for note in catalog.get(key).into_iter().chain([record]) {
+                    if let Some(log) = PatchLog::parse(key, note) {
+                        candidates.push((log.entry(), Some(RivalLog { log, bound: note.bound })));
+                    }
+                }
             }
+
             // The log may have come on an earlier page of a pull.
             if self.merge(catalog, key, record) && !matches!(key, CatalogKey::Home(..)) {
                 candidates.push((key.clone(), None));
             }
         }
+
         let start = self.len();
-        for (key, other) in &candidates {
-            self.merge_log(catalog, key, other.as_ref());
+        for (key, rival) in &candidates {
+            self.merge_log(catalog, key, rival.as_ref());
         }
         if self.len() == start || is_valid(catalog, self) {
             return;
         }
+
+        // Some merge makes the config invalid, so each one is tried alone. If the config is invalid
+        // even without them, none is to blame.
         self.rollback_to(catalog, start);
         let was_valid = is_valid(catalog, self);
-        for (key, other) in &candidates {
+        for (key, rival) in &candidates {
             let start = self.len();
-            self.merge_log(catalog, key, other.as_ref());
+            self.merge_log(catalog, key, rival.as_ref());
             if was_valid && self.len() > start && !is_valid(catalog, self) {
                 self.rollback_to(catalog, start);
             }
@@ -228,42 +308,44 @@ impl CatalogTransaction {
     }
 
     /// Adds the changes of another log to that of an entry, and applies the result to the entry.
-    fn merge_log(
-        &mut self,
-        catalog: &mut Catalog,
-        key: &CatalogKey,
-        other: Option<&(PatchLog, Option<u64>)>,
-    ) -> Option<()> {
-        let log_key = key.patch_log()?;
-        let note = catalog.get(&log_key)?.clone();
-        let (mut log, entry) = (PatchLog::parse(&log_key, &note)?, catalog.get(key).cloned());
-        if let Some(later) = entry.as_ref().filter(|entry| entry.stamp > note.stamp && entry.value.is_none())
+    fn merge_log(&mut self, catalog: &mut Catalog, key: &CatalogKey, rival: Option<&RivalLog>) {
+        let Some(log_key) = key.patch_log() else { return };
+        let Some(note) = catalog.get(&log_key).cloned() else { return };
+        let Some(mut log) = PatchLog::parse(&log_key, &note) else { return };
+        let entry = catalog.get(key).cloned();
+
+        if let Some(tombstone) = &entry
+            && tombstone.value.is_none()
+            && tombstone.stamp > note.stamp
         {
             // The server that removed the entry did not know this log, or runs an older release.
-            if note.bound.is_none() && later.stamp.count > catalog.floor() {
-                self.remove(catalog, log_key, later.stamp);
+            if note.bound.is_none() && tombstone.stamp.count > catalog.floor() {
+                self.remove(catalog, log_key, tombstone.stamp);
             }
-            return None;
+            return;
         }
+
         let mut has_grown = false;
-        if let Some((other, _)) = other.filter(|(_, bound)| *bound == note.bound) {
-            for change in other.changes.iter().filter(|change| change.stamp <= pair(note.stamp)) {
+        if let Some(rival) = rival
+            && rival.bound == note.bound
+        {
+            for change in rival.log.changes.iter().filter(|change| change.stamp <= pair(note.stamp)) {
                 has_grown |= log.add(change.clone());
             }
         }
-        let merged = catalog.current_log(key).and_then(|(_, value)| {
-            let merged = Some(log.apply_to(&value)).filter(|merged| *merged != value)?;
-            let is_renamed = matches!(key, CatalogKey::Item(system, _)
-                if item_key(catalog, system, &merged).is_ok_and(|new| new != *key));
-            Some(canonical_json(&merged)).filter(|text| !is_renamed && text.len() <= MAX_CATALOG_ENTRY_LEN)
-        });
+        let merged = catalog.merged_value(key, &log);
         let is_expired = note.bound.is_some_and(|version| version < catalog.file().version);
-        if is_expired || !has_grown && merged.is_none() {
-            return None;
+        if is_expired || (!has_grown && merged.is_none()) {
+            return;
         }
+
+        let Some(log_text) = log.encode() else { return };
         let stamp = successor(note.stamp);
-        self.put(catalog, log_key, CatalogRecord { value: Some(log.encode()?.into()), stamp, ..note });
-        self.put(catalog, key.clone(), CatalogRecord { value: Some(merged?.into()), stamp, ..entry? });
-        Some(())
+        self.put(catalog, log_key, CatalogRecord { value: Some(log_text.into()), stamp, ..note });
+        if let Some(merged) = merged
+            && let Some(entry) = entry
+        {
+            self.put(catalog, key.clone(), CatalogRecord { value: Some(merged.into()), stamp, ..entry });
+        }
     }
 }

@@ -1,29 +1,29 @@
-//! Loads the many items of a program's system from one of them, because they differ only in their names.
+//! Loads the many items of a program's system from one of them, because they differ only in their
+//! names.
 //!
-//! The result is that of a full load. Whenever that is not certain there is none, so all messages come from a
-//! full load.
+//! The result is that of a full load. Whenever that is not certain there is none, so all messages
+//! come from a full load.
 
-use super::compose::{EffectiveEntries, EffectiveSystem, EntryWarning};
+use super::compose::{EffectiveEntries, EffectiveSystem, LoadedEntries};
 use super::entry::CatalogKey;
 use crate::base::id::ItemId;
 use crate::base::limits;
-use crate::config::{Config, Item, bounds};
-
-/// A config, the length of its text, and the warnings about entries.
-pub(super) type LoadedEntries = (Config, usize, Vec<EntryWarning>);
+use crate::config::{Item, bounds};
 
 /// Returns whether a name is valid for an item of a program, and needs no escapes in JSON.
 pub(crate) fn is_plain_item_name(name: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    (1..=bounds::ITEM_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain)
+    (1..=bounds::ITEM_NAME_BYTES).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 fn has_many_plain_items(system: &EffectiveSystem) -> bool {
-    let is_only_name =
-        |name: &str, json: &str| json.strip_prefix('"').and_then(|json| json.strip_suffix('"')) == Some(name);
-
     (limits::MAX_SMALL_CONFIG_ITEMS + 1..=bounds::ITEMS).contains(&system.items.len())
         && system.items.iter().all(|(name, json)| is_only_name(name, json) && is_plain_item_name(name))
+}
+
+/// Returns whether the JSON of an item is its name in quotes.
+fn is_only_name(name: &str, json: &str) -> bool {
+    json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) == Some(name)
 }
 
 /// Calls `load` with only the first item of each such system, and adds the others to its result.
@@ -36,7 +36,7 @@ pub(super) fn load_by_example(
         return None;
     }
 
-    let (mut config, mut text_len, warnings) = load(&shortened(entries, &is_shortened))?;
+    let LoadedEntries { mut config, mut text_len, warnings } = load(&shortened(entries, &is_shortened))?;
     if warnings.iter().any(|warning| matches!(warning.key, CatalogKey::Item(..))) {
         return None;
     }
@@ -48,18 +48,18 @@ pub(super) fn load_by_example(
             return None;
         }
 
-        let copy = |(name, _): &(String, _)| Item {
+        let copies = listed.items.iter().map(|(name, _)| Item {
             name: name.clone(),
             id: ItemId::of(&listed.name, name),
             ..example.clone()
-        };
-        system.items = listed.items.iter().map(copy).collect();
+        });
+        system.items = copies.collect();
         text_len += listed.items[1..].iter().map(|(_, json)| json.len() + ",\n".len()).sum::<usize>();
     }
 
     let is_within_limits =
         text_len <= bounds::CATALOG_BYTES && config.item_count() <= limits::MAX_FACTS_PER_MEMBER;
-    is_within_limits.then_some((config, text_len, warnings))
+    is_within_limits.then_some(LoadedEntries { config, text_len, warnings })
 }
 
 /// Returns the entries without homes, and without most items of the selected systems.
@@ -96,8 +96,11 @@ mod tests {
             return false;
         };
         let whole = load_document(&entries, &local).expect("a config");
-        assert_eq!(format!("{:?}", loaded.0.systems), format!("{:?}", whole.0.systems));
-        assert_eq!((loaded.0.lease, loaded.1, loaded.2), (whole.0.lease, whole.1, whole.2));
+        assert_eq!(format!("{:?}", loaded.config.systems), format!("{:?}", whole.config.systems));
+        assert_eq!(
+            (loaded.config.lease, loaded.text_len, loaded.warnings),
+            (whole.config.lease, whole.text_len, whole.warnings)
+        );
         true
     }
 

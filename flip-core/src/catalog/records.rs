@@ -1,5 +1,5 @@
-//! The records of a catalog. Keys are hashed into *buckets*, so that two servers can compare one sum per
-//! bucket and exchange only the buckets that differ.
+//! The records of a catalog. Keys are hashed into *buckets*, so that two servers can compare one
+//! sum per bucket and exchange only the buckets that differ.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,8 +14,8 @@ pub(crate) fn bucket(key_hash: u64) -> u16 {
     u16::try_from(key_hash % BUCKETS as u64).unwrap_or_default()
 }
 
-/// A hash table whose order is the same on all servers. Callers pass [`CatalogKey::hash`] with each key,
-/// because it costs more than the lookup.
+/// A hash table whose order is the same on all servers. Callers pass [`CatalogKey::hash`] with each
+/// key, because it costs more than the lookup.
 #[derive(Clone, Debug)]
 pub(super) struct RecordTable {
     /// The buckets that are not empty, each sorted by key.
@@ -87,8 +87,8 @@ impl RecordTable {
         slots[first..].iter().map(Slot::entry)
     }
 
-    /// Returns the oldest stamp in a bucket that another table needs, by its sum of that bucket. If that table
-    /// only lacks the newest records, it has all that are older.
+    /// Returns the oldest stamp in a bucket that another table needs. If the bucket without its
+    /// newest records has `their_sum`, only those are needed. Otherwise all are.
     pub(super) fn oldest_needed(&self, bucket: u16, their_sum: u64) -> LamportStamp {
         let slots = self.buckets.get(&bucket).into_iter().flatten();
         let mut newest_first: Vec<_> = slots.map(|slot| (slot.record.stamp, slot.record_hash)).collect();

@@ -64,12 +64,14 @@ impl ReplaceWarning {
     }
 }
 
-/// Returns the entries whose change in the file would have no effect, and those whose edits would expire.
+/// Returns the entries whose change in the file would have no effect, and those whose edits would
+/// expire.
 fn clashes(file: &FileLayer, catalog: &Catalog) -> (Vec<String>, Vec<String>) {
     let mut after = catalog.clone();
     after.set_file_tentatively(file.clone());
 
-    let (mut hidden, mut undone) = (Vec::new(), Vec::new());
+    let mut hidden = Vec::new();
+    let mut undone = Vec::new();
     for (key, record) in catalog.records() {
         if matches!(key, CatalogKey::Home(..)) || !catalog.is_in_effect(record) {
             continue;
@@ -92,11 +94,13 @@ fn clashes(file: &FileLayer, catalog: &Catalog) -> (Vec<String>, Vec<String>) {
     (hidden, undone)
 }
 
-/// Parses an entry. Unless the file has `voters`, that key is flip's own record, and outlasts the file.
+/// Parses an entry. Unless the file has `voters`, that key is flip's own record, and outlasts the
+/// file.
 fn without_voters_copy(key: &CatalogKey, text: &str, file: &FileLayer) -> serde_json::Value {
     let mut value = parse_value(text);
-    if let Some(settings) =
-        value.as_object_mut().filter(|_| *key == CatalogKey::Cluster && !file.lists_voters())
+    if *key == CatalogKey::Cluster
+        && !file.lists_voters()
+        && let Some(settings) = value.as_object_mut()
     {
         settings.remove("voters");
     }

@@ -1,5 +1,5 @@
-//! Determines the catalog and config with which a server starts, by merging its own config file with
-//! the catalog that its previous run stored on disk.
+//! Determines the catalog and config with which a server starts, by merging its own config file
+//! with the catalog that its previous run stored on disk.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -39,16 +39,23 @@ impl StartupState {
         last: Option<SocketAddr>,
         is_here: impl Fn(SocketAddr) -> bool,
     ) {
-        let (me, known) = (self.config.me, self.config.my().addr);
         // A host name was resolved on this host, so its address needs no correction.
         if self.config.my().host.is_some() {
             return;
         }
-        let mut all = [known, own].into_iter().chain(last);
-        let Some(addr) = all.find(|addr| !addr.ip().is_unspecified() && is_here(*addr)) else { return };
+
+        let known = self.config.my().addr;
+        let mut candidates = [known, own].into_iter().chain(last);
+        let Some(addr) = candidates.find(|addr| !addr.ip().is_unspecified() && is_here(*addr)) else {
+            return;
+        };
+
+        // Even at its configured address, the others may look for it where it ran last.
         let before = if addr == known { last } else { Some(known) };
         local.address_change = before.filter(|before| *before != addr).map(|before| (before, addr));
+
         if addr != known {
+            let me = self.config.me;
             self.config.servers[me].addr = addr;
             self.notes.push(format!(
                 "configured address {known} of {} is not an address of this host; using {addr} instead",
@@ -80,15 +87,16 @@ pub fn check_file(file: &FileLayer, local: &LocalSettings, stored: &Catalog) -> 
     if local.merges || !replaces_file(file, stored) {
         return Ok(());
     }
-    merge_file(&mut stored.clone(), file, local).map(drop)
+    merge_file(&mut stored.clone(), file, local)?;
+    Ok(())
 }
 
 /// Merges the server's own file with the stored catalog. The file layer with the higher version
 /// wins. If the versions are equal, the server's own file wins, because an operator may just have
 /// changed it. A file that conflicts with the stored edits is rejected, and the last config stays.
 ///
-/// A file with `"reload": "merge"` only fills an empty catalog here. The node merges it once it has the
-/// latest edits.
+/// A file with `"reload": "merge"` only fills an empty catalog here. The node merges it once it has
+/// the latest edits.
 ///
 /// # Errors
 /// If neither the catalog nor the file alone makes a valid config for this server.
@@ -100,13 +108,17 @@ pub fn load_at_start(
     let mut notes = Vec::new();
     let mut catalog = stored.unwrap_or_default();
     catalog.set_file_tentatively(catalog.file().localized(local));
-    notes.extend(local.bootstrap().and_then(|own| own.mismatch(catalog.file())));
+    if let Some(warning) = local.bootstrap().and_then(|own| own.mismatch(catalog.file())) {
+        notes.push(warning);
+    }
+
     if local.merges {
         if catalog.file().is_empty() {
-            // With its version, it would replace the base of the cluster that this server may be part of.
+            // With its version, it would replace the base of the cluster that this server may be
+            // part of.
             catalog.set_file(file.without_version());
         }
-        catalog.own_files.unmerged = (!catalog.has_loaded(file)).then(|| file.clone());
+        catalog.own_files.unmerged = if catalog.has_loaded(file) { None } else { Some(file.clone()) };
     } else if !file.is_empty() && file.rank() < catalog.file().rank() {
         notes.push(format!(
             "ignoring the config file: its version {} is older than the cluster's version {}",
@@ -129,7 +141,9 @@ pub fn load_at_start(
             (new, last) => {
                 if let (Ok(new), Ok(last)) = (&new, last) {
                     merged.has_edited_voters = voter_ids(last) != voter_ids(new);
-                    notes.extend(multi_voter_change_warning(last, new));
+                    if let Some(warning) = multi_voter_change_warning(last, new) {
+                        notes.push(warning);
+                    }
                 }
                 catalog = merged;
                 composed = new;
@@ -179,7 +193,8 @@ fn merge_file(
         return Ok(config);
     }
 
-    // A reload always removes these references. Here no operator would see that, so they stay if they can.
+    // A reload always removes these references. Here no operator would see that, so they stay if
+    // they can.
     changes.remove_dangling_references(catalog, snapshot.servers(), changes.len(), stamp);
     compose::config(catalog, local)
 }
@@ -225,17 +240,19 @@ fn voter_ids(config: &Config) -> BTreeSet<String> {
 fn multi_voter_change_warning(before: &Config, after: &Config) -> Option<String> {
     let (old, new) = (voter_ids(before), voter_ids(after));
     let changed: Vec<_> = old.symmetric_difference(&new).map(String::as_str).collect();
+    if changed.len() <= 1 {
+        return None;
+    }
+
     let mut items = after.systems.iter().flat_map(|system| &system.items);
     let item = items.find(|item| item.policy.isolated == IsolationPolicy::Drop)?;
-    (changed.len() > 1).then(|| {
-        format!(
-            "the config file changes several voters at once ({}), and {} has \"isolated\": \"drop\": two \
-             servers may hold the item if the network is partitioned before all servers have this file. \
-             Change one voter at a time with `flip server add` and `flip server remove`",
-            changed.join(", "),
-            item.name,
-        )
-    })
+    Some(format!(
+        "the config file changes several voters at once ({}), and {} has \"isolated\": \"drop\": two \
+         servers may hold the item if the network is partitioned before all servers have this file. \
+         Change one voter at a time with `flip server add` and `flip server remove`",
+        changed.join(", "),
+        item.name,
+    ))
 }
 
 #[cfg(test)]

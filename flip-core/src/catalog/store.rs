@@ -1,10 +1,11 @@
 //! The catalog as a CRDT: a last-writer-wins map on top of a config file. Merging is commutative,
-//! associative and idempotent, so all servers that have received the same entries have the same catalog,
-//! whatever the order and the number of messages.
+//! associative and idempotent, so all servers that have received the same entries have the same
+//! catalog, whatever the order and the number of messages.
 //!
-//! A removed key leaves a *tombstone*. Once all servers have the tombstones up to some counter, the *floor*
-//! rises to that counter and they are purged.
+//! A removed key leaves a *tombstone*. Once all servers have the tombstones up to some counter, the
+//! *floor* rises to that counter and they are purged.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
@@ -38,7 +39,7 @@ pub struct Catalog {
     pub(crate) has_edited_voters: bool,
     /// Why this server's own file was rejected at the start. It is not stored.
     pub(crate) file_rejection: Option<String>,
-    /// They are not replicated.
+    /// This server's own config files. They are not replicated.
     pub(crate) own_files: OwnFiles,
 }
 
@@ -155,7 +156,7 @@ impl Catalog {
     /// there are no such tombstones.
     #[must_use]
     pub fn to_forget(&self) -> Option<u64> {
-        Some(self.max_tombstone_count).filter(|count| *count > self.floor)
+        (self.max_tombstone_count > self.floor).then_some(self.max_tombstone_count)
     }
 
     /// Returns the number of tombstones: records of removed keys, and those of an earlier file
@@ -200,8 +201,8 @@ impl Catalog {
         self.records.iter()
     }
 
-    /// Returns the records of one bucket after the key `after`, without some that a catalog has whose sum of
-    /// that bucket is `their_sum`.
+    /// Returns the records of one bucket after the key `after`. It leaves out those that another
+    /// catalog is known to have, given that its sum of this bucket is `their_sum`.
     pub(crate) fn bucket_from<'c>(
         &'c self,
         bucket: u16,
@@ -228,12 +229,14 @@ impl Catalog {
 
     /// Returns the hash that the records would have if the floor rose to this counter.
     pub(crate) fn records_hash_at(&self, floor: u64) -> u64 {
-        let is_purged = |record: &CatalogRecord| record.stamp.count <= floor && self.is_tombstone(record);
-        hash_sums(&self.records.sums_without(is_purged))
+        let sums =
+            self.records.sums_without(|record| record.stamp.count <= floor && self.is_tombstone(record));
+        hash_sums(&sums)
     }
 
     /// Returns the tombstone for an entry that another catalog still has, if it is too old to pass
-    /// that catalog's floor. It gets the lowest stamp above the floor, so every later edit beats it.
+    /// that catalog's floor. It gets the lowest stamp above the floor, so every later edit beats
+    /// it.
     pub(crate) fn restamped_tombstone(
         &self,
         (key, theirs): &CatalogEntry,
@@ -244,9 +247,14 @@ impl Catalog {
         }
 
         let own = self.get(key).filter(|own| own.stamp.count <= floor && self.is_tombstone(own))?;
-        let stamp = LamportStamp { count: floor.saturating_add(1), writer: 0 };
         let is_missed = !self.is_tombstone(theirs) && own.beats(theirs, key.hash());
-        is_missed.then(|| (key.clone(), CatalogRecord { stamp, ..own.clone() })).filter(Self::is_sound)
+        if !is_missed {
+            return None;
+        }
+
+        let stamp = LamportStamp { count: floor.saturating_add(1), writer: 0 };
+        let entry = (key.clone(), CatalogRecord { stamp, ..own.clone() });
+        Self::is_sound(&entry).then_some(entry)
     }
 
     /// Returns whether a record is plausible: small enough, and with a counter that leaves room for
@@ -373,10 +381,10 @@ impl Catalog {
     /// Merges the file layer of another server, or of this server's own file.
     pub fn merge_file(&mut self, file: &FileLayer) -> FileMerge {
         match file.rank().cmp(&self.file.rank()) {
-            std::cmp::Ordering::Less => FileMerge::Older,
-            std::cmp::Ordering::Equal if file.hash == self.file.hash => FileMerge::Same,
-            std::cmp::Ordering::Equal => FileMerge::Conflict,
-            std::cmp::Ordering::Greater => {
+            Ordering::Less => FileMerge::Older,
+            Ordering::Equal if file.hash == self.file.hash => FileMerge::Same,
+            Ordering::Equal => FileMerge::Conflict,
+            Ordering::Greater => {
                 self.set_file(file.clone());
                 FileMerge::Adopted
             }
@@ -394,6 +402,8 @@ impl Catalog {
         if self.file_conflicts.get(&server).is_some_and(|other| other.hash == hash) {
             return false;
         }
+
+        // Another server may have sent the same file already.
         let same = self.file_conflicts.values().find(|other| other.hash == hash);
         let file = same.and_then(|other| other.file.clone());
         self.file_conflicts.insert(server, ConflictingFile { hash, file, answered: false });
@@ -416,9 +426,12 @@ impl Catalog {
 
     /// Stores the conflicting file of a server; none if its response had no file.
     pub(crate) fn record_file_of(&mut self, server: ServerHash, file: Option<FileLayer>) {
-        if let Some(other) = self.file_conflicts.get_mut(&server) {
-            other.answered = true;
-            other.file = file.filter(|file| file.hash == other.hash).or(other.file.take());
+        let Some(other) = self.file_conflicts.get_mut(&server) else { return };
+        other.answered = true;
+        if let Some(file) = file
+            && file.hash == other.hash
+        {
+            other.file = Some(file);
         }
     }
 
@@ -430,9 +443,12 @@ impl Catalog {
             self.records().map(|(key, record)| record.hash(key.hash())).fold(0, u64::wrapping_add),
             "the bucket sums must match the records"
         );
+
         self.file = file;
         self.file_rejection = None;
         self.file_conflicts.clear();
+
+        // The records that were bound to a lower version are tombstones now.
         let tombstones = self.records().filter(|(_, record)| self.is_tombstone(record));
         let counts = tombstones.map(|(_, record)| record.stamp.count);
         self.max_tombstone_count = counts.fold(self.max_tombstone_count, Ord::max);
@@ -466,6 +482,7 @@ impl Catalog {
         if floor <= self.floor || floor >= COUNT_MAX {
             return false;
         }
+
         self.floor = floor;
         self.count = self.count.max(floor);
         self.purge_tombstones();

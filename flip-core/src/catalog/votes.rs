@@ -1,8 +1,9 @@
-//! Changes of the voter set by edits. An edit sets `votes` on a server, but the catalog stores the list
-//! `voters` in the cluster's settings, which every release understands.
+//! Changes of the voter set by edits. An edit sets `votes` on a server, but the catalog stores the
+//! list `voters` in the cluster's settings, which every release understands.
 //!
-//! A new server does not vote at once, because it could cost the others their quorum if it never starts.
-//! It gets a *promised vote*: a note in the catalog that becomes a vote once the server runs.
+//! A new server does not vote at once, because it could cost the others their quorum if it never
+//! starts. It gets a *promised vote*: a note in the catalog that becomes a vote once the server
+//! runs.
 
 use std::sync::Arc;
 
@@ -62,7 +63,10 @@ impl Catalog {
         let (Edit::SetServer { id, value, .. } | Edit::ChangeServer { id, change: value }) = edit else {
             return None;
         };
-        self.value(&CatalogKey::Server(id.clone()))?;
+        let exists = self.value(&CatalogKey::Server(id.clone())).is_some();
+        if !exists {
+            return None;
+        }
         Some((id, value.get(VOTES)?.as_bool()?))
     }
 
@@ -104,7 +108,7 @@ impl VoterSnapshot {
     }
 
     fn was_voter(&self, id: &String) -> bool {
-        self.voters.as_ref().map_or_else(|| self.servers.contains(id), |voters| voters.contains(id))
+        self.voters.as_ref().unwrap_or(&self.servers).contains(id)
     }
 }
 
@@ -116,8 +120,8 @@ fn promised_vote_key(id: &str) -> CatalogKey {
 /// The beginning of the names of the notes that hold a [`DesiredVote`].
 const DESIRED_VOTE_NOTE: &str = "desired vote of ";
 
-/// An operator's word on one server's vote, where the voters agree on their set. Each server has a note
-/// of its own, so that edits of different servers do not overwrite each other.
+/// An operator's choice of one server's vote, where the voters agree on their set. Each server has
+/// a note of its own, so that edits of different servers do not overwrite each other.
 #[derive(Deserialize, Serialize)]
 struct DesiredVote {
     votes: bool,
@@ -154,11 +158,17 @@ impl CatalogTransaction {
         let listed = catalog.listed_voters();
         let has_room = listed.as_ref().map_or(ids.len(), Vec::len) < limits::MAX_ALL_VOTING_SERVERS;
         let promised = has_room && votes.unwrap_or_else(|| !catalog.file_lists_voters());
+
         // In a large cluster, flip chooses the voters.
         let voters_are_automatic = listed.is_none() && !has_room;
         if ids.is_empty() || voters_are_automatic {
-            return votes.map_or(Ok(()), |votes| self.set_vote(catalog, id, votes, stamp));
+            return match votes {
+                Some(votes) => self.set_vote(catalog, id, votes, stamp),
+                None => Ok(()),
+            };
         }
+
+        // Without a list, the new server could vote at once.
         if listed.is_none() {
             self.set_voters(catalog, ids, stamp);
         }
@@ -177,13 +187,15 @@ impl CatalogTransaction {
         stamp: LamportStamp,
     ) -> EditResult {
         self.remove_promised_vote(catalog, id, stamp);
-        let voters = catalog.listed_voters();
-        let is_listed = voters.is_some();
-        let mut voters = voters.unwrap_or_else(|| {
+
+        let listed = catalog.listed_voters();
+        let is_listed = listed.is_some();
+        let mut voters = listed.unwrap_or_else(|| {
             let ids = catalog.server_ids();
             let shorts = ShortId::of_all(ids.iter().map(String::as_str));
             quorum::voters(&shorts).into_iter().map(|at| ids[at].clone()).collect()
         });
+
         let is_voter = voters.iter().any(|voter| voter == id);
         let nothing_to_do = if is_listed {
             is_voter == votes
@@ -194,12 +206,14 @@ impl CatalogTransaction {
         if nothing_to_do {
             return Ok(());
         }
+
         voters.retain(|voter| voter != id);
         if votes {
             voters.push(id.to_owned());
         } else if voters.is_empty() {
             return Err(format!("server {id} is the only voter; make another server a voter first"));
         }
+
         self.set_voters(catalog, voters, stamp);
         Ok(())
     }
@@ -222,8 +236,8 @@ impl CatalogTransaction {
         self.set(catalog, desired_vote_key(id), desired.to_string().into(), stamp);
     }
 
-    /// Sets the list of voters to those that have agreed on their set. Their promised votes are kept by it.
-    /// Those that have handed their votes over become spares.
+    /// Sets the list of voters to those that have agreed on their set, which fulfils their promised
+    /// votes. Those that have handed their votes over become spares.
     pub(crate) fn copy_voters(&mut self, catalog: &mut Catalog, voters: &[String], stamp: LamportStamp) {
         for id in catalog.listed_voters().unwrap_or_else(|| catalog.server_ids()) {
             let is_member = catalog.value(&CatalogKey::Server(id.clone())).is_some();
@@ -231,6 +245,7 @@ impl CatalogTransaction {
                 self.set(catalog, CatalogKey::note(&spare_vote_note(&id)), "true".into(), stamp);
             }
         }
+
         for id in voters {
             self.remove_if_present(catalog, promised_vote_key(id), stamp);
         }
@@ -259,12 +274,14 @@ impl CatalogTransaction {
         if settings.contains_key(VOTERS_KEY) || ids.len() >= limits::MAX_ALL_VOTING_SERVERS {
             return;
         }
+
         let voters: Vec<_> = ids.iter().filter(|id| before.was_voter(id)).cloned().collect();
         // No list is needed if all servers voted before. If none did, this is the first file or an
         // entirely new set of servers, and all of them vote at once.
         if voters.is_empty() || voters.len() == ids.len() {
             return;
         }
+
         self.set_voters(catalog, voters, stamp);
         for id in ids.iter().filter(|id| !before.servers.contains(*id)) {
             self.set(catalog, promised_vote_key(id), "true".into(), stamp);

@@ -1,15 +1,15 @@
-//! Patches the config of a library's cluster when servers come and go. Only the servers are loaded again,
-//! because no item of such a cluster depends on them, except by its home.
+//! Patches the config of a library's cluster when servers come and go. Only the servers are loaded
+//! again, because no item of such a cluster depends on them, except by its home.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{ComposedConfig, Keys};
-use crate::catalog::compose::{self, EffectiveEntries};
+use super::{ComposedConfig, Keys, SystemPatch};
+use crate::catalog::compose::{self, EffectiveEntries, LoadedEntries};
 use crate::catalog::entry::CatalogKey;
 use crate::catalog::file::LocalSettings;
 use crate::catalog::store::Catalog;
-use crate::config::{Failback, Item, System, bounds};
+use crate::config::{Config, Failback, Item, bounds};
 
 impl ComposedConfig {
     /// Returns the config after a change of servers and homes; none if a full rebuild is required.
@@ -22,6 +22,7 @@ impl ComposedConfig {
         if self.config.frozen.is_some() || !self.has_file_of(catalog) || !self.has_only_plain_items() {
             return None;
         }
+
         let (servers, homes): (Keys<'_>, Keys<'_>) =
             changed.iter().partition(|key| matches!(key, CatalogKey::Server(_)));
         let patches = self.plan_patches(catalog, &homes)?;
@@ -33,7 +34,7 @@ impl ComposedConfig {
             servers: self.servers_after(catalog, &servers),
             ..EffectiveEntries::clone(&self.without_items)
         };
-        let (config, _, mut warnings) = compose::load_effective(&entries, local).ok()?;
+        let LoadedEntries { config, mut warnings, .. } = compose::load_effective(&entries, local).ok()?;
         warnings.retain(|warning| matches!(warning.key, CatalogKey::Server(_)));
         let about_others =
             self.warnings.iter().filter(|warning| !matches!(warning.key, CatalogKey::Server(_)));
@@ -41,7 +42,10 @@ impl ComposedConfig {
 
         // The estimate only grows, until a full rebuild corrects it.
         let added_len: usize = servers.iter().filter_map(|key| server_line_len(catalog, key)).sum();
-        let max_text_len = Some(self.max_text_len + added_len).filter(|len| *len <= bounds::CATALOG_BYTES)?;
+        let max_text_len = self.max_text_len + added_len;
+        if max_text_len > bounds::CATALOG_BYTES {
+            return None;
+        }
 
         let mut patched = Self {
             config: Arc::new(config),
@@ -54,26 +58,24 @@ impl ComposedConfig {
             warnings: Arc::new(warnings),
         };
         for at in 0..self.config.systems.len() {
-            let has_new_home =
-                |item: &Item| patches.get(&at).is_some_and(|patch| patch.homes.contains_key(&item.id));
-            let items = self.items_for(&mut patched, catalog, at, has_new_home);
+            let items = self.items_for(&mut patched, catalog, at, patches.get(&at));
             patched.config_mut().systems.get_mut(at)?.items = items;
         }
         Some(patched)
     }
 
-    /// Returns whether all items are a program's, and none names a server, not even one that is missing.
+    /// Returns whether all items are a program's, and none names a server, not even one that is
+    /// missing.
     fn has_only_plain_items(&self) -> bool {
-        let is_plain =
-            |item: &Item| item.prefer.is_none() && item.placing.is_none() && item.checks.is_empty();
-        let has_plain_items = |system: &System| system.is_embedded() && system.items.iter().all(is_plain);
+        let Config { lease_is_given, systems, .. } = &*self.config;
+        if !lease_is_given
+            || !systems.iter().all(|system| system.is_embedded() && system.items.iter().all(is_plain))
+        {
+            return false;
+        }
 
-        self.config.lease_is_given
-            && self.config.systems.iter().all(has_plain_items)
-            && !self
-                .warnings
-                .iter()
-                .any(|warning| warning.is_dangling && !matches!(warning.key, CatalogKey::Server(_)))
+        let mut dangling = self.warnings.iter().filter(|warning| warning.is_dangling);
+        dangling.all(|warning| matches!(warning.key, CatalogKey::Server(_)))
     }
 
     fn servers_after(&self, catalog: &Catalog, changed: &Keys<'_>) -> Vec<(String, Arc<str>)> {
@@ -88,7 +90,7 @@ impl ComposedConfig {
         patched: &mut Self,
         catalog: &Catalog,
         at: usize,
-        has_new_home: impl Fn(&Item) -> bool,
+        patch: Option<&SystemPatch<'_>>,
     ) -> Vec<Item> {
         let servers = self.config.servers.iter();
         let positions: Vec<_> =
@@ -98,8 +100,9 @@ impl ComposedConfig {
         for item in &mut items {
             // The catalog may name a server that was missing until now.
             let may_get_home = item.home.is_none() && self.has_dangling_homes;
+            let has_new_home = patch.is_some_and(|patch| patch.homes.contains_key(&item.id));
 
-            if may_get_home || has_new_home(item) || item.policy.failback != Failback::Auto {
+            if may_get_home || has_new_home || item.policy.failback != Failback::Auto {
                 patched.has_dangling_homes |= !patched.update_home(catalog, at, item);
             } else if let Some(home) = item.home {
                 item.home = positions[home];
@@ -110,7 +113,13 @@ impl ComposedConfig {
     }
 }
 
-/// Returns an upper bound for the length of a server's line in the rendered config; none if it was removed.
+/// Returns whether an item has no setting that names a server, and no health check.
+fn is_plain(item: &Item) -> bool {
+    item.prefer.is_none() && item.placing.is_none() && item.checks.is_empty()
+}
+
+/// Returns an upper bound for the length of a server's line in the rendered config; none if it was
+/// removed.
 fn server_line_len(catalog: &Catalog, key: &CatalogKey) -> Option<usize> {
     let CatalogKey::Server(id) = key else { return None };
     // Its id may be escaped, and its own interface added.

@@ -9,8 +9,8 @@ const BY_FILE: &str = "by another server's file";
 const BY_COMMAND: &str = "by a command";
 
 impl Catalog {
-    /// Returns the edit that makes the running config equal to a file. It leaves alone what flip keeps
-    /// by itself: the items of pools and federations, and its copy of the voters.
+    /// Returns the edit that makes the running config equal to a file. It leaves alone what flip
+    /// keeps by itself: the items of pools and federations, and its copy of the voters.
     pub(super) fn edit_to_equal(&self, file: &Entries, me: &str) -> FileEdit {
         let mut running = Entries::of_running(self).seen_by(me);
         running.0.retain(|key, settings| file.0.contains_key(key) || !is_managed_item(key, settings));
@@ -18,9 +18,9 @@ impl Catalog {
         let mut edit = running.edit_to(file);
         if let Some(EntryChange::Change(paths)) = edit.get_mut(&CatalogKey::Cluster) {
             let voters = vec![VOTERS.to_owned()];
-            let [present, listed] =
-                [&running, file].map(|it| sorted_names(it.value(&CatalogKey::Cluster, &voters)));
-            if present == listed || listed.is_none() && !self.file_lists_voters() {
+            let present = sorted_names(running.value(&CatalogKey::Cluster, &voters));
+            let listed = sorted_names(file.value(&CatalogKey::Cluster, &voters));
+            if present == listed || (listed.is_none() && !self.file_lists_voters()) {
                 paths.remove(&voters);
             }
 
@@ -32,7 +32,8 @@ impl Catalog {
         edit
     }
 
-    /// Returns a line for each entry in which the running config differs from the file of the server `me`.
+    /// Returns a line for each entry in which the running config differs from the file of the
+    /// server `me`.
     pub(crate) fn differences_from(&self, file: &FileLayer, me: &str) -> Vec<String> {
         let file = Entries::of_file(file).seen_by(me);
         let applied = self.applied_entries();
@@ -49,14 +50,14 @@ impl Catalog {
                 }
                 EntryChange::Remove => lines.push(format!("{key} was added {BY_COMMAND}")),
                 EntryChange::Change(paths) => {
+                    // If files have left a key as this file has it, only a command can have changed
+                    // it.
                     let (by_command, by_file): (Vec<_>, Vec<_>) =
                         paths.iter().partition(|path| applied.value(&key, path) == file.value(&key, path));
                     for (paths, origin) in [(by_command, BY_COMMAND), (by_file, BY_FILE)] {
                         if !paths.is_empty() {
-                            lines.push(format!(
-                                "{} was changed {origin}",
-                                entries::name_with_keys(&key, paths)
-                            ));
+                            let name = entries::name_with_keys(&key, paths);
+                            lines.push(format!("{name} was changed {origin}"));
                         }
                     }
                 }

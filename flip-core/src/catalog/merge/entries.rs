@@ -1,5 +1,5 @@
-//! A config as a set of single keys, in which neither the layout of a file nor the order of its entries
-//! is left.
+//! A config as a set of single keys, in which neither the layout of a file nor the order of its
+//! entries is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,8 @@ use crate::catalog::file::{self, FileLayer, parse_value};
 use crate::catalog::store::Catalog;
 use crate::config::DEFAULT_PORT;
 
-/// The names that lead to a key within its entry. It is empty for an item that is a list, which counts as
-/// one key.
+/// The names that lead to a key within its entry. It is empty for an item that is a list, which
+/// counts as one key.
 pub(super) type KeyPath = Vec<String>;
 
 /// The keys of one entry.
@@ -22,8 +22,8 @@ pub(super) type Settings = BTreeMap<KeyPath, Value>;
 /// The changes between two configs.
 pub(super) type FileEdit = BTreeMap<CatalogKey, EntryChange>;
 
-/// Stands for the global items of a federation among the cluster's settings. They are part of a file, but
-/// no entries of this catalog.
+/// Stands for the global items of a federation among the cluster's settings. They are part of a
+/// file, but no entries of this catalog.
 pub(super) const GLOBAL_ITEMS: &str = "global items";
 pub(super) const VOTERS: &str = "voters";
 
@@ -104,7 +104,8 @@ impl Entries {
         }
     }
 
-    /// Leaves out the interfaces of the other servers, because each server's own file decides on its own.
+    /// Leaves out the interfaces of the other servers, because each server's own file decides on
+    /// its own.
     pub(super) fn seen_by(mut self, me: &str) -> Self {
         let own = CatalogKey::Server(me.to_owned());
         for (key, settings) in self.0.iter_mut().filter(|(key, _)| **key != own) {
@@ -143,7 +144,9 @@ impl Entries {
                     let changed = paths.filter(|path| before.get(*path) != after.get(*path));
                     edit.insert(key.clone(), EntryChange::Change(changed.cloned().collect()));
                 }
-                None => drop(edit.insert(key.clone(), EntryChange::Add(after.keys().cloned().collect()))),
+                None => {
+                    edit.insert(key.clone(), EntryChange::Add(after.keys().cloned().collect()));
+                }
             }
         }
         edit
@@ -168,7 +171,9 @@ pub(super) fn settings_of(key: &CatalogKey, value: Value) -> Settings {
     let mut settings = Settings::new();
     match value {
         Value::Object(object) => add_settings(&mut settings, &[], object),
-        list => drop(settings.insert(KeyPath::new(), list)),
+        list => {
+            settings.insert(KeyPath::new(), list);
+        }
     }
 
     // flip writes the port along with a new address, and no file needs to have it.
@@ -178,7 +183,8 @@ pub(super) fn settings_of(key: &CatalogKey, value: Value) -> Settings {
     settings
 }
 
-/// Returns whether an object of this name means nothing if it is empty. An empty `pool`, say, is an error.
+/// Returns whether an object of this name means nothing if it is empty. An empty `pool`, say, is an
+/// error.
 pub(super) fn is_container(name: &str) -> bool {
     name == "config" || name == "cluster"
 }
@@ -190,7 +196,9 @@ fn add_settings(settings: &mut Settings, above: &[String], object: Map<String, V
         match value {
             Value::Null => {}
             Value::Object(inner) if is_container || !inner.is_empty() => add_settings(settings, &path, inner),
-            value => drop(settings.insert(path, value)),
+            value => {
+                settings.insert(path, value);
+            }
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The catalog's notes about the files that were merged. Older releases store and replicate them unread.
+//! The catalog's notes about the files that were merged. Older releases store and replicate them
+//! unread.
 //!
 //! | note | holds |
 //! | --- | --- |
@@ -7,8 +8,8 @@
 //! | `latest file` | the hash of the file that was merged last, and the highest `version` |
 //! | `base HASH` | since when a server has this base, if another one has a different base |
 //!
-//! Each key has a note of its own, so that concurrent changes of one entry do not overwrite each other. All
-//! but the last kind expire with the base, as the edits do that they describe.
+//! Each key has a note of its own, so that concurrent changes of one entry do not overwrite each
+//! other. All but the last kind expire with the base, as the edits do that they describe.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -40,7 +41,8 @@ struct AppliedNote {
     /// The value that files gave the key before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     previous: Option<Value>,
-    /// True if the server that made the change had not loaded `previous`. Its file may be the older one.
+    /// True if the server that made the change had not loaded `previous`. Its file may be the older
+    /// one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     concurrent: bool,
 }
@@ -100,10 +102,14 @@ impl Catalog {
 
     /// Returns the notes of one kind that are in effect, the oldest first.
     fn notes_with_prefix(&self, prefix: &str) -> Vec<&CatalogKey> {
-        let is_of_kind =
-            |key: &CatalogKey| matches!(key.as_home(), Some(HomeKey::Note(name)) if name.starts_with(prefix));
-        let mut notes: Vec<_> = self.records().filter(|(key, _)| is_of_kind(key)).collect();
-        notes.retain(|(_, record)| record.value.is_some() && self.is_in_effect(record));
+        let mut notes: Vec<_> = self
+            .records()
+            .filter(|(key, record)| {
+                let has_prefix =
+                    matches!(key.as_home(), Some(HomeKey::Note(name)) if name.starts_with(prefix));
+                has_prefix && record.value.is_some() && self.is_in_effect(record)
+            })
+            .collect();
         notes.sort_by_key(|(_, record)| record.stamp);
         notes.into_iter().map(|(key, _)| key).collect()
     }
@@ -116,7 +122,9 @@ impl Catalog {
                 Some(Applied::Entry(name, Some(settings))) => {
                     entries.0.insert(name.into(), settings.into_iter().collect());
                 }
-                Some(Applied::Entry(name, None)) => drop(entries.0.remove(&name.into())),
+                Some(Applied::Entry(name, None)) => {
+                    entries.0.remove(&name.into());
+                }
                 Some(Applied::Key(name, path, value)) => {
                     let Some(settings) = entries.0.get_mut(&name.into()) else { continue };
                     match value {
@@ -131,6 +139,7 @@ impl Catalog {
     }
 
     /// Returns the value that a later file than the base gave a setting of the cluster, if one did.
+    /// It is `Some(None)` if that file removed the setting.
     fn applied_setting(&self, name: &str) -> Option<Option<Value>> {
         match self.read_applied(&applied_note(&CatalogKey::Cluster, Some(&vec![name.to_owned()])))? {
             Applied::Key(_, _, value) => Some(value),
@@ -140,7 +149,10 @@ impl Catalog {
 
     /// Returns whether the config file names the voters.
     pub(crate) fn file_lists_voters(&self) -> bool {
-        self.applied_setting(VOTERS).map_or_else(|| self.file().lists_voters(), |voters| voters.is_some())
+        match self.applied_setting(VOTERS) {
+            Some(voters) => voters.is_some(),
+            None => self.file().lists_voters(),
+        }
     }
 
     /// Returns whether the config file names a server.
@@ -200,12 +212,15 @@ impl Catalog {
 
     /// Returns whether another server's base of the same version replaces this one.
     ///
-    /// A server without state starts with its own file as the base, which may be an old copy or a new
-    /// edit. The base that has been in use longer is the cluster's.
+    /// A server without state starts with its own file as the base, which may be an old copy or a
+    /// new edit. The base that has been in use longer is the cluster's.
     pub(crate) fn prefers_base(&self, hash: u64, merges_files: bool) -> bool {
-        let Some(theirs) = self.base_since(hash).filter(|_| hash != self.file().hash) else { return false };
-        let own = [self.base_since(self.file().hash), self.loaded_file().map(|loaded| loaded.since)];
+        if hash == self.file().hash {
+            return false;
+        }
+        let Some(theirs) = self.base_since(hash) else { return false };
 
+        let own = [self.base_since(self.file().hash), self.loaded_file().map(|loaded| loaded.since)];
         match own.into_iter().flatten().min() {
             Some(own) => (theirs, hash) < (own, self.file().hash),
             // A server that has joined waits for both claims. The first one may be a newcomer's.
@@ -213,12 +228,19 @@ impl Catalog {
         }
     }
 
-    /// Returns the edit by which this server speaks for its base, if that is contested.
+    /// Returns the edit that records since when this server has its base, if another server has a
+    /// different one and no earlier time is recorded.
     pub(crate) fn base_claim(&self) -> Option<Edit> {
-        let since = self.loaded_file().filter(|_| !self.file_conflicts().is_empty())?.since;
-        let is_needed = self.base_since(self.file().hash).is_none_or(|claimed| since < claimed);
-        is_needed
-            .then(|| Edit::SetNote { name: base_note_name(self.file().hash), text: Some(since.to_string()) })
+        if self.file_conflicts().is_empty() {
+            return None;
+        }
+
+        let since = self.loaded_file()?.since;
+        let hash = self.file().hash;
+        if self.base_since(hash).is_some_and(|claimed| claimed <= since) {
+            return None;
+        }
+        Some(Edit::SetNote { name: base_note_name(hash), text: Some(since.to_string()) })
     }
 }
 
@@ -238,18 +260,13 @@ impl CatalogTransaction {
         match change {
             EntryChange::Add(_) => {
                 let settings = file.0.get(key).cloned().unwrap_or_default();
-                notes.push((
-                    applied_note(key, None),
-                    Applied::Entry(name, Some(settings.into_iter().collect())),
-                ));
+                let added = Applied::Entry(name, Some(settings.into_iter().collect()));
+                notes.push((applied_note(key, None), added));
             }
             EntryChange::Change(paths) => {
                 for path in paths {
-                    let value = file.value(key, path).cloned();
-                    notes.push((
-                        applied_note(key, Some(path)),
-                        Applied::Key(name.clone(), path.clone(), value),
-                    ));
+                    let changed = Applied::Key(name.clone(), path.clone(), file.value(key, path).cloned());
+                    notes.push((applied_note(key, Some(path)), changed));
                 }
             }
             EntryChange::Remove => {
@@ -257,9 +274,12 @@ impl CatalogTransaction {
                 for path in before.0.get(key).into_iter().flat_map(|settings| settings.keys()) {
                     self.remove_if_present(catalog, applied_note(key, Some(path)), stamp);
                 }
-                match catalog.file().value(key) {
-                    Some(_) => notes.push((applied_note(key, None), Applied::Entry(name, None))),
-                    None => self.remove_if_present(catalog, applied_note(key, None), stamp),
+
+                // Only an entry of the base needs a note to stay removed.
+                if catalog.file().value(key).is_some() {
+                    notes.push((applied_note(key, None), Applied::Entry(name, None)));
+                } else {
+                    self.remove_if_present(catalog, applied_note(key, None), stamp);
                 }
             }
         }

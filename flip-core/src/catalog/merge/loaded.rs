@@ -1,5 +1,5 @@
-//! The file that a server loaded last, and its form in the state dir: a line that names the format, a line
-//! of JSON with the numbers, and the text of the file's layer.
+//! The file that a server loaded last, and its form in the state dir: a line that names the format,
+//! a line of JSON with the numbers, and the text of the file's layer.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -66,12 +66,12 @@ impl Catalog {
         self.own_files.loaded.as_ref().filter(|loaded| !loaded.has_lost_its_base(self.file()))
     }
 
-    /// Adds the content of the state dir's file `loaded`. A damaged one counts as none, so all keys of the
-    /// next config file count.
+    /// Adds the content of the state dir's file `loaded`. A damaged one counts as none, so all keys
+    /// of the next config file count.
     #[doc(hidden)]
     pub fn restore_loaded_file(&mut self, bytes: &[u8], local: &LocalSettings) {
-        let localized = |loaded: LoadedFile| LoadedFile { file: loaded.file.localized(local), ..loaded };
-        self.own_files.loaded = LoadedFile::decode(bytes).map(localized);
+        self.own_files.loaded = LoadedFile::decode(bytes)
+            .map(|loaded| LoadedFile { file: loaded.file.localized(local), ..loaded });
     }
 
     /// Returns whether a file has the same content as the one that this server loaded last.

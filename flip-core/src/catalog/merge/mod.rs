@@ -1,5 +1,5 @@
-//! A config file as an edit (`"reload": "merge"`): it changes what its author has changed in it, and
-//! nothing else. That is a three-way merge, as in `kubectl apply`.
+//! A config file as an edit (`"reload": "merge"`): it changes what its author has changed in it,
+//! and nothing else. That is a three-way merge, as in `kubectl apply`.
 //!
 //! | state | kept by | is |
 //! | --- | --- | --- |
@@ -8,16 +8,16 @@
 //! | *seen* | the catalog | the hashes of all files that were loaded (`history`) |
 //!
 //! - F1: Only keys that differ from *loaded* count. Without a state dir, all keys count.
-//! - F2: Of these, only keys that differ from *applied* become an edit. So one change on three hosts is
-//!   one change.
-//! - F3: An earlier file is a revert if *loaded* equals *applied* or the latest file. Otherwise it is an old
-//!   copy, and changes nothing.
-//! - F4: Files may be merged out of order. A key that gets its previous value back is a revert only if the
-//!   order of the two values is known: each was replaced by a server that had loaded it. Otherwise that
-//!   change has been made before, and does not undo a later command.
+//! - F2: Of these, only keys that differ from *applied* become an edit. So one change on three
+//!   hosts is one change.
+//! - F3: An earlier file is a revert if *loaded* equals *applied* or the latest file. Otherwise it
+//!   is an old copy, and changes nothing.
+//! - F4: Files may be merged out of order. A key that gets its previous value back is a revert only
+//!   if the order of the two values is known: each was replaced by a server that had loaded it.
+//!   Otherwise that change has been made before, and does not undo a later command.
 //!
-//! The file layer of the catalog stays the cluster's first file, its *base*. Later files are records on top
-//! of it, like commands, so the two cannot hide each other.
+//! The file layer of the catalog stays the cluster's first file, its *base*. Later files are
+//! records on top of it, like commands, so the two cannot hide each other.
 
 mod differences;
 mod entries;
@@ -133,15 +133,10 @@ impl<'f> MergePlan<'f> {
                     of_applied = common_changes(&loaded.edit_to(&entries), of_applied);
                 }
 
-                // The rest of the latest file still counts: a server that had missed an earlier one may
-                // have brought only a part of it.
-                let latest = catalog.latest_file_hash();
-                let is_deliberate = |loaded: &Entries| {
-                    let loaded = loaded.hash();
-                    latest == Some(hash) || latest == Some(loaded) || loaded == applied.hash()
-                };
-                if is_seen && changes_shared_keys(&of_applied) && !loaded.as_ref().is_some_and(is_deliberate)
-                {
+                let is_old_copy = is_seen
+                    && changes_shared_keys(&of_applied)
+                    && !loaded.as_ref().is_some_and(|loaded| is_deliberate(catalog, hash, loaded, &applied));
+                if is_old_copy {
                     return Err(FileRefusal::OldCopy(describe(&of_applied)));
                 }
 
@@ -173,8 +168,9 @@ impl<'f> MergePlan<'f> {
         self.loaded.as_ref().is_some_and(|loaded| loaded.value(key, path) != self.applied.value(key, path))
     }
 
-    /// Returns the keys of the changed entries. Those of the file are in its order, which new entries keep.
-    /// The removed ones come last, so that a new server finds the voters as they were.
+    /// Returns the keys of the changed entries. Those of the file are in its order, which new
+    /// entries keep. The removed ones come last, so that a new server finds the voters as they
+    /// were.
     fn changed_keys(&self) -> Vec<CatalogKey> {
         let changed: BTreeSet<_> = self.of_applied.keys().chain(self.of_running.keys()).collect();
         let removed = changed.iter().rev().filter(|key| !self.entries.0.contains_key(key));
@@ -184,7 +180,8 @@ impl<'f> MergePlan<'f> {
         keys
     }
 
-    /// Makes the changes, with stamps from `first` on. Returns what has changed in the running config.
+    /// Makes the changes, with stamps from `first` on. Returns what has changed in the running
+    /// config.
     ///
     /// # Errors
     /// If an entry cannot be stored. The resulting config is not checked here.
@@ -199,7 +196,8 @@ impl<'f> MergePlan<'f> {
         let mut done = BTreeMap::new();
 
         for key in &self.changed_keys() {
-            // Of two concurrent changes, the same one must win in both places. So they share a stamp.
+            // Of two concurrent changes, the same one must win in both places. So they share a
+            // stamp.
             stamp.count += 1;
             if let Some(change) = self.of_applied.get(key) {
                 changes.record_applied(catalog, key, change, self, stamp)?;
@@ -220,6 +218,21 @@ impl<'f> MergePlan<'f> {
         }
         Ok(describe(&done))
     }
+}
+
+/// Returns whether a file with this hash counts although it was seen before (F3). `loaded` is the
+/// file that this server had before it.
+fn is_deliberate(catalog: &Catalog, hash: u64, loaded: &Entries, applied: &Entries) -> bool {
+    // The rest of the latest file still counts: a server that had missed an earlier one may have
+    // brought only a part of it.
+    let latest = catalog.latest_file_hash();
+    if latest == Some(hash) {
+        return true;
+    }
+
+    // This server was up to date, so the earlier file is a revert.
+    let loaded_hash = loaded.hash();
+    latest == Some(loaded_hash) || loaded_hash == applied.hash()
 }
 
 /// Returns the changes of `news` that the author has made `here` too (F1 and F2).
@@ -243,7 +256,8 @@ fn common_changes(here: &FileEdit, news: FileEdit) -> FileEdit {
     common
 }
 
-/// Takes the changes out of an edit that would undo a command although a file has made them before (F4).
+/// Takes the changes out of an edit that would undo a command although a file has made them before
+/// (F4).
 fn drop_repeated_changes(
     edit: &mut FileEdit,
     catalog: &Catalog,
@@ -266,7 +280,8 @@ fn drop_repeated_changes(
     });
 }
 
-/// Returns whether an edit has more than this server's interface, in which the copies of one file may differ.
+/// Returns whether an edit has more than this server's interface, in which the copies of one file
+/// may differ.
 fn changes_shared_keys(edit: &FileEdit) -> bool {
     edit.iter().any(|(key, change)| match change {
         EntryChange::Change(paths) => paths.iter().any(|path| !entries::is_interface(key, path)),
@@ -292,7 +307,8 @@ fn describe(edit: &FileEdit) -> EntryChanges {
 pub struct MergePreview {
     /// The changes on all servers.
     pub changes: EntryChanges,
-    /// The entries in which the running config would still differ from the file, each with the cause.
+    /// The entries in which the running config would still differ from the file, each with the
+    /// cause.
     pub differences: Vec<String>,
     pub(crate) config: Config,
 }
@@ -321,16 +337,19 @@ impl MergePreview {
     }
 }
 
-/// The effect of a reload, as the end of a sentence that begins with `flip reload`. More lines may follow.
+/// The effect of a reload, as the end of a sentence that begins with `flip reload`. More lines may
+/// follow.
 impl fmt::Display for MergePreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// A cluster that commands have built up may differ in thousands of items.
         const MAX_LISTED_DIFFERENCES: usize = 20;
 
-        match (self.changes == EntryChanges::default(), self.differences.is_empty()) {
-            (true, true) => return f.write_str("would change nothing: the file matches the running config"),
-            (true, false) => f.write_str("would change nothing")?,
-            (false, _) => write!(f, "would, on all servers, {}", self.changes)?,
+        if self.changes != EntryChanges::default() {
+            write!(f, "would, on all servers, {}", self.changes)?;
+        } else if self.differences.is_empty() {
+            f.write_str("would change nothing: the file matches the running config")?;
+        } else {
+            f.write_str("would change nothing")?;
         }
         if self.differences.is_empty() {
             return Ok(());
@@ -340,7 +359,8 @@ impl fmt::Display for MergePreview {
         for line in self.differences.iter().take(MAX_LISTED_DIFFERENCES) {
             write!(f, "\n  {line}")?;
         }
-        if let Some(more @ 1..) = self.differences.len().checked_sub(MAX_LISTED_DIFFERENCES) {
+        let more = self.differences.len().saturating_sub(MAX_LISTED_DIFFERENCES);
+        if more > 0 {
             write!(f, "\n  and {more} more")?;
         }
         f.write_str(

@@ -13,7 +13,8 @@ use crate::catalog::file::{self, parse_value};
 use crate::catalog::store::Catalog;
 
 impl CatalogTransaction {
-    /// Makes a file's change of one entry. Returns what has changed in the running config, if anything.
+    /// Makes a file's change of one entry. Returns what has changed in the running config, if
+    /// anything.
     pub(super) fn merge_entry(
         &mut self,
         catalog: &mut Catalog,
@@ -28,13 +29,14 @@ impl CatalogTransaction {
             (None, EntryChange::Add(_)) if has_owner(catalog, key) => replacement(key, written),
             (Some(running), EntryChange::Add(paths) | EntryChange::Change(paths)) => {
                 let running = parse_value(&running);
-                if running.is_array() || written.is_array() {
-                    replacement(key, written.clone()).filter(|_| running != written)
-                } else {
+                if !running.is_array() && !written.is_array() {
                     let wanted = plan.entries.0.get(key).cloned().unwrap_or_default();
                     let target = PatchTarget { key, running, written, wanted };
                     return self.merge_keys(catalog, target, paths, stamp);
                 }
+
+                // A list counts as one key, so it is replaced as a whole.
+                if running == written { None } else { replacement(key, written) }
             }
             // A command has removed it, and the file has not added it anew.
             (None, _) => None,
@@ -58,8 +60,9 @@ impl CatalogTransaction {
         let running = entries::long_form(running, is_address(catalog, key));
         let present = entries::settings_of(key, running.clone());
 
-        let is_new = |path: &&KeyPath| **path != [GLOBAL_ITEMS] && present.get(*path) != wanted.get(*path);
-        let changed: BTreeSet<_> = paths.iter().filter(is_new).cloned().collect();
+        let changed =
+            paths.iter().filter(|path| **path != [GLOBAL_ITEMS] && present.get(*path) != wanted.get(*path));
+        let changed: BTreeSet<_> = changed.cloned().collect();
         if *key == CatalogKey::Cluster && paths.iter().any(|path| *path == [VOTERS]) {
             // A list in the file overrules what commands have said about single votes.
             for id in catalog.server_ids() {
@@ -134,7 +137,8 @@ fn replacement(key: &CatalogKey, value: Value) -> Option<Edit> {
     }
 }
 
-/// Returns the merge patch (RFC 7396) that gives the `changed` keys of an entry their `wanted` values.
+/// Returns the merge patch (RFC 7396) that gives the `changed` keys of an entry their `wanted`
+/// values.
 fn merge_patch(running: &Value, wanted: &Settings, changed: &BTreeSet<KeyPath>) -> Map<String, Value> {
     let (set, removed): (Vec<_>, Vec<_>) = changed.iter().partition(|path| wanted.contains_key(*path));
 

@@ -1,17 +1,16 @@
-//! The key `admin`: the TCP listener of the daemon's HTTP API, in addition to its Unix socket, with its
-//! tokens and certificates. The key is local to each server and is not replicated.
+//! The key `admin`: the TCP listener of the daemon's HTTP API, in addition to its Unix socket, with
+//! its tokens and certificates. The key is local to each server and is not replicated.
 
 use std::net::SocketAddr;
 
 use super::forms::{Custom, FILE_PATH, Optional};
+use super::hosts::has_host_name_characters;
 use super::problem::Problems;
 use super::raw::JsonNode;
 use super::rows::{Settings, settings};
 
 /// Number of names under which clients may reach the API.
 const MAX_HOST_NAMES: usize = 32;
-/// Bytes of a DNS name.
-const MAX_HOST_NAME_BYTES: usize = 253;
 
 settings! {
     /// The TCP listener of the API, and who may use it. Paths are relative to the config's folder.
@@ -65,24 +64,30 @@ impl AdminConfig {
 pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<AdminConfig> {
     let fields = node.fields("an object with the key `listen`", &["admin"], problems)?;
     let (admin, given) = AdminConfig::parse(&fields, problems);
-    let at = given.at("listen")?;
-    let has = |key| fields.get(key).is_some();
-    if !admin.listen.ip().to_canonical().is_loopback() {
-        // Without a token and TLS, other hosts could control the cluster.
-        let (lacks, help) = match (has("token_file"), has("tls")) {
-            (true, true) => return Some(admin),
-            (false, false) => ("`token_file` and `tls` are", "add both keys"),
-            (false, true) => ("`token_file` is", "create a token file with `flip keygen --out FILE`"),
-            (true, false) => ("`tls` is", "set `tls` with `cert` and `key` to encrypt the token in transit"),
-        };
-        let message = format!("{} is reachable from other hosts, but {lacks} missing", admin.listen);
-        problems.error(at, message, format!("{help}, or listen on 127.0.0.1:{}", admin.listen.port()));
-    } else if !has("token_file") && !has("read_token_file") {
-        let message =
-            "no token is configured: any local user can read the cluster state, and the API is read-only";
-        let help = "set `token_file`; create the file with: flip keygen > token && chmod 600 token";
-        problems.warning(&node.at, message, help);
+    let listen_at = given.at("listen")?;
+    let has_token = fields.get("token_file").is_some();
+    let has_read_token = fields.get("read_token_file").is_some();
+    let has_tls = fields.get("tls").is_some();
+
+    if admin.listen.ip().to_canonical().is_loopback() {
+        if !has_token && !has_read_token {
+            let message =
+                "no token is configured: any local user can read the cluster state, and the API is read-only";
+            let help = "set `token_file`; create the file with: flip keygen > token && chmod 600 token";
+            problems.warning(&node.at, message, help);
+        }
+        return Some(admin);
     }
+
+    // Without a token and TLS, other hosts could control the cluster.
+    let (lacks, help) = match (has_token, has_tls) {
+        (true, true) => return Some(admin),
+        (false, false) => ("`token_file` and `tls` are", "add both keys"),
+        (false, true) => ("`token_file` is", "create a token file with `flip keygen --out FILE`"),
+        (true, false) => ("`tls` is", "set `tls` with `cert` and `key` to encrypt the token in transit"),
+    };
+    let message = format!("{} is reachable from other hosts, but {lacks} missing", admin.listen);
+    problems.error(listen_at, message, format!("{help}, or listen on 127.0.0.1:{}", admin.listen.port()));
     Some(admin)
 }
 
@@ -102,11 +107,11 @@ fn read_tls(node: &JsonNode, problems: &mut Problems) -> Option<AdminTls> {
 fn read_hosts(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
     let elements = node.elements("an array of host names", problems)?;
     node.at_most(elements.len(), MAX_HOST_NAMES, "names", problems)?;
+
     let mut hosts = Vec::new();
     for element in &elements {
         let Some(name) = element.text("the name of a host", problems) else { continue };
-        let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        if (1..=MAX_HOST_NAME_BYTES).contains(&name.value.len()) && name.value.chars().all(allowed) {
+        if has_host_name_characters(&name.value) {
             hosts.push(name.value.to_ascii_lowercase());
         } else {
             let message = format!("found \"{name}\", expected a host name without a port");

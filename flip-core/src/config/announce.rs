@@ -48,17 +48,24 @@ impl AnnounceSchedule {
     /// Returns the `announce` of these settings. Everything that they leave out comes from `base`.
     #[must_use]
     pub fn read(settings: &Map<String, Value>, base: &Self) -> Self {
-        let mut read = base.clone();
-        let Some(Value::Object(given)) = settings.get("announce") else { return read };
-        let number = |key: &str| given.get(key).and_then(Value::as_u64);
-        read.count = number("count").and_then(|count| count.try_into().ok()).unwrap_or(base.count);
-        read.interval = number("interval").map_or(base.interval, Duration::from_millis);
-        read.refresh = number("refresh").map_or(base.refresh, Duration::from_millis);
+        let mut schedule = base.clone();
+        let Some(Value::Object(given)) = settings.get("announce") else { return schedule };
+
+        if let Some(count) = number_at(given, "count") {
+            schedule.count = count;
+        }
+        if let Some(millis) = number_at(given, "interval") {
+            schedule.interval = Duration::from_millis(millis);
+        }
+        if let Some(millis) = number_at(given, "refresh") {
+            schedule.refresh = Duration::from_millis(millis);
+        }
         if let Some(value) = given.get("again_after") {
             let times = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-            read.again_after = times.iter().filter_map(Value::as_u64).map(Duration::from_millis).collect();
+            schedule.again_after =
+                times.iter().filter_map(Value::as_u64).map(Duration::from_millis).collect();
         }
-        read
+        schedule
     }
 
     /// Returns the due time of announcement number `n` (from 0), counted from the first; none if
@@ -69,14 +76,19 @@ impl AnnounceSchedule {
         if n < self.count {
             return Some(self.interval * n);
         }
-        let after = (n - self.count) as usize;
-        // An announcement that is due within the burst follows at its end.
-        if let Some(again) = self.again_after.get(after) {
+
+        // A repeat that is due within the burst follows at its end.
+        let repeat = (n - self.count) as usize;
+        if let Some(again) = self.again_after.get(repeat) {
             return Some((*again).max(burst_end));
         }
-        let refreshes = u32::try_from(after - self.again_after.len()).unwrap_or(u32::MAX).saturating_add(1);
-        let last = self.again_after.last().map_or(burst_end, |again| (*again).max(burst_end));
-        (!self.refresh.is_zero()).then(|| last + self.refresh * refreshes)
+
+        if self.refresh.is_zero() {
+            return None;
+        }
+        let refreshes = u32::try_from(repeat - self.again_after.len()).unwrap_or(u32::MAX).saturating_add(1);
+        let last_repeat = self.again_after.last().map_or(burst_end, |again| (*again).max(burst_end));
+        Some(last_repeat + self.refresh * refreshes)
     }
 }
 
@@ -113,27 +125,37 @@ impl NotifySettings {
     /// Returns the values of these settings.
     #[must_use]
     pub fn read(settings: &Map<String, Value>) -> Self {
-        let mut read = Self::default();
-        let number = |key: &str| settings.get(key).and_then(Value::as_u64);
-        read.rate = number("announce_rate").and_then(|rate| rate.try_into().ok()).unwrap_or(read.rate);
-        read.arp_cache = number("arp_cache").map_or(read.arp_cache, Duration::from_secs);
-        if let Some(Value::Array(entries)) = settings.get("notify") {
-            read.known = entries.iter().any(|entry| entry == ARP_CACHE_KEYWORD);
-            read.nets = entries.iter().filter_map(|entry| entry.as_str()?.parse().ok()).collect();
+        let mut notify = Self::default();
+        if let Some(rate) = number_at(settings, "announce_rate") {
+            notify.rate = rate;
         }
-        read
+        if let Some(seconds) = number_at(settings, "arp_cache") {
+            notify.arp_cache = Duration::from_secs(seconds);
+        }
+        if let Some(Value::Array(entries)) = settings.get("notify") {
+            notify.known = entries.iter().any(|entry| entry == ARP_CACHE_KEYWORD);
+            notify.nets = entries.iter().filter_map(|entry| entry.as_str()?.parse().ok()).collect();
+        }
+        notify
     }
 
     /// Returns the common settings of several systems for their daemon: the lowest rate and the
     /// shortest interval.
     #[must_use]
     pub fn together(self, other: &Self) -> Self {
-        let arp_cache = match (self.arp_cache.is_zero(), other.arp_cache.is_zero()) {
-            (false, false) => self.arp_cache.min(other.arp_cache),
-            _ => self.arp_cache.max(other.arp_cache),
+        // Zero means never, so it applies only if both have it.
+        let arp_cache = if self.arp_cache.is_zero() || other.arp_cache.is_zero() {
+            self.arp_cache.max(other.arp_cache)
+        } else {
+            self.arp_cache.min(other.arp_cache)
         };
         Self { rate: self.rate.min(other.rate), arp_cache, ..self }
     }
+}
+
+/// Returns the whole number under a key, if there is one that fits into `T`.
+fn number_at<T: TryFrom<u64>>(object: &Map<String, Value>, key: &str) -> Option<T> {
+    object.get(key)?.as_u64()?.try_into().ok()
 }
 
 /// Reads the value of `announce`, in a `config` or in an item.
@@ -153,8 +175,11 @@ impl ValueForm<Vec<Duration>> for AgainAfterForm {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Vec<Duration>> {
         let elements = node.one_or_many(problems);
         node.at_most(elements.len(), bounds::ANNOUNCE_AGAIN_ENTRIES, "times", problems)?;
-        let times = elements.iter().map(|time| Millis(bounds::ANNOUNCE_AFTER).read(time, problems));
-        let times: Vec<_> = times.collect::<Option<_>>()?;
+
+        let mut times = Vec::new();
+        for element in &elements {
+            times.push(Millis(bounds::ANNOUNCE_AFTER).read(element, problems)?);
+        }
         if !times.is_sorted() {
             problems.plain_error(&node.at, "the times must be in ascending order");
         }
@@ -198,27 +223,31 @@ fn read_networks(node: &JsonNode, problems: &mut Problems) -> Option<Vec<IpNet>>
     let elements = node
         .elements("an array whose entries are \"arp-cache\" or networks such as \"10.0.0.0/24\"", problems)?;
     node.at_most(elements.len(), bounds::NOTIFY, "entries", problems)?;
+
     let mut networks = Vec::new();
     for element in &elements {
         let text = element.value.as_string_lit().map_or("", |text| &*text.value);
-        match text.parse::<IpNet>() {
-            Ok(net) if net.max_prefix_len() - net.prefix_len() > bounds::NOTIFY_BITS => {
-                let shortest = net.max_prefix_len() - bounds::NOTIFY_BITS;
-                let message = format!("found {net}, expected a prefix length of at least {shortest}");
-                let most = 1 << bounds::NOTIFY_BITS;
-                let help =
-                    format!("each host gets a unicast announcement, so a network is limited to {most} hosts");
-                problems.error(&element.at, message, help);
-            }
-            Ok(net) => networks.push(net),
-            Err(_) if text == ARP_CACHE_KEYWORD => {}
-            Err(_) => {
-                element.reject(EXPECTED, problems);
-                if nearest(text, [ARP_CACHE_KEYWORD]).is_some() {
-                    problems.add_help(&element.at, "did you mean \"arp-cache\"?");
-                }
-            }
+        if text == ARP_CACHE_KEYWORD {
+            continue;
         }
+        let Ok(net) = text.parse::<IpNet>() else {
+            element.reject(EXPECTED, problems);
+            if nearest(text, [ARP_CACHE_KEYWORD]).is_some() {
+                problems.add_help(&element.at, "did you mean \"arp-cache\"?");
+            }
+            continue;
+        };
+
+        let shortest = net.max_prefix_len() - bounds::NOTIFY_BITS;
+        if net.prefix_len() < shortest {
+            let message = format!("found {net}, expected a prefix length of at least {shortest}");
+            let most = 1 << bounds::NOTIFY_BITS;
+            let help =
+                format!("each host gets a unicast announcement, so a network is limited to {most} hosts");
+            problems.error(&element.at, message, help);
+            continue;
+        }
+        networks.push(net);
     }
     Some(networks)
 }

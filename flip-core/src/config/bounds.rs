@@ -9,8 +9,8 @@ pub use crate::aliases::config_bounds::*;
 pub const FILE_BYTES: usize = 2_000_000;
 /// Largest text of a whole catalog, in bytes.
 pub const CATALOG_BYTES: usize = 64 << 20;
-/// `version`. The limit is above 2^53, the largest number that every JSON reader reads exactly, so that
-/// such a version can still be incremented.
+/// `version`. The limit is above 2^53, the largest number that every JSON reader reads exactly, so
+/// that such a version can still be incremented.
 pub const VERSION: RangeInclusive<u64> = 0..=1 << 62;
 /// Servers of a cluster.
 pub const SERVERS: usize = 4096;

@@ -1,6 +1,6 @@
 //! Placement constraints of an item: `prefer` (preferred servers; the first is the item's home),
-//! `servers` (allowed servers) and `apart` (anti-affinity). [`ConstraintResolver`] turns the names in
-//! these keys into server positions and item ids.
+//! `servers` (allowed servers) and `apart` (anti-affinity). [`ConstraintResolver`] turns the names
+//! in these keys into server positions and item ids.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use super::forms::{Custom, Optional, ValueForm};
 use super::nearest::suggest;
 use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
-use super::raw::JsonNode;
+use super::raw::{JsonNode, read_texts};
 use super::reference::Values;
 use super::rows::settings;
 use super::source::LocatedValue;
@@ -88,7 +88,7 @@ pub(super) fn read_names(
 ) -> Option<Vec<LocatedValue<String>>> {
     let elements = node.one_or_many(problems);
     node.at_most(elements.len(), bounds::NAMES_PER_KEY, "names", problems)?;
-    Some(elements.iter().filter_map(|element| element.text(what, problems)).collect())
+    Some(read_texts(&elements, what, problems))
 }
 
 /// Finds the servers and items that the items of one system name.
@@ -112,10 +112,11 @@ impl<'p> ConstraintResolver<'p> {
     ) -> Self {
         let mut resolver =
             Self { parsed, system, members, system_constraints: None, item_names: OnceCell::new() };
-        let servers = system.servers.as_ref().map(|ids| resolver.resolve_servers(ids, problems));
-        resolver.system_constraints = servers.map(|servers| {
-            Arc::new(PlacementConstraints { servers: Some(servers), ..PlacementConstraints::default() })
-        });
+        if let Some(ids) = &system.servers {
+            let servers = Some(resolver.resolve_servers(ids, problems));
+            let constraints = PlacementConstraints { servers, ..PlacementConstraints::default() };
+            resolver.system_constraints = Some(Arc::new(constraints));
+        }
         resolver
     }
 
@@ -125,46 +126,72 @@ impl<'p> ConstraintResolver<'p> {
         item: &ParsedItem,
         problems: &mut Problems,
     ) -> (Option<usize>, Option<Arc<PlacementConstraints>>) {
-        let given = &item.constraints;
-        let own = if self.is_server_constrained(item) { given.servers.as_ref() } else { None };
-        if let (Some(ids), None) = (&given.servers, own)
-            && ids.iter().all(|id| self.is_server(id))
-        {
-            let message = "`servers` is passed to the item's script and does not restrict placement";
-            let help = "to restrict placement, add `servers` to the system as well";
-            problems.warning(&ids[0].at, message, help);
-        }
-        let servers = match own {
+        let own_ids = self.own_server_ids(item, problems);
+        let servers = match own_ids {
             Some(ids) => Some(self.resolve_servers(ids, problems)),
             None => self.system_constraints.as_ref().and_then(|placing| placing.servers.clone()),
         };
 
-        let mut prefer = Vec::new();
-        for id in &given.prefer {
+        let mut next = self.resolve_preferred(&item.constraints.prefer, servers.as_deref(), problems);
+        let home = if next.is_empty() { None } else { Some(next.remove(0)) };
+        let apart = self.resolve_anti_affinity(item, problems);
+
+        let is_as_system = own_ids.is_none() && next.is_empty() && apart.is_empty();
+        let constraints = if is_as_system {
+            self.system_constraints.clone()
+        } else {
+            Some(Arc::new(PlacementConstraints { servers, next, apart }))
+        };
+        (home, constraints)
+    }
+
+    /// Returns the item's own `servers`, if that key constrains its placement. Warns if it only
+    /// seems to.
+    fn own_server_ids<'i>(
+        &self,
+        item: &'i ParsedItem,
+        problems: &mut Problems,
+    ) -> Option<&'i [LocatedValue<String>]> {
+        let ids = item.constraints.servers.as_ref()?;
+        if self.is_server_constrained(item) {
+            return Some(ids);
+        }
+
+        if ids.iter().all(|id| self.is_server(id)) {
+            let message = "`servers` is passed to the item's script and does not restrict placement";
+            let help = "to restrict placement, add `servers` to the system as well";
+            problems.warning(&ids[0].at, message, help);
+        }
+        None
+    }
+
+    /// Returns the positions of the servers in `prefer`, in order and each once. Those that are not
+    /// `allowed` are left out.
+    fn resolve_preferred(
+        &self,
+        ids: &[LocatedValue<String>],
+        allowed: Option<&[usize]>,
+        problems: &mut Problems,
+    ) -> Vec<usize> {
+        let mut preferred = Vec::new();
+        for id in ids {
             let Some(server) = self.find_member(id, "prefer", problems) else { continue };
-            if servers.as_ref().is_some_and(|servers| !servers.contains(&server)) {
+            if allowed.is_some_and(|allowed| !allowed.contains(&server)) {
                 let message = format!("preferred server `{id}` is not listed in `servers`");
                 problems.warn_dangling(&id.at, message, "add the server to `servers`, or change `prefer`");
-            } else if !prefer.contains(&server) {
-                prefer.push(server);
+            } else if !preferred.contains(&server) {
+                preferred.push(server);
             }
         }
-        if let Some(first) = given.prefer.first()
+
+        if let Some(first) = ids.first()
             && self.system.kind == SystemKind::Replicate
         {
             let name = &self.system.name;
             let message = format!("`prefer` has no effect in replicated system `{name}`");
             problems.warning(&first.at, message, "remove this key, or set `type` to \"shard\"");
         }
-        let home = prefer.first().copied();
-        let next = prefer.split_off(prefer.len().min(1));
-        let apart = self.resolve_anti_affinity(item, problems);
-        let constraints = if own.is_none() && next.is_empty() && apart.is_empty() {
-            self.system_constraints.clone()
-        } else {
-            Some(Arc::new(PlacementConstraints { servers, next, apart }))
-        };
-        (home, constraints)
+        preferred
     }
 
     /// Returns whether the key `servers` of an item constrains its placement. Earlier releases
@@ -173,7 +200,7 @@ impl<'p> ConstraintResolver<'p> {
     pub(super) fn is_server_constrained(&self, item: &ParsedItem) -> bool {
         let Some(ids) = &item.constraints.servers else { return false };
         let is_enabled = self.system.servers.is_some() || !self.has_user_handler();
-        ip::is_ip(self.system) || is_enabled && ids.iter().all(|id| self.is_server(id))
+        ip::is_ip(self.system) || (is_enabled && ids.iter().all(|id| self.is_server(id)))
     }
 
     fn has_user_handler(&self) -> bool {
@@ -185,36 +212,26 @@ impl<'p> ConstraintResolver<'p> {
     }
 
     fn resolve_servers(&self, ids: &[LocatedValue<String>], problems: &mut Problems) -> Vec<usize> {
-        let mut servers: Vec<_> =
-            ids.iter().filter_map(|id| self.find_member(id, "servers", problems)).collect();
+        let mut servers = Vec::new();
+        for id in ids {
+            if let Some(server) = self.find_member(id, "servers", problems) {
+                servers.push(server);
+            }
+        }
+
         servers.sort_unstable();
         servers.dedup();
         servers
     }
 
-    /// Returns the position of a server that is a member of the system. `key` is the key that lists it.
+    /// Returns the position of a server that is a member of the system. `key` is the key that lists
+    /// it.
     fn find_member(&self, id: &LocatedValue<String>, key: &str, problems: &mut Problems) -> Option<usize> {
         let Some(index) = self.parsed.server_ids().position(|known| known == id.value) else {
-            // True for the first element of an item in array form: ["node2", "10.0.0.1"].
-            let path = &id.at.path;
-            let is_in_key = path.contains(".prefer") || path.contains(".servers");
-            let is_array_form =
-                ip::is_ip(self.system) && path.ends_with(']') && path.contains(".data[") && !is_in_key;
-            let what = if is_array_form {
-                "an IP address or a server id"
-            } else {
-                &format!("a server id in `{key}`")
-            };
-            let help = suggest(&id.value, "servers", self.parsed.server_ids());
-            let message = format!("found \"{id}\", expected {what}");
-            if is_array_form {
-                // It may be a mistyped address.
-                problems.error(&id.at, message, help);
-            } else {
-                problems.warn_dangling(&id.at, message, help);
-            }
+            self.report_unknown_server(id, key, problems);
             return None;
         };
+
         if !self.members.get(index).is_some_and(|member| *member) {
             let name = &self.system.name;
             let message = format!("server `{id}` in `{key}` is not a member of system `{name}`");
@@ -225,30 +242,54 @@ impl<'p> ConstraintResolver<'p> {
         Some(index)
     }
 
+    fn report_unknown_server(&self, id: &LocatedValue<String>, key: &str, problems: &mut Problems) {
+        let help = suggest(&id.value, "servers", self.parsed.server_ids());
+
+        // An item in array form may begin with its home, as in ["node2", "10.0.0.1"]. An unknown
+        // name in that place may be a mistyped address, so it is an error.
+        let path = &id.at.path;
+        let is_in_key = path.contains(".prefer") || path.contains(".servers");
+        let is_array_form =
+            ip::is_ip(self.system) && path.ends_with(']') && path.contains(".data[") && !is_in_key;
+        if is_array_form {
+            problems.error(&id.at, format!("found \"{id}\", expected an IP address or a server id"), help);
+        } else {
+            problems.warn_dangling(&id.at, format!("found \"{id}\", expected a server id in `{key}`"), help);
+        }
+    }
+
     fn resolve_anti_affinity(&self, item: &ParsedItem, problems: &mut Problems) -> Vec<ItemId> {
+        let system = &self.system.name;
         let mut apart = Vec::with_capacity(item.constraints.apart.len());
         for name in &item.constraints.apart {
-            let items = self.item_names.get_or_init(|| index_item_names(self.system));
-            let known = items.get(&name.value).or_else(|| {
-                let address = parse_vip(&name.value).ok()?.addr();
-                items.get(&address.to_string())
-            });
-            if known.is_none() {
-                let system = &self.system.name;
-                let message = format!("`apart` has no effect: system `{system}` has no item \"{name}\"");
-                problems.warning(&name.at, message, "run `flip status` to list the system's items");
-            } else if known.is_some_and(|known| *known == item.name.value) {
-                let message = "an item cannot list itself in `apart`";
-                problems.warn_dangling(&name.at, message, "remove this entry");
-                continue;
+            match self.find_item(&name.value) {
+                Some(other) if other == item.name.value => {
+                    let message = "an item cannot list itself in `apart`";
+                    problems.warn_dangling(&name.at, message, "remove this entry");
+                }
+                Some(other) => apart.push(ItemId::of(&system.value, other)),
+                None => {
+                    let message = format!("`apart` has no effect: system `{system}` has no item \"{name}\"");
+                    problems.warning(&name.at, message, "run `flip status` to list the system's items");
+                    // With a script, the value may be a setting for it rather than an item's name.
+                    if !self.has_user_handler() {
+                        apart.push(ItemId::of(&system.value, &name.value));
+                    }
+                }
             }
-            if known.is_none() && self.has_user_handler() {
-                continue;
-            }
-            let known = known.map_or(name.value.as_str(), |known| known);
-            apart.push(ItemId::of(&self.system.name.value, known));
         }
         apart
+    }
+
+    /// Returns the name of the item that has this name or address.
+    fn find_item(&self, text: &str) -> Option<&'p str> {
+        let names = self.item_names.get_or_init(|| index_item_names(self.system));
+        if let Some(name) = names.get(text) {
+            return Some(name);
+        }
+
+        let address = parse_vip(text).ok()?.addr();
+        names.get(&address.to_string()).copied()
     }
 }
 

@@ -1,13 +1,13 @@
 //! The key `edition`, which selects better defaults without changing what a released config means.
 //!
-//! Each default that differs is one call of [`Edition::set_default`] in this file. After loading, nothing
-//! asks for the edition.
+//! Each default that differs is one call of [`Edition::set_default`] in this file. After loading,
+//! nothing asks for the edition.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::checks::{DEFAULT_CHECK_TIMEOUT, PassesOn};
-use super::parsed::{self, ParsedConfig, ParsedSetting, ParsedSystem};
+use super::parsed::{self, ParsedConfig, ParsedItem, ParsedSetting, ParsedSystem};
 use super::problem::Problems;
 use super::raw::{self, Fields, JsonNode};
 use super::source::LocatedValue;
@@ -35,14 +35,15 @@ pub(super) struct Edition {
 }
 
 impl Edition {
-    /// The key's row reports an invalid value.
+    /// Reads the edition of a file. An invalid value counts as the newest edition here, and is
+    /// reported by the key's row.
     pub(super) fn of(root: &JsonNode) -> Self {
         let year = root.child("edition").map(|node| node.as_u64().unwrap_or(EDITION));
         Self { year: year.unwrap_or_default(), changes: BTreeSet::new() }
     }
 
-    /// Gives a key that the file does not have the default of the first edition. Returns whether that
-    /// changed it.
+    /// Applies a default of the first edition to a key that the file lacks, and returns whether
+    /// that changed the field. For a file without that edition, it only records the `change`.
     fn set_default<T: PartialEq>(&mut self, field: &mut T, newest: T, change: &'static str) -> bool {
         self.set_default_since(FIRST_EDITION, field, newest, change)
     }
@@ -59,16 +60,17 @@ impl Edition {
             return false;
         }
 
-        if self.year >= year {
-            *field = newest;
-        } else {
+        if self.year < year {
             self.changes.insert(change);
+            return false;
         }
-        self.year >= year
+
+        *field = newest;
+        true
     }
 
-    /// Returns whether a `quorum` below the majority counts only while there are two voters. It is meant
-    /// for a pair, and is easily forgotten when a third server joins.
+    /// Returns whether a `quorum` below the majority counts only while there are two voters. It is
+    /// meant for a pair, and is easily forgotten when a third server joins.
     pub(super) const fn limits_quorum_to_pairs(&self) -> bool {
         self.year >= 2028
     }
@@ -78,7 +80,9 @@ impl Edition {
 #[must_use]
 pub fn edition_changes(source: &ConfigSource) -> Vec<&'static str> {
     let Some(root) = raw::try_parse(source.text) else { return Vec::new() };
-    let (root, mut problems) = (JsonNode::root(&root), Problems::new(source));
+    let root = JsonNode::root(&root);
+    let mut problems = Problems::new(source);
+
     parsed::read(&root, &[], &mut problems);
     problems.edition.changes.into_iter().collect()
 }
@@ -87,21 +91,26 @@ pub fn edition_changes(source: &ConfigSource) -> Vec<&'static str> {
 pub(super) fn apply_to_check(check: &mut Check, node: &JsonNode, fields: &Fields, problems: &mut Problems) {
     if fields.get("timeout").is_none() {
         let timeout = check.interval.clamp(MIN_DEFAULT_CHECK_TIMEOUT, DEFAULT_CHECK_TIMEOUT);
-        problems.edition.set_default(
-            &mut check.timeout,
-            timeout,
-            "`timeout` of a check follows its `interval`",
-        );
+        let change = "`timeout` of a check follows its `interval`";
+        problems.edition.set_default(&mut check.timeout, timeout, change);
     }
-    if let (CheckKind::Http(http), None) = (&mut check.kind, fields.get("status")) {
+
+    if let CheckKind::Http(http) = &mut check.kind
+        && fields.get("status").is_none()
+    {
         problems.edition.set_default(&mut http.status, vec![(200, 399)], "a redirect passes an http check");
     }
+
     let is_guessed_role = check.passes_on.is_none() && check.looks_for_role() && !check.asks_for_one();
-    let change = "a word such as \"primary\" makes no role check; set `passes_on`";
-    if is_guessed_role && problems.edition.set_default(&mut check.passes_on, Some(PassesOn::All), change) {
-        let message = "this check seems to test for a role, but counts as one that all servers pass";
-        problems.warning(&node.at, message, r#"set "passes_on" to "one" for a role, or to "all""#);
+    if is_guessed_role {
+        let change = "a word such as \"primary\" makes no role check; set `passes_on`";
+        let is_changed = problems.edition.set_default(&mut check.passes_on, Some(PassesOn::All), change);
+        if is_changed {
+            let message = "this check seems to test for a role, but counts as one that all servers pass";
+            problems.warning(&node.at, message, r#"set "passes_on" to "one" for a role, or to "all""#);
+        }
     }
+
     if check.expected_passes().is_none() {
         let change = "a standby that fails a check is a fault (`passes_on`)";
         problems.edition.set_default_since(2028, &mut check.passes_on, Some(PassesOn::All), change);
@@ -130,64 +139,101 @@ pub(super) fn apply(
         let change = "a drained server holds an item that no other server can (`drained_as_last_resort`)";
         edition.set_default(&mut rules.drained_as_last_resort, true, change);
     }
+
     for system in &mut parsed.cluster.systems {
         let is_routed = ip::is_routed(&parsed.cluster.config, system);
-        let is_job = system.kind == SystemKind::Shard
-            && handlers::is_run_handler(&handlers::alive_name(system), scripts);
-        for item in &mut system.items {
-            let lacks = |key| item.given_keys.at(key).or(system.given_keys.at(key)).is_none();
-            let mut checks = system.checks.iter().chain(&item.checks).peekable();
-            // Nowhere is safer than a sick server for these: a lease, a role, and a route that can be withdrawn.
-            let may_keep = checks.peek().is_some() && !checks.any(Check::looks_for_role);
-            if lacks("when_all_fail")
-                && may_keep
-                && !is_routed
-                && item.policy.isolated != IsolationPolicy::Drop
-            {
-                let change = "an item stays where it is if its checks fail on all servers (`when_all_fail`)";
-                edition.set_default(&mut item.policy.when_all_fail, WhenAllFail::Keep, change);
-            }
-            let change = "a job is not stopped for a move back to its home (`failback`)";
-            if is_job
-                && lacks("failback")
-                && edition.set_default(&mut item.policy.failback, Failback::Never, change)
-            {
-                item.given_keys.add("failback", system.name.at.clone());
-            }
+        // If all checks fail, withdrawing a route is safer than keeping it on an unhealthy server.
+        if !is_routed {
+            apply_when_all_fail(system, edition);
         }
-        let alive = handlers::alive_name(system);
-        if handlers::is_user_defined(&alive)
-            && !programs::is_program(&alive)
-            && system.hooks.observe_interval.is_none()
-        {
-            let change = "the holder of an item keeps calling `observe` (`observe_interval`)";
-            edition.set_default(
-                &mut system.hooks.default_observe_interval,
-                Some(hooks::DEFAULT_OBSERVE_INTERVAL),
-                change,
-            );
-        }
-        if has_question(system, scripts) {
-            let change = "a script's `observe` or `check` that returns nothing says no";
-            edition.set_default_since(2028, &mut system.hooks.nil_means_no, true, change);
-        } else {
-            // A script may be missing here, or get such a function at a reload.
-            system.hooks.nil_means_no = edition.year >= 2028;
-        }
-        let mut has_tickle =
-            parsed.cluster.config.iter().chain(&system.config).any(|it| it.key.value == IP_TICKLE);
-        let change = "clients' connections are reset after a move (`tickle`)";
-        if ip::is_ip(system) && !is_routed && edition.set_default(&mut has_tickle, true, change) {
-            let key = LocatedValue { value: IP_TICKLE.to_owned(), at: system.name.at.clone() };
-            system
-                .config
-                .push(ParsedSetting { value: LocatedValue { value: true.into(), at: key.at.clone() }, key });
+        apply_failback_of_jobs(system, scripts, edition);
+        apply_to_hooks(system, scripts, edition);
+        if ip::is_ip(system) && !is_routed {
+            apply_tickle(&parsed.cluster.config, system, edition);
         }
     }
 }
 
+/// Lets items stay where they are if their checks fail everywhere.
+fn apply_when_all_fail(system: &mut ParsedSystem, edition: &mut Edition) {
+    if system.given_keys.at("when_all_fail").is_some() {
+        return;
+    }
+
+    for item in &mut system.items {
+        if item.given_keys.at("when_all_fail").is_none() && may_stay_unhealthy(item, &system.checks) {
+            let change = "an item stays where it is if its checks fail on all servers (`when_all_fail`)";
+            edition.set_default(&mut item.policy.when_all_fail, WhenAllFail::Keep, change);
+        }
+    }
+}
+
+/// Returns whether an item has checks, and may stay on a server that fails them. For an item that
+/// has a lease or follows a role, having no holder is safer.
+fn may_stay_unhealthy(item: &ParsedItem, system_checks: &[Check]) -> bool {
+    let has_checks = !system_checks.is_empty() || !item.checks.is_empty();
+    let follows_role = system_checks.iter().chain(&item.checks).any(Check::looks_for_role);
+    has_checks && !follows_role && item.policy.isolated != IsolationPolicy::Drop
+}
+
+/// Turns failback off for the items of `flip run`.
+fn apply_failback_of_jobs(system: &mut ParsedSystem, scripts: &[NamedScript], edition: &mut Edition) {
+    let is_job =
+        system.kind == SystemKind::Shard && handlers::is_run_handler(&handlers::alive_name(system), scripts);
+    if !is_job || system.given_keys.at("failback").is_some() {
+        return;
+    }
+
+    for item in &mut system.items {
+        if item.given_keys.at("failback").is_some() {
+            continue;
+        }
+        let change = "a job is not stopped for a move back to its home (`failback`)";
+        let is_changed = edition.set_default(&mut item.policy.failback, Failback::Never, change);
+        if is_changed {
+            // `failback::for_item` uses the value only if the key counts as given.
+            item.given_keys.add("failback", system.name.at.clone());
+        }
+    }
+}
+
+/// Sets the defaults for calls of a system's scripts.
+fn apply_to_hooks(system: &mut ParsedSystem, scripts: &[NamedScript], edition: &mut Edition) {
+    let alive = handlers::alive_name(system);
+    let is_script = handlers::is_user_defined(&alive) && !programs::is_program(&alive);
+    if is_script && system.hooks.observe_interval.is_none() {
+        let change = "the holder of an item keeps calling `observe` (`observe_interval`)";
+        let interval = Some(hooks::DEFAULT_OBSERVE_INTERVAL);
+        edition.set_default(&mut system.hooks.default_observe_interval, interval, change);
+    }
+
+    if has_observe_or_check(system, scripts) {
+        let change = "a script's `observe` or `check` that returns nothing says no";
+        edition.set_default_since(2028, &mut system.hooks.nil_means_no, true, change);
+    } else {
+        // There is no change to report, but the script may be missing on this server, or may get
+        // such a function at a reload.
+        system.hooks.nil_means_no = edition.year >= 2028;
+    }
+}
+
+/// Turns `tickle` on, unless the system or the `shared` settings of all systems have the key.
+fn apply_tickle(shared: &[ParsedSetting], system: &mut ParsedSystem, edition: &mut Edition) {
+    let mut has_tickle = shared.iter().chain(&system.config).any(|setting| setting.key.value == IP_TICKLE);
+    let change = "clients' connections are reset after a move (`tickle`)";
+    let is_changed = edition.set_default(&mut has_tickle, true, change);
+
+    if is_changed {
+        let at = &system.name.at;
+        system.config.push(ParsedSetting {
+            key: LocatedValue { value: IP_TICKLE.to_owned(), at: at.clone() },
+            value: LocatedValue { value: true.into(), at: at.clone() },
+        });
+    }
+}
+
 /// Returns whether a script of the system has the function `observe`, or is a health check.
-fn has_question(system: &ParsedSystem, scripts: &[NamedScript]) -> bool {
+fn has_observe_or_check(system: &ParsedSystem, scripts: &[NamedScript]) -> bool {
     let name = system.hooks.via.clone().unwrap_or_else(|| handlers::alive_name(system));
     let mut checks = system.checks.iter().chain(system.items.iter().flat_map(|item| &item.checks));
 

@@ -48,8 +48,10 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<LocatedVa
     let fields =
         node.fields("an object with the keys `site`, `ip` and `key_file`", &["federation"], problems)?;
     let FederationKeys { site, ip, port, key_file } = FederationKeys::parse_valid(&fields, problems)?;
-    let LocatedValue { value: ip, at } = ip?;
-    Some(LocatedValue { value: FederationConfig { site, address: SocketAddr::new(ip, port), key_file }, at })
+    let ip = ip?;
+
+    let config = FederationConfig { site, address: SocketAddr::new(ip.value, port), key_file };
+    Some(LocatedValue { value: config, at: ip.at })
 }
 
 fn read_site(node: &JsonNode, problems: &mut Problems) -> Option<String> {

@@ -19,19 +19,23 @@ pub fn read_finish(value: &Value) -> Option<Duration> {
 /// could still write to the old holder while the new one is active. Warns where it has no effect.
 /// `shared` are the settings of all systems.
 pub(super) fn check_system(shared: &[ParsedSetting], system: &ParsedSystem, problems: &mut Problems) {
-    let used = shared.iter().chain(&system.config).rfind(|setting| setting.key.value == IP_FINISH);
-    if let Some(used) =
-        used.filter(|setting| setting.value.value != 0 && super::ip::is_routed(shared, system))
+    let effective = shared.iter().chain(&system.config).rfind(|setting| setting.key.value == IP_FINISH);
+    if let Some(effective) = effective
+        && effective.value.value != 0
+        && super::ip::is_routed(shared, system)
     {
         let message = format!("`finish` has no effect in system `{}`: its addresses are routed", system.name);
-        problems.warning(&used.key.at, message, "remove `finish`: a move breaks their open connections");
+        problems.warning(&effective.key.at, message, "remove `finish`: a move breaks their open connections");
     }
-    let given = system.config.iter().find(|setting| setting.key.value == IP_FINISH);
-    let Some(given) = given.filter(|setting| setting.value.value != 0) else { return };
-    if system.policy.isolated == IsolationPolicy::Drop {
+
+    let own = system.config.iter().find(|setting| setting.key.value == IP_FINISH);
+    if let Some(own) = own
+        && own.value.value != 0
+        && system.policy.isolated == IsolationPolicy::Drop
+    {
         let message = "`finish` cannot be used with \"isolated\": \"drop\"";
         let help = "remove `finish`: clients on draining connections could write to the old server while the \
              new one is active";
-        problems.error(&given.key.at, message, help);
+        problems.error(&own.key.at, message, help);
     }
 }

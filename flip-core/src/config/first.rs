@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::forms::{Custom, Optional};
 use super::parsed::ParsedConfig;
 use super::problem::Problems;
-use super::raw::JsonNode;
+use super::raw::{JsonNode, read_all};
 use super::rows::{Settings, settings};
 use super::{IsolationPolicy, SystemKind, bounds};
 
@@ -39,10 +39,10 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<Arc<[Star
         let help = r#"for example: [{"start": "mount /srv/db", "stop": "umount /srv/db"}]"#;
         return node.invalid_hint(EXPECTED, help, problems);
     }
+
     let elements = node.elements(EXPECTED, problems)?;
     node.at_most(elements.len(), bounds::FIRST_ENTRIES, "entries", problems)?;
-    let all: Vec<_> = elements.iter().map(|element| read_entry(element, problems)).collect();
-    all.into_iter().collect()
+    read_all(&elements, problems, read_entry).map(Arc::from)
 }
 
 fn read_entry(node: &JsonNode, problems: &mut Problems) -> Option<StartStopCommands> {
@@ -59,8 +59,8 @@ fn read_command(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     Some(text)
 }
 
-/// Defaults `isolated` to `drop` for items that have `first`: two servers that write to the same disk
-/// would corrupt it.
+/// Defaults `isolated` to `drop` for items that have `first`: two servers that write to the same
+/// disk would corrupt it.
 pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig) {
     for system in parsed.cluster.systems.iter_mut().filter(|system| system.kind == SystemKind::Shard) {
         let is_set_by_system = system.given_keys.at("isolated").is_some();
@@ -79,8 +79,9 @@ pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig) {
 /// Reports a lease that leaves the commands no time to stop.
 pub(super) fn check_lease(parsed: &ParsedConfig, problems: &mut Problems) {
     let Some(lease) = &parsed.timings.lease else { return };
-    let mut with_first = parsed.items().filter(|item| item.ip_keys.first.is_some());
-    let needs_time = with_first.any(|item| item.policy.isolated == IsolationPolicy::Drop);
+    let needs_time = parsed
+        .items()
+        .any(|item| item.ip_keys.first.is_some() && item.policy.isolated == IsolationPolicy::Drop);
     let millis = lease.value.as_millis();
     if needs_time && millis < u128::from(bounds::MIN_HOOK_LEASE_MS) {
         let message = format!("a lease of {millis} ms is too short to run the `stop` commands in `first`");

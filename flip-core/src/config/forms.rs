@@ -1,6 +1,6 @@
-//! The value types for the rows of [`settings!`](super::rows::settings), called *forms*. A form, such as
-//! [`Millis`], parses and validates one JSON value, and describes the valid values for the generated
-//! config reference. [`Optional`], [`WithLocation`] and [`WithHelp`] wrap another form.
+//! The value types for the rows of [`settings!`](super::rows::settings), called *forms*. A form,
+//! such as [`Millis`], parses and validates one JSON value, and describes the valid values for the
+//! generated config reference. [`Optional`], [`WithLocation`] and [`WithHelp`] wrap another form.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -194,7 +194,8 @@ pub(super) struct WithLocation<F>(pub F);
 
 impl<T, F: ValueForm<T>> ValueForm<Option<LocatedValue<T>>> for WithLocation<F> {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Option<LocatedValue<T>>> {
-        Some(Some(node.spanned(self.0.read(node, problems)?)))
+        let value = self.0.read(node, problems)?;
+        Some(Some(node.spanned(value)))
     }
 
     fn values(&self) -> Values {

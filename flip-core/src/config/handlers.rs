@@ -1,6 +1,6 @@
-//! Validates the handlers of a system. `alive` names the handler that brings an item up, and `down` the
-//! handler that takes it down. Both must be of one kind: a built-in (native) pair such as `ip_up` and
-//! `ip_down`, Lua scripts, or paths of programs.
+//! Validates the handlers of a system. `alive` names the handler that brings an item up, and `down`
+//! the handler that takes it down. Both must be of one kind: a built-in (native) pair such as
+//! `ip_up` and `ip_down`, Lua scripts, or paths of programs.
 
 use super::nearest::nearest;
 use super::parsed::{ParsedConfig, ParsedSystem};
@@ -42,13 +42,14 @@ pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
     alive == RUN_HANDLERS.0 && !is_script(alive, scripts)
 }
 
-/// Defaults `isolated` to `drop` for the items of `flip run`, whose commands must run on at most one
-/// server.
+/// Defaults `isolated` to `drop` for the items of `flip run`, whose commands must run on at most
+/// one server.
 pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig, scripts: &[NamedScript]) {
     for system in &mut parsed.cluster.systems {
         if system.given_keys.at("isolated").is_some() || !is_run_handler(&alive_name(system), scripts) {
             continue;
         }
+
         system.policy.isolated = IsolationPolicy::Drop;
         system.given_keys.add("isolated", system.name.at.clone());
         for item in system.items.iter_mut().filter(|item| item.given_keys.at("isolated").is_none()) {
@@ -77,23 +78,37 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
     let alive = alive_name(system);
     let down = down_name(system);
     if is_program(&alive) {
-        return check_program(system, &down, problems);
+        check_program(system, &down, problems);
+        return;
     }
-    let is_own = |up: &str| up == alive && (up != RUN_HANDLERS.0 || is_run_handler(up, scripts));
-    let Some((_, partner)) = HANDLERS.iter().find(|(up, _)| is_own(up)) else {
-        if is_script(&alive, scripts) {
-            check_scripts(system, scripts, problems);
-        } else {
-            report_unknown_handler(system, scripts, problems);
+
+    if let Some(partner) = native_down_name(&alive, scripts) {
+        if down != partner {
+            reject_unmatched_down(system, &alive, partner, problems);
         }
-        return;
-    };
-    if down == *partner {
-        return;
+    } else if is_script(&alive, scripts) {
+        check_scripts(system, scripts, problems);
+    } else {
+        report_unknown_handler(system, scripts, problems);
     }
+}
+
+/// Returns the `down` handler that belongs to a native `alive` handler.
+fn native_down_name(alive: &str, scripts: &[NamedScript]) -> Option<&'static str> {
+    let is_shadowed_by_script = alive == RUN_HANDLERS.0 && !is_run_handler(alive, scripts);
+    if is_shadowed_by_script {
+        return None;
+    }
+    HANDLERS.iter().find(|(up, _)| *up == alive).map(|(_, down)| *down)
+}
+
+/// Reports that `down` is not the `partner` of the native handler `alive`.
+fn reject_unmatched_down(system: &ParsedSystem, alive: &str, partner: &str, problems: &mut Problems) {
     let Some(handler) = &system.down else {
-        return reject_default_handler(system, "down", &[*partner], problems);
+        reject_default_handler(system, "down", &[partner], problems);
+        return;
     };
+
     let found = abbreviate(&handler.name);
     let message = format!("found \"{found}\", expected \"{partner}\" to match `{alive}`");
     problems.plain_error(&handler.at, message);
@@ -104,8 +119,10 @@ fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
     let Some(handler) = &system.down else {
         let message = format!("`down` is not set for system `{}`", system.name);
         let help = "specify the program that stops an item, for example \"down\": \"/etc/flip/down.sh\"";
-        return problems.error(&system.name.at, message, help);
+        problems.error(&system.name.at, message, help);
+        return;
     };
+
     if !is_program(down) {
         let found = abbreviate(down);
         let message =
@@ -128,12 +145,15 @@ fn report_unknown_handler(system: &ParsedSystem, scripts: &[NamedScript], proble
         let message =
             format!("found \"{found}\", expected the path of a program, because `down` is a program");
         let help = "use an absolute path, for example \"/etc/flip/up.sh\"";
-        return problems.error(&handler.at, message, help);
+        problems.error(&handler.at, message, help);
+        return;
     }
+
     match &system.alive {
         Some(handler) => reject_handler(handler, "alive", scripts, problems),
         None => reject_default_handler(system, "alive", &HANDLERS.map(|(up, _)| up), problems),
     }
+
     if let Some(down) = &system.down
         && !HANDLERS.iter().any(|(_, name)| *name == down.name)
         && !is_script(&down.name, scripts)
@@ -167,64 +187,71 @@ fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut 
 
 /// Reports that the script under `alive` has no counterpart.
 fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
-    let name = &down_name(system);
-    let alive = alive_name(system);
-    let defines_down = match scripts::find(&alive, scripts) {
-        Some(ScriptFileStatus::Functions(functions)) => functions.iter().any(|known| known == "down"),
-        _ => false,
-    };
-    if system.down.is_none() && defines_down {
-        let message = format!("`down` is not set for system `{}`", system.name);
-        let help = format!("add \"down\": \"{}\" to use the script's `down` function", abbreviate(&alive));
-        return problems.error(&system.name.at, message, help);
-    }
-    let path_hint = match scripts::find(name, scripts) {
+    let down = down_name(system);
+    let found = abbreviate(&down);
+    let path_hint = match scripts::find(&down, scripts) {
         Some(ScriptFileStatus::Missing(path)) => format!("; {path} does not exist"),
         _ => String::new(),
     };
-    let found = abbreviate(name);
-    let Some(handler) = &system.down else {
+
+    if let Some(handler) = &system.down {
+        let message = format!("found \"{found}\", expected a script, because `alive` is a script{path_hint}");
+        if is_native(&down) {
+            problems.plain_error(&handler.at, message);
+        } else {
+            problems.warn_dangling(&handler.at, message, "create the script and run `flip reload`");
+        }
+        return;
+    }
+
+    let alive = alive_name(system);
+    if scripts::has_function(&alive, "down", scripts) {
+        let message = format!("`down` is not set for system `{}`", system.name);
+        let help = format!("add \"down\": \"{}\" to use the script's `down` function", abbreviate(&alive));
+        problems.error(&system.name.at, message, help);
+    } else {
         let message = format!(
             "`down` is not set for system `{}`, and the default `{found}` is not a script{path_hint}",
             system.name
         );
-        return problems.error(&system.name.at, message, "set `down` to the script that stops an item");
-    };
-    let message = format!("found \"{found}\", expected a script, because `alive` is a script{path_hint}");
-    if is_native(name) {
-        return problems.plain_error(&handler.at, message);
+        problems.error(&system.name.at, message, "set `down` to the script that stops an item");
     }
-    problems.warn_dangling(&handler.at, message, "create the script and run `flip reload`");
 }
 
 /// Reports an unknown handler under the key `role`, which is `alive` or `down`.
 fn reject_handler(handler: &ParsedHandler, role: &str, scripts: &[NamedScript], problems: &mut Problems) {
-    let (at, found) = (&handler.at, handler.name.as_str());
+    let at = &handler.at;
+    let found = handler.name.as_str();
     let known = HANDLERS.map(|(up, down)| if role == "alive" { up } else { down });
     let names = format_names(known);
     let message = format!("found \"{}\", expected a handler for `{role}`: {names}", abbreviate(found));
-    match (nearest(found, known), scripts::find(found, scripts)) {
-        (Some(near), _) => problems.error(at, message, format!("did you mean \"{near}\"?")),
-        (None, Some(ScriptFileStatus::Missing(path))) => {
+
+    if let Some(near) = nearest(found, known) {
+        problems.error(at, message, format!("did you mean \"{near}\"?"));
+        return;
+    }
+    match scripts::find(found, scripts) {
+        Some(ScriptFileStatus::Missing(path)) => {
             let message = format!("{message}, or a script");
             problems.warn_dangling(at, message, format!("create the script {path}"));
         }
-        (None, Some(ScriptFileStatus::Wrong(why))) => problems.plain_error(at, why.to_owned()),
-        (None, _) if found.contains('/') => {
-            problems.error(at, message, "to run a program, specify its absolute path");
+        Some(ScriptFileStatus::Wrong(why)) => problems.plain_error(at, why.to_owned()),
+        _ if found.contains('/') => {
+            problems.error(at, message, "to run a program, specify its absolute path")
         }
-        (None, None) if !is_native(found) => {
+        None if !is_native(found) => {
             let help = format!("if `{}` is a new script, run `flip reload` to load it", abbreviate(found));
             problems.warn_dangling(at, message, help);
         }
-        (None, _) => problems.plain_error(at, message),
+        _ => problems.plain_error(at, message),
     }
 }
 
 /// Reports a system without the key `role` whose default handler does not exist.
 fn reject_default_handler(system: &ParsedSystem, role: &str, known: &[&str], problems: &mut Problems) {
     let name = &system.name;
-    let default = abbreviate(&if role == "alive" { alive_name(system) } else { down_name(system) });
+    let default = if role == "alive" { alive_name(system) } else { down_name(system) };
+    let default = abbreviate(&default);
     let names = format_names(known.iter().copied());
     let message = format!(
         "`{role}` is not set for system `{name}`, and the default `{default}` is not a known handler; \

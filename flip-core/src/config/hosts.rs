@@ -22,6 +22,9 @@ use super::{Config, DEFAULT_PORT, Server};
 /// The address of a server whose host name is not resolved yet.
 pub(super) const UNRESOLVED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
+/// Longest DNS name as text, in bytes.
+const MAX_HOST_NAME_BYTES: usize = 253;
+
 /// Largest number of addresses of one name.
 const MAX_ADDRESSES_PER_NAME: usize = 16;
 
@@ -47,14 +50,23 @@ impl HostName {
 #[must_use]
 pub fn is_host_name(text: &str) -> bool {
     let text = text.strip_suffix('.').unwrap_or(text);
-    let is_label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-    };
-    let last = text.rsplit('.').next().unwrap_or_default();
-    text.len() <= 253 && text.split('.').all(is_label) && !last.chars().all(|c| c.is_ascii_digit())
+    let last_label = text.rsplit('.').next().unwrap_or_default();
+    let ends_with_number = last_label.chars().all(|c| c.is_ascii_digit());
+    text.len() <= MAX_HOST_NAME_BYTES && text.split('.').all(is_label) && !ends_with_number
+}
+
+fn is_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+        && !label.starts_with('-')
+        && !label.ends_with('-')
+}
+
+/// Returns whether a text has the length and the characters of a host name. Unlike
+/// [`is_host_name`], it does not check the labels.
+pub(super) fn has_host_name_characters(text: &str) -> bool {
+    (1..=MAX_HOST_NAME_BYTES).contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
 impl Server {
@@ -152,6 +164,7 @@ impl ResolvedHosts {
         found.sort_unstable();
         found.dedup();
         found.truncate(MAX_ADDRESSES_PER_NAME);
+
         if found.is_empty() || self.of(name) == found {
             return false;
         }
@@ -171,27 +184,40 @@ impl ResolvedHosts {
     /// the answers: the family of the first server that has a written address, else IPv4. Two
     /// servers never get one address, or messages for one would reach the other.
     pub fn apply(&self, config: &mut Config) {
-        // Most configs have none, and then their servers stay shared.
+        // Most configs have no host names. Returning early keeps their list of servers shared
+        // between clones.
         if config.hosts().next().is_none() {
             return;
         }
+
         let with_literal_ip = || config.servers.iter().filter(|server| server.host.is_none());
-        let v6 = with_literal_ip().next().is_some_and(|server| server.addr.is_ipv6());
+        let prefer_v6 = with_literal_ip().next().is_some_and(|server| server.addr.is_ipv6());
         let mut taken: BTreeSet<_> = with_literal_ip().map(|server| server.addr).collect();
-        let items = item_addresses(config);
-        let own = config.servers.get(config.me).and_then(|me| Some(Arc::clone(&me.host.as_ref()?.name)));
+        let floating_ips = item_addresses(config);
+        let own_name = config.servers.get(config.me).and_then(|me| Some(Arc::clone(&me.host.as_ref()?.name)));
+
         for server in config.servers.iter_mut() {
             let Some(host) = &mut server.host else { continue };
-            let local_ip = if own.as_ref() == Some(&host.name) { self.local_ip } else { None };
-            let found = local_ip.as_ref().map_or_else(|| self.of(&host.name), std::slice::from_ref);
-            let is_usable = |ip: &IpAddr| is_routable(ip) && !items.contains_key(ip);
-            let mut usable: Vec<_> = found.iter().copied().filter(is_usable).collect();
-            let use_v6 = if usable.iter().any(|ip| ip.is_ipv6() == v6) { v6 } else { !v6 };
-            usable.retain(|ip| ip.is_ipv6() == use_v6);
+            let answer = match &self.local_ip {
+                Some(local_ip) if own_name.as_ref() == Some(&host.name) => std::slice::from_ref(local_ip),
+                _ => self.of(&host.name),
+            };
+
+            let mut usable: Vec<_> = answer
+                .iter()
+                .copied()
+                .filter(|ip| is_routable(ip) && !floating_ips.contains_key(ip))
+                .collect();
+            if usable.iter().any(|ip| ip.is_ipv6() == prefer_v6) {
+                usable.retain(|ip| ip.is_ipv6() == prefer_v6);
+            }
+
             let port = server.addr.port();
-            let addr = usable.iter().map(|ip| SocketAddr::new(*ip, port)).find(|addr| !taken.contains(addr));
-            server.addr = addr.unwrap_or(SocketAddr::new(UNRESOLVED_IP, port));
-            taken.extend(addr);
+            let free = usable.iter().map(|ip| SocketAddr::new(*ip, port)).find(|addr| !taken.contains(addr));
+            if let Some(addr) = free {
+                taken.insert(addr);
+            }
+            server.addr = free.unwrap_or(SocketAddr::new(UNRESOLVED_IP, port));
             host.leads_to = usable.into();
         }
     }
@@ -201,28 +227,37 @@ impl ResolvedHosts {
     #[must_use]
     pub fn problem(&self, config: &Config, server: usize) -> Option<(String, String)> {
         let spec = &config.servers[server];
-        let found = &spec.host.as_ref()?.name;
+        let name = &spec.host.as_ref()?.name;
         if spec.is_resolved() {
             return None;
         }
-        let answer = self.of(found);
+        let answer = self.of(name);
         let first = answer.first()?;
-        let items = item_addresses(config);
-        let subject = format!("{found} of server {}", spec.id);
-        if let Some((ip, item)) = answer.iter().find_map(|ip| Some((ip, items.get(ip)?))) {
-            let message = format!("{subject} resolves to {ip}, which is the address of item {item}");
-            let help = "use a host name that resolves to the server's fixed address, not to a floating IP";
-            return Some((message, help.to_owned()));
+        let subject = format!("{name} of server {}", spec.id);
+
+        let floating_ips = item_addresses(config);
+        for ip in answer {
+            if let Some(item) = floating_ips.get(ip) {
+                let message = format!("{subject} resolves to {ip}, which is the address of item {item}");
+                let help =
+                    "use a host name that resolves to the server's fixed address, not to a floating IP";
+                return Some((message, help.to_owned()));
+            }
         }
-        let taken = |ip: &IpAddr| config.servers.with_addr(SocketAddr::new(*ip, spec.addr.port()));
-        if let Some((ip, other)) = answer.iter().find_map(|ip| Some((ip, taken(ip)?))) {
-            let other = &config.servers[other].id;
-            let message = format!("{subject} resolves to {ip}, which is the address of server {other}");
-            let help = "correct the host name's address in DNS or /etc/hosts";
-            return Some((message, help.to_owned()));
+
+        for ip in answer {
+            if let Some(other) = config.servers.with_addr(SocketAddr::new(*ip, spec.addr.port())) {
+                let other_id = &config.servers[other].id;
+                let message =
+                    format!("{subject} resolves to {ip}, which is the address of server {other_id}");
+                let help = "correct the host name's address in DNS or /etc/hosts";
+                return Some((message, help.to_owned()));
+            }
         }
-        let help = format!("map {found} to a routable address in DNS or /etc/hosts");
-        Some((format!("{subject} resolves to the non-routable address {first} on this host"), help))
+
+        let message = format!("{subject} resolves to the non-routable address {first} on this host");
+        let help = format!("map {name} to a routable address in DNS or /etc/hosts");
+        Some((message, help))
     }
 }
 
@@ -230,7 +265,9 @@ impl fmt::Display for ResolvedHosts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, found) in &self.by_name {
             f.write_str(name)?;
-            found.iter().try_for_each(|ip| write!(f, " {ip}"))?;
+            for ip in found {
+                write!(f, " {ip}")?;
+            }
             f.write_str("\n")?;
         }
         Ok(())
@@ -239,9 +276,14 @@ impl fmt::Display for ResolvedHosts {
 
 /// Returns the floating IPs of all items, each with the name of its item.
 fn item_addresses(config: &Config) -> BTreeMap<IpAddr, String> {
-    let items = config.systems.iter().flat_map(|system| &system.items);
-    let parts = items.flat_map(|item| item.ip.iter().flat_map(|ip| &ip.parts).map(|part| (part, &item.name)));
-    parts.map(|(part, name)| (part.net.addr().to_canonical(), name.clone())).collect()
+    let mut addresses = BTreeMap::new();
+    for item in config.systems.iter().flat_map(|system| &system.items) {
+        let Some(ip) = &item.ip else { continue };
+        for part in &ip.parts {
+            addresses.insert(part.net.addr().to_canonical(), item.name.clone());
+        }
+    }
+    addresses
 }
 
 /// Returns whether another host may be reached at an address. Debian gives a host's own name the

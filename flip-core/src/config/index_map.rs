@@ -1,5 +1,5 @@
-//! Maps positions in one config to positions in the next. A node refers to servers, systems and items
-//! by their index in the config, so it must reindex its state when the config changes.
+//! Maps positions in one config to positions in the next. A node refers to servers, systems and
+//! items by their index in the config, so it must reindex its state when the config changes.
 //!
 //! Each `reindex` function destructures its type and names every field, also those without a
 //! position. So a new field does not compile before somebody has decided what becomes of it.
@@ -22,8 +22,10 @@ pub struct IndexMap {
     reused_short_ids: BTreeSet<ShortId>,
     /// The new positions of the servers that have had to give their short id to another one.
     displaced: Vec<usize>,
-    /// Number of servers in the new config, and number of those that are not retired.
-    server_counts: (usize, usize),
+    /// Number of servers in the new config.
+    server_count: usize,
+    /// Number of those that are not retired.
+    named_server_count: usize,
 }
 
 impl IndexMap {
@@ -31,28 +33,29 @@ impl IndexMap {
     /// by their names.
     #[must_use]
     pub fn new(old: &Config, new: &Config) -> Self {
-        let systems: Vec<_> = (old.systems.iter())
-            .map(|before| new.systems.iter().position(|after| after.name == before.name))
-            .collect();
-        // The id of an item contains its system, so only that system is searched.
-        let items = old.systems.iter().zip(&systems).map(|(before, system)| {
-            let Some(system) = *system else { return vec![None; before.items.len()] };
-            let positions = item_positions(&before.items, &new.systems[system].items).into_iter();
-            positions.map(|item| item.map(|item| ItemRef { system, item })).collect()
-        });
+        let mut systems = Vec::with_capacity(old.systems.len());
+        let mut items = Vec::with_capacity(old.systems.len());
+        for before in &old.systems {
+            let system = new.systems.iter().position(|after| after.name == before.name);
+            systems.push(system);
+            items.push(map_items(before, new, system));
+        }
+        let keeps_items = old.systems.len() == new.systems.len()
+            && old.systems.iter().zip(&new.systems).all(|(before, after)| has_same_items(before, after));
 
         let servers: Vec<_> = old.servers.iter().map(|before| new.servers.with_id(&before.id)).collect();
         let mut new_short_ids = BTreeMap::new();
         let mut reused_short_ids = BTreeSet::new();
         let mut displaced = Vec::new();
         for (before, after) in old.servers.iter().zip(&servers) {
-            let is_taken = || new.servers.with_short(before.short).is_some();
             match *after {
                 Some(at) if new.servers[at].short != before.short => {
                     new_short_ids.insert(before.short, new.servers[at].short);
-                    displaced.extend(is_taken().then_some(at));
+                    if new.servers.with_short(before.short).is_some() {
+                        displaced.push(at);
+                    }
                 }
-                None if is_taken() => {
+                None if new.servers.with_short(before.short).is_some() => {
                     reused_short_ids.insert(before.short);
                 }
                 Some(_) | None => {}
@@ -64,11 +67,11 @@ impl IndexMap {
             new_short_ids,
             reused_short_ids,
             displaced,
-            items: items.collect(),
-            keeps_items: old.systems.len() == new.systems.len()
-                && old.systems.iter().zip(&new.systems).all(|(old, new)| has_same_items(old, new)),
             systems,
-            server_counts: (new.servers.len(), new.named_servers()),
+            items,
+            keeps_items,
+            server_count: new.servers.len(),
+            named_server_count: new.named_servers(),
         }
     }
 
@@ -113,8 +116,10 @@ impl IndexMap {
     /// Returns the new short id of a server; none if it was dropped and another one has its short
     /// id.
     pub(crate) fn short_id(&self, before: ShortId) -> Option<ShortId> {
-        let after = self.new_short_ids.get(&before).copied().unwrap_or(before);
-        (!self.reused_short_ids.contains(&before)).then_some(after)
+        if self.reused_short_ids.contains(&before) {
+            return None;
+        }
+        Some(self.new_short_ids.get(&before).copied().unwrap_or(before))
     }
 
     /// Returns whether both configs have the same items, at the same positions.
@@ -125,13 +130,13 @@ impl IndexMap {
     /// Returns the number of servers in the new config.
     #[must_use]
     pub const fn servers(&self) -> usize {
-        self.server_counts.0
+        self.server_count
     }
 
     /// Returns the number of servers that the new config names. The others are retired.
     #[must_use]
     pub const fn named_servers(&self) -> usize {
-        self.server_counts.1
+        self.named_server_count
     }
 
     /// Reindexes a map whose keys are servers.
@@ -157,6 +162,15 @@ impl IndexMap {
     }
 }
 
+/// Returns the new position of each item of a system. `system` is that system's new position.
+fn map_items(before: &System, new: &Config, system: Option<usize>) -> Vec<Option<ItemRef>> {
+    let Some(system) = system else { return vec![None; before.items.len()] };
+
+    // The id of an item contains its system, so only that system is searched.
+    let positions = item_positions(&before.items, &new.systems[system].items);
+    positions.into_iter().map(|item| Some(ItemRef { system, item: item? })).collect()
+}
+
 fn has_same_items(old: &System, new: &System) -> bool {
     old.name == new.name && old.items.iter().map(|item| item.id).eq(new.items.iter().map(|item| item.id))
 }
@@ -170,8 +184,8 @@ pub fn rekey<K: Ord, V>(table: &mut BTreeMap<K, V>, key: impl Fn(K) -> Option<K>
 /// new items get none.
 pub fn reindex_item_vec<V>(vector: &mut Vec<Option<V>>, len: usize, at: impl Fn(usize) -> Option<usize>) {
     let entries = std::mem::take(vector).into_iter().enumerate();
-    *vector =
-        vec_from_positions(len, entries.filter_map(|(before, entry)| Some((at(before)?, entry))), || None);
+    let kept = entries.filter_map(|(before, entry)| Some((at(before)?, entry)));
+    *vector = vec_from_positions(len, kept, || None);
 }
 
 /// Returns a vector of `len` entries: these at their positions, and fresh ones elsewhere.

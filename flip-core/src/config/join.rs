@@ -1,6 +1,6 @@
 //! The config file of a server that joins a running cluster. It has the server's id, the address at
-//! which the others reach it, and its local settings. The cluster provides everything
-//! else. With `bootstrap_expect`, the file also describes the cluster that its seeds found if there is none.
+//! which the others reach it, and its local settings. The cluster provides everything else. With
+//! `bootstrap_expect`, the file also describes the cluster that its seeds found if there is none.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::forms::{Custom, Optional, Text, TrueOrFalse, WholeNumber};
 use super::parsed::{self, MemberKeys, ParsedCluster, ParsedConfig, ParsedServer, ServerAddress};
 use super::problem::{ConfigProblem, Problems};
-use super::raw::{self, JsonNode};
+use super::raw::{self, Fields, JsonNode};
 use super::read::{ConfigOverrides, read_source};
 use super::resolve::{self, ClusterKeyOrigin};
 use super::rows::{Settings, settings};
@@ -79,20 +79,36 @@ impl FromStr for SeedAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bare = |host: &str| host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        if let Ok(ip) = bare(text).parse::<IpAddr>() {
+        if let Ok(ip) = without_brackets(text).parse::<IpAddr>() {
             return Ok(Self { host: ip.to_string(), port: DEFAULT_PORT });
         }
-        let invalid = |port| format!("`{port}` is not a valid port; expected HOST or HOST:PORT");
+
         let (host, port) = match text.rsplit_once(':') {
-            Some((host, port)) => (host, port.parse().map_err(|_| invalid(port))?),
+            Some((host, digits)) => {
+                let Ok(port) = digits.parse() else {
+                    return Err(format!("`{digits}` is not a valid port; expected HOST or HOST:PORT"));
+                };
+                (host, port)
+            }
             None => (text, DEFAULT_PORT),
         };
-        match bare(host) {
-            host if host.is_empty() => Err("expected HOST or HOST:PORT".to_owned()),
-            host => Ok(Self { host, port }),
+
+        let host = without_brackets(host);
+        if host.is_empty() {
+            return Err("expected HOST or HOST:PORT".to_owned());
         }
+        Ok(Self { host: host.to_owned(), port })
     }
+}
+
+fn without_brackets(host: &str) -> &str {
+    host.trim_start_matches('[').trim_end_matches(']')
+}
+
+/// Formats a seed as in a config, with an IPv6 address in brackets.
+fn format_seed(seed: &SeedAddress) -> String {
+    let SeedAddress { host, port } = seed;
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Returns whether a text is a file for joining: it has `bind` and no `servers`.
@@ -115,30 +131,29 @@ pub fn join_config_of_unlisted(
     address_towards: impl Fn(&SeedAddress) -> Option<IpAddr>,
 ) -> Result<Option<String>, String> {
     // Most files need not be parsed for this.
-    let root = if text.contains(JOIN_SYSTEMS) { super::to_json(text) } else { None };
-    let Some(Value::Object(mut root)) = root else { return Ok(None) };
-    let (Some(systems), Some(Value::Object(servers))) = (root.remove(JOIN_SYSTEMS), root.remove("servers"))
-    else {
+    if !text.contains(JOIN_SYSTEMS) {
         return Ok(None);
-    };
+    }
+    let Some(Value::Object(mut root)) = super::to_json(text) else { return Ok(None) };
+    let Some(systems) = root.remove(JOIN_SYSTEMS) else { return Ok(None) };
+    let Some(Value::Object(servers)) = root.remove("servers") else { return Ok(None) };
     if servers.contains_key(id) {
         return Ok(None);
     }
 
     let seeds: Vec<_> = servers.values().filter_map(seed_of_server).collect();
-    let bind = seeds.iter().find_map(address_towards);
-    let bind =
-        bind.ok_or_else(|| format!("{id} is not in `servers`, and cannot join: it has no route to them"))?;
-    let as_text = |SeedAddress { host, port }: &SeedAddress| match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
+    let Some(bind) = seeds.iter().find_map(address_towards) else {
+        return Err(format!(
+            "{id} is not in `servers`, and cannot join: it has no route to them; connect this host to their \
+             network, or correct their `ip`"
+        ));
     };
 
     root.retain(|key, _| key != "reload" && super::LOCAL_KEYS.contains(&key.as_str()));
     root.insert("id".into(), id.into());
     root.insert(BIND.into(), json!(bind));
     root.insert("systems".into(), systems);
-    root.entry("join").or_insert_with(|| seeds.iter().map(as_text).collect());
+    root.entry("join").or_insert_with(|| seeds.iter().map(format_seed).collect());
     Ok(Some(format!("{:#}", Value::Object(root))))
 }
 
@@ -181,11 +196,15 @@ fn load(
     let (mut joining, warnings) = read_source(source, bounds::FILE_BYTES, BIND, |root, problems| {
         read(root, overrides, key_origin, problems)
     })?;
-    // Warnings about the list of servers do not apply, because the other servers are not in this
-    // file.
-    let names_others = |it: &ConfigProblem| it.is_dangling_reference && it.path.starts_with("cluster");
-    joining.warnings = warnings.into_iter().filter(|it| it.path != "servers" && !names_others(it)).collect();
+
+    joining.warnings = warnings.into_iter().filter(|warning| !concerns_other_servers(warning)).collect();
     Ok(joining)
+}
+
+/// Returns whether a warning is about the list of servers, or about a server that `cluster` may
+/// name. It does not apply to a file for joining, which lacks the other servers.
+fn concerns_other_servers(warning: &ConfigProblem) -> bool {
+    warning.path == "servers" || (warning.is_dangling_reference && warning.path.starts_with("cluster"))
 }
 
 fn read(
@@ -196,59 +215,32 @@ fn read(
 ) -> Option<JoinConfig> {
     problems.text.redact(secrets::spans(root.value));
     let is_bootstrap = root.child(BOOTSTRAP_EXPECT).is_some();
-    let sections = &["joining", "local", "bootstrap", "timings"][..if is_bootstrap { 4 } else { 2 }];
+    let sections: &[&str] =
+        if is_bootstrap { &["joining", "local", "bootstrap", "timings"] } else { &["joining", "local"] };
     let fields = root.fields("an object with the keys `id` and `bind`", sections, problems)?;
-    let named = fields.get("id").and_then(|node| node.text("the id of this server", problems));
-    let host = overrides.host_name.map(resolve::first_label);
-    let id = match (overrides.id, named, host) {
-        (Some(id), ..) | (None, None, Some(id)) => LocatedValue { value: id.to_owned(), at: root.at.clone() },
-        (None, Some(named), _) => named,
-        (None, None, None) => {
-            let message =
-                "cannot identify this server: neither `id` nor --id is set, and the host name is unknown";
-            problems.error(&root.at, message, "add the key, for example \"id\": \"web3\"");
-            return None;
-        }
-    };
+
+    let id = read_own_id(root, &fields, overrides, problems)?;
     parsed::check_name(&id, "the id of a server", problems);
-    let (JoinKeys { address, member, interface, votes }, _) = JoinKeys::parse(&fields, problems);
-    let server = ParsedServer { id: id.clone(), address, member, config: Vec::new() };
-    let mut entry = Map::new();
-    let first = server.address.ip.as_ref()?.value;
-    let all: Vec<_> = server.address.ips().map(|ip| ip.value).collect();
-    entry.insert("ip".into(), if all.len() == 1 { json!(first) } else { json!(all) });
-    entry.insert("port".into(), json!(server.member.port));
-    let systems: Vec<_> = server.member.systems.iter().map(|name| name.value.clone()).collect();
-    if !systems.is_empty() {
-        entry.insert("systems".into(), json!(systems));
-    }
-    if fields.get("priority").is_some() {
-        entry.insert("priority".into(), json!(server.member.priority));
-    }
-    if let Some(votes) = votes {
-        entry.insert(VOTES.into(), json!(votes));
-    }
-    if let Some(interface) = interface {
-        entry.insert("config".into(), json!({ "interface": interface }));
-    }
+    let (keys, _) = JoinKeys::parse(&fields, problems);
+    let entry = server_entry(&keys, &fields)?;
+
+    let server =
+        ParsedServer { id: id.clone(), address: keys.address, member: keys.member, config: Vec::new() };
     let mut parsed = ParsedConfig { servers: vec![server], ..ParsedConfig::defaults() };
     parsed.read_timings_and_local_keys(root, &fields, problems);
+
     if is_bootstrap {
-        // They are checked as on this server, before there is a cluster.
-        parsed.cluster = BootstrapKeys::parse(&fields, problems).0.cluster;
-        handlers::apply_default_isolation(&mut parsed, overrides.scripts);
-        first::apply_default_isolation(&mut parsed);
-        if let Some(node) = fields.get("interface") {
-            let (key, value) = (node.spanned("interface".into()), node.spanned(node.json(problems)?));
-            parsed.servers[0].config.push(parsed::ParsedSetting { key, value });
-        }
-        if let Some(node) = fields.get(VOTES).filter(|_| votes == Some(false)) {
+        read_bootstrap_cluster(&mut parsed, &fields, overrides, problems)?;
+        if let Some(node) = fields.get(VOTES)
+            && keys.votes == Some(false)
+        {
             problems.error(&node.at, "a founder always votes", "remove `votes`, or `bootstrap_expect`");
         }
     } else {
         // The cluster checks whether these systems exist.
         parsed.servers[0].member.systems.clear();
     }
+
     // The server is `id`, even if the file names another one.
     parsed.local.id = None;
     let overrides = ConfigOverrides { id: Some(&id.value), ..*overrides };
@@ -256,11 +248,83 @@ fn read(
     Some(JoinConfig { config, entry, members: parsed.local.seeds, warnings: Vec::new() })
 }
 
+/// Returns this server's id: `--id`, else `id`, else the first label of the host name.
+fn read_own_id(
+    root: &JsonNode,
+    fields: &Fields,
+    overrides: &ConfigOverrides,
+    problems: &mut Problems,
+) -> Option<LocatedValue<String>> {
+    // The key is read first, so that an invalid value is reported even with `--id`.
+    let in_file = fields.get("id").and_then(|node| node.text("the id of this server", problems));
+    if let Some(id) = overrides.id {
+        return Some(root.spanned(id.to_owned()));
+    }
+    if in_file.is_some() {
+        return in_file;
+    }
+    if let Some(host) = overrides.host_name {
+        return Some(root.spanned(resolve::first_label(host).to_owned()));
+    }
+
+    let message = "cannot identify this server: neither `id` nor --id is set, and the host name is unknown";
+    problems.error(&root.at, message, "add the key, for example \"id\": \"web3\"");
+    None
+}
+
+/// Returns this server's entry for the cluster's `servers`; none if `bind` is missing or invalid.
+fn server_entry(keys: &JoinKeys, fields: &Fields) -> Option<Map<String, Value>> {
+    let JoinKeys { address, member, interface, votes } = keys;
+    let first_ip = address.ip.as_ref()?.value;
+    let ips: Vec<_> = address.ips().map(|ip| ip.value).collect();
+
+    let mut entry = Map::new();
+    entry.insert("ip".into(), if ips.len() == 1 { json!(first_ip) } else { json!(ips) });
+    entry.insert("port".into(), json!(member.port));
+
+    if !member.systems.is_empty() {
+        let systems: Vec<_> = member.systems.iter().map(|name| &name.value).collect();
+        entry.insert("systems".into(), json!(systems));
+    }
+    if fields.get("priority").is_some() {
+        entry.insert("priority".into(), json!(member.priority));
+    }
+    if let Some(votes) = votes {
+        entry.insert(VOTES.into(), json!(votes));
+    }
+    if let Some(interface) = interface {
+        entry.insert("config".into(), json!({ "interface": interface }));
+    }
+    Some(entry)
+}
+
+/// Adds the systems of a seed's file to the config of that server alone, so that they are checked
+/// before there is a cluster.
+fn read_bootstrap_cluster(
+    parsed: &mut ParsedConfig,
+    fields: &Fields,
+    overrides: &ConfigOverrides,
+    problems: &mut Problems,
+) -> Option<()> {
+    let (keys, _) = BootstrapKeys::parse(fields, problems);
+    parsed.cluster = keys.cluster;
+    handlers::apply_default_isolation(parsed, overrides.scripts);
+    first::apply_default_isolation(parsed);
+
+    if let Some(node) = fields.get("interface") {
+        let key = node.spanned("interface".into());
+        let value = node.spanned(node.json(problems)?);
+        parsed.servers[0].config.push(parsed::ParsedSetting { key, value });
+    }
+    Some(())
+}
+
 pub(super) fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddress>> {
     let elements = match node.value {
         jsonc_parser::ast::Value::StringLit(_) => vec![node.clone()],
         _ => node.elements("a list of members, such as [\"10.0.0.1\"]", problems)?,
     };
+
     let mut members = Vec::new();
     for element in elements {
         let Some(text) = element.text("a member address (HOST or HOST:PORT)", problems) else { continue };

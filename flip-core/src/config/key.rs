@@ -1,11 +1,11 @@
-//! Reads the cluster's key from `key` or `key_file`. 64 hexadecimal digits are used directly. Any other
-//! text is a passphrase, from which Argon2 derives the key.
+//! Reads the cluster's key from `key` or `key_file`. 64 hexadecimal digits are used directly. Any
+//! other text is a passphrase, from which Argon2 derives the key.
 
 use argon2::{Algorithm, Argon2, Error, Params, Version};
 
 use super::parsed::ParsedConfig;
 use super::problem::Problems;
-use super::source::SourceLocation;
+use super::source::{LocatedValue, SourceLocation};
 use super::{ClusterKey, bounds};
 
 /// The cluster's secret as the config has it. A passphrase is not hashed yet.
@@ -21,31 +21,44 @@ pub(super) fn select_secret<'a>(
     key_file: Option<&'a [u8]>,
     problems: &mut Problems,
 ) -> ClusterSecret<'a> {
-    let Some(path) = &parsed.local.key_file else {
-        return match &parsed.local.key {
-            Some(key) if !key.value.is_empty() => read(key.value.as_bytes(), &key.at, problems),
-            // An invalid `key` has been reported already.
-            None if parsed.key_given => ClusterSecret::None,
-            Some(_) | None => {
-                let at = parsed.local.key.as_ref().map_or(&parsed.at, |key| &key.at);
-                let message = "no key: everyone on the network can forge cluster messages";
-                let help = "generate a key with `flip keygen` and set it in `key` or `key_file` on all \
-                    servers";
-                problems.warning(at, message, help);
-                ClusterSecret::None
-            }
-        };
-    };
-    if parsed.key_given {
-        let message = "`key` and `key_file` are mutually exclusive";
-        problems.error(&path.at, message, "remove `key` to keep the secret out of the config file");
-        return ClusterSecret::None;
+    match &parsed.local.key_file {
+        None => read_inline_key(parsed, problems),
+        Some(path) if parsed.key_given => {
+            let message = "`key` and `key_file` are mutually exclusive";
+            problems.error(&path.at, message, "remove `key` to keep the secret out of the config file");
+            ClusterSecret::None
+        }
+        Some(path) => read_key_file(path, key_file, problems),
     }
-    let Some(content) = key_file.map(<[u8]>::trim_ascii) else {
+}
+
+/// Reads the value of `key`, and warns if there is none.
+fn read_inline_key<'a>(parsed: &'a ParsedConfig, problems: &mut Problems) -> ClusterSecret<'a> {
+    let at = match &parsed.local.key {
+        Some(key) if !key.value.is_empty() => return read(key.value.as_bytes(), &key.at, problems),
+        Some(empty) => &empty.at,
+        // An invalid `key` has been reported already.
+        None if parsed.key_given => return ClusterSecret::None,
+        None => &parsed.at,
+    };
+
+    let message = "no key: everyone on the network can forge cluster messages";
+    let help = "generate a key with `flip keygen` and set it in `key` or `key_file` on all servers";
+    problems.warning(at, message, help);
+    ClusterSecret::None
+}
+
+fn read_key_file<'a>(
+    path: &LocatedValue<String>,
+    content: Option<&'a [u8]>,
+    problems: &mut Problems,
+) -> ClusterSecret<'a> {
+    let Some(content) = content.map(<[u8]>::trim_ascii) else {
         let message = format!("cannot read the key file {path}");
         problems.error(&path.at, message, "the file must exist and be readable by the user that runs flip");
         return ClusterSecret::None;
     };
+
     if content.is_empty() || content.len() > bounds::PASSPHRASE {
         let bytes = content.len();
         let message = format!("the key file {path} contains {bytes} bytes, expected 64 hexadecimal digits");
@@ -85,20 +98,24 @@ fn read<'a>(text: &'a [u8], at: &SourceLocation, problems: &mut Problems) -> Clu
     if let Some(key) = from_hex(text) {
         return ClusterSecret::Key(key);
     }
+
     // The mark stays a part of the passphrase: without it, a running cluster would get another key.
     let has_mark = text.starts_with("\u{feff}".as_bytes());
-    let found = match text.len() {
-        _ if has_mark => "this key begins with an invisible byte order mark (U+FEFF)",
-        64 => "this key contains non-hexadecimal characters",
-        _ => "this key does not consist of 64 hexadecimal digits",
+    let found = if has_mark {
+        "this key begins with an invisible byte order mark (U+FEFF)"
+    } else if text.len() == 64 {
+        "this key contains non-hexadecimal characters"
+    } else {
+        "this key does not consist of 64 hexadecimal digits"
     };
     let message = format!(
         "{found}, so it is treated as a passphrase; one captured packet is enough to brute-force a \
          passphrase offline"
     );
-    let help = match has_mark {
-        true => "removing the mark changes the key: in a running cluster, replace the key with `flip key`",
-        false => "generate a key with `flip keygen` and use it on all servers",
+    let help = if has_mark {
+        "removing the mark changes the key: in a running cluster, replace the key with `flip key`"
+    } else {
+        "generate a key with `flip keygen` and use it on all servers"
     };
     problems.warning(at, message, help);
     ClusterSecret::Passphrase(text)

@@ -8,6 +8,7 @@ use super::raw::format_names;
 pub fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {
     let folded = word.to_ascii_lowercase();
     let length = folded.chars().count();
+
     let mut best: Option<(usize, &str)> = None;
     for name in known {
         let folded_name = name.to_ascii_lowercase();
@@ -17,6 +18,7 @@ pub fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) -> Opti
         if name == word || length.abs_diff(name_length) > allowed {
             continue;
         }
+
         let distance = edit_distance(&folded, &folded_name);
         if distance <= allowed && distance < length && best.is_none_or(|(least, _)| distance < least) {
             best = Some((distance, name));
@@ -53,20 +55,28 @@ pub(super) fn help_for_other_tool_key(word: &str, known: &[&str]) -> Option<&'st
 /// Returns the number of insertions, deletions, replacements and swaps of neighbours that turn `a`
 /// into `b` (optimal string alignment).
 pub(super) fn edit_distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    let mut before: Vec<usize> = Vec::new();
+    let a: Vec<char> = a.chars().collect();
+    let b: Vec<char> = b.chars().collect();
+
+    // `row[j]` is the distance between the first `i` characters of `a` and the first `j` of `b`.
+    // Only the two rows above it are needed.
+    let mut two_above: Vec<usize> = Vec::new();
     let mut above: Vec<usize> = (0..=b.len()).collect();
     for i in 1..=a.len() {
         let mut row = vec![i];
         for j in 1..=b.len() {
             let replaced = above[j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            let mut least = replaced.min(above[j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                least = least.min(before[j - 2] + 1);
+            let deleted = above[j] + 1;
+            let inserted = row[j - 1] + 1;
+            let mut least = replaced.min(deleted).min(inserted);
+
+            let is_swap = i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1];
+            if is_swap {
+                least = least.min(two_above[j - 2] + 1);
             }
             row.push(least);
         }
-        before = std::mem::replace(&mut above, row);
+        two_above = std::mem::replace(&mut above, row);
     }
     above[b.len()]
 }

@@ -1,6 +1,6 @@
-//! The first stage of loading: reads the JSON into a [`ParsedConfig`], which mirrors the file. Types and
-//! ranges of single values are checked here; `resolve` checks the references between them. `rows`
-//! explains the `settings!` macro.
+//! The first stage of loading: reads the JSON into a [`ParsedConfig`], which mirrors the file.
+//! Types and ranges of single values are checked here; `resolve` checks the references between
+//! them. `rows` explains the `settings!` macro.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -20,15 +20,15 @@ use super::join::{self, SeedAddress};
 use super::pool::{self, ParsedPool};
 use super::problem::Problems;
 use super::programs::{self, ParsedHandler};
-use super::raw::{Fields, JsonEntry, JsonNode};
+use super::raw::{Fields, JsonEntry, JsonNode, read_texts, read_valid};
 use super::reference::name_syntax;
 use super::rows::{GivenKeys, Settings, settings};
 use super::scripts::{self, ParsedLua};
 use super::source::{LocatedValue, SourceLocation};
 use super::{
     Check, ClusterRules, DEFAULT_ORPHAN_TTL, DEFAULT_PORT, HostName, ItemPolicy, LogLevel, NamedScript,
-    PrivilegeSettings, Profile, ReloadMode, SystemKind, Timing, bounds, checks, first, handlers, ip, policy,
-    privileges, secrets,
+    PrivilegeSettings, Profile, ReloadMode, SystemKind, Timing, bounds, checks, first, handlers, ip,
+    named_item, policy, privileges, secrets,
 };
 
 /// The sections of the reference that describe the top of a file.
@@ -323,6 +323,13 @@ settings! {
     }
 }
 
+impl ParsedSystem {
+    /// Returns whether its own `config` has a key.
+    pub(super) fn has_setting(&self, key: &str) -> bool {
+        self.config.iter().any(|setting| setting.key.value == key)
+    }
+}
+
 impl ParsedItem {
     /// Returns an item with a name and the policy of its system.
     pub(super) fn plain(name: LocatedValue<String>, policy: ItemPolicy) -> Self {
@@ -344,8 +351,8 @@ pub(super) struct ParsedSetting {
     pub value: LocatedValue<serde_json::Value>,
 }
 
-/// Reads a file's root value. Invalid values are reported and left out. Sets the defaults that depend
-/// on other keys.
+/// Reads a file's root value. Invalid values are reported and left out. Sets the defaults that
+/// depend on other keys.
 pub(super) fn read(
     root: &JsonNode,
     scripts: &[NamedScript],
@@ -353,9 +360,11 @@ pub(super) fn read(
 ) -> Option<ParsedConfig> {
     problems.edition = Edition::of(root);
     problems.text.redact(secrets::spans(root.value));
+
     let fields = root.fields("an object with the key `servers`", TOP_LEVEL_SECTIONS, problems)?;
     let (mut parsed, _) = ParsedConfig::parse(&fields, problems);
     parsed.read_timings_and_local_keys(root, &fields, problems);
+
     handlers::apply_default_isolation(&mut parsed, scripts);
     first::apply_default_isolation(&mut parsed);
     edition::apply(root, &mut parsed, scripts, &mut problems.edition);
@@ -380,14 +389,12 @@ impl ParsedConfig {
         problems: &mut Problems,
     ) {
         // The profile provides the defaults of the other timings. Its row reports an invalid one.
-        let name = fields.get("profile").and_then(|node| node.value.as_string_lit());
-        let profile =
-            Profile::NAMES.into_iter().find(|(known, _)| name.is_some_and(|name| name.value == *known));
-        self.timings.timing =
-            profile.map_or(Profile::Balanced, |(_, profile)| profile).timing(self.servers.len());
+        self.timings.timing = named_profile(fields).unwrap_or(Profile::Balanced).timing(self.servers.len());
         self.timings.update(fields, problems);
+
         let given = self.local.update(fields, problems);
         privileges::check(&self.local.privileges, &given, problems);
+
         self.at = root.at.clone();
         self.servers_at = fields.get("servers").unwrap_or(root).at.clone();
         self.quorum_given = fields.get("quorum").is_some();
@@ -396,12 +403,20 @@ impl ParsedConfig {
     }
 }
 
+/// Returns the profile that the top level names, if it is valid.
+fn named_profile(fields: &Fields) -> Option<Profile> {
+    let name = fields.get("profile")?.value.as_string_lit()?;
+    Profile::NAMES.into_iter().find(|(known, _)| name.value == *known).map(|(_, profile)| profile)
+}
+
 /// Checks a name that is used on the wire, in paths and on command lines.
 pub(super) fn check_name(name: &LocatedValue<String>, what: &str, problems: &mut Problems) -> bool {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    if (1..=bounds::NAME_LENGTH).contains(&name.value.chars().count()) && name.value.chars().all(allowed) {
+    let has_valid_length = (1..=bounds::NAME_LENGTH).contains(&name.value.chars().count());
+    let has_valid_characters = name.value.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+    if has_valid_length && has_valid_characters {
         return true;
     }
+
     problems.plain_error(&name.at, format!("found \"{name}\", expected {what}: {}", name_syntax()));
     false
 }
@@ -413,7 +428,7 @@ fn read_version(node: &JsonNode, problems: &mut Problems) -> Option<u64> {
 
 fn read_voters(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
     let ids = node.elements("an array of server ids", problems)?;
-    Some(ids.iter().filter_map(|id| id.text("a server id", problems)).collect())
+    Some(read_texts(&ids, "a server id", problems))
 }
 
 /// Reads any whole number, because the valid range depends on the voters, which are not known here.
@@ -423,7 +438,9 @@ fn read_quorum(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<
     {
         return Some(node.spanned(value));
     }
-    Some(node.spanned(node.integer("a number of voters", 1..=bounds::SERVERS as u64, problems)?))
+
+    let quorum = node.integer("a number of voters", 1..=bounds::SERVERS as u64, problems)?;
+    Some(node.spanned(quorum))
 }
 
 /// Like [`JsonNode::text`], but a message about the key does not repeat it.
@@ -433,6 +450,7 @@ fn read_key(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<Str
         problems.error(&node.at, "expected a string of 64 hexadecimal digits", help);
         return None;
     };
+
     if text.value.len() > bounds::PASSPHRASE {
         let message =
             format!("the key has {} bytes, expected at most {}", text.value.len(), bounds::PASSPHRASE);
@@ -454,7 +472,12 @@ fn read_servers(node: &JsonNode, problems: &mut Problems) -> Option<Vec<ParsedSe
         problems.error(&node.at, "no servers are defined; at least one is required", help);
     }
     node.at_most(entries.len(), bounds::SERVERS, "servers", problems)?;
-    Some(entries.iter().map(|entry| read_server(entry, problems)).collect())
+
+    let mut servers = Vec::with_capacity(entries.len());
+    for entry in &entries {
+        servers.push(read_server(entry, problems));
+    }
+    Some(servers)
 }
 
 fn read_server(entry: &JsonEntry, problems: &mut Problems) -> ParsedServer {
@@ -481,8 +504,10 @@ pub(super) fn read_addresses(node: &JsonNode, problems: &mut Problems) -> Option
         problems.error(&node.at, message, "specify one address per cluster network");
         return None;
     }
-    let mut ips = elements.iter().map(|node| ip::read_server_address(node, problems));
-    Some(ServerAddress { ip: ips.next().flatten(), extra_ips: ips.flatten().collect(), host: None })
+
+    let ip = ip::read_server_address(&elements[0], problems);
+    let extra_ips = read_valid(&elements[1..], problems, ip::read_server_address);
+    Some(ServerAddress { ip, extra_ips, host: None })
 }
 
 fn read_system_names(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
@@ -490,19 +515,25 @@ fn read_system_names(node: &JsonNode, problems: &mut Problems) -> Option<Vec<Loc
         Value::StringLit(_) => vec![node.clone()],
         _ => node.elements("an array of system names", problems)?,
     };
-    Some(names.iter().filter_map(|name| name.text("the name of a system", problems)).collect())
+    Some(read_texts(&names, "the name of a system", problems))
 }
 
 pub(super) fn read_cluster(node: &JsonNode, problems: &mut Problems) -> Option<ParsedCluster> {
     let fields = node.fields("an object with the key `system`", &["cluster"], problems)?;
     hooks::check_spellings(&fields, problems);
-    Some(ParsedCluster::parse(&fields, problems).0)
+    let (cluster, _) = ParsedCluster::parse(&fields, problems);
+    Some(cluster)
 }
 
 fn read_systems(node: &JsonNode, problems: &mut Problems) -> Option<Vec<ParsedSystem>> {
     let entries = node.entries("an object with one entry for each system", problems)?;
     node.at_most(entries.len(), bounds::SYSTEMS, "systems", problems)?;
-    Some(entries.iter().map(|entry| read_system(entry, problems)).collect())
+
+    let mut systems = Vec::with_capacity(entries.len());
+    for entry in &entries {
+        systems.push(read_system(entry, problems));
+    }
+    Some(systems)
 }
 
 fn read_system(entry: &JsonEntry, problems: &mut Problems) -> ParsedSystem {
@@ -510,8 +541,11 @@ fn read_system(entry: &JsonEntry, problems: &mut Problems) -> ParsedSystem {
     check_name(&system.name, "the name of a system", problems);
     let expected = "an object with keys such as `type` and `data`";
     let Some(fields) = entry.node.fields(expected, &["systems"], problems) else { return system };
+
     hooks::check_spellings(&fields, problems);
     system.given_keys = system.update(&fields, problems);
+
+    // The items come last, because the handler determines their form and they inherit the policy.
     if let Some(data) = fields.get("data") {
         system.items = read_items(data, &system, problems);
     }
@@ -543,25 +577,30 @@ fn read_items(node: &JsonNode, system: &ParsedSystem, problems: &mut Problems) -
         problems.error(&node.at, message, "split the items across several systems");
         return Vec::new();
     }
-    let read = |element| match ip::is_ip(system) {
-        true => ip::item::read(element, system.policy, system.has_address_script(), problems),
-        false => policy::read_named_item(element, system.policy, problems),
-    };
-    elements.iter().filter_map(read).collect()
+
+    if ip::is_ip(system) {
+        let has_script = system.has_address_script();
+        read_valid(&elements, problems, |node, problems| {
+            ip::item::read(node, system.policy, has_script, problems)
+        })
+    } else {
+        read_valid(&elements, problems, |node, problems| named_item::read(node, system.policy, problems))
+    }
 }
 
 /// Returns the name of an entry of `data`.
 pub(super) fn item_name(node: &JsonNode, is_ip: bool, problems: &mut Problems) -> Option<String> {
-    let item = match is_ip {
-        true => ip::item::read(node, ItemPolicy::default(), true, problems),
-        false => policy::read_named_item(node, ItemPolicy::default(), problems),
+    let item = if is_ip {
+        ip::item::read(node, ItemPolicy::default(), true, problems)?
+    } else {
+        named_item::read(node, ItemPolicy::default(), problems)?
     };
-    Some(item?.name.value)
+    Some(item.name.value)
 }
 
 fn read_item_name(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<String>> {
     let name = node.text("a name for the item", problems)?;
-    policy::check_item_name(node, &name.value, problems).then_some(name)
+    named_item::check_name(node, &name.value, problems).then_some(name)
 }
 
 fn read_config(node: &JsonNode, problems: &mut Problems) -> Option<Vec<ParsedSetting>> {

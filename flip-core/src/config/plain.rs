@@ -18,6 +18,7 @@ impl Config {
         let servers = servers.into();
         let shorts: Vec<_> = servers.iter().map(|server| server.short).collect();
         let voters = quorum::voters(&shorts);
+
         Self {
             me: 0,
             quorum: quorum::majority(voters.len()),

@@ -61,12 +61,11 @@ impl Config {
 
     /// Returns the pools of the systems in which a server takes part.
     pub(super) fn pools_of(&self, server: usize) -> impl Iterator<Item = &Arc<EtcdPool>> {
-        let mine = |system: &usize| self.systems.get(*system).map(|system| &system.name);
-        let names = move |pool: &&Arc<EtcdPool>| {
-            let systems = self.servers.get(server).into_iter().flat_map(|server| &server.systems);
-            systems.filter_map(mine).any(|name| *name == pool.system)
-        };
-        self.pools.iter().filter(names)
+        let systems = self.servers.get(server).map_or(&[][..], |server| &server.systems);
+        self.pools.iter().filter(move |pool| {
+            let mut own_systems = systems.iter().filter_map(|system| self.systems.get(*system));
+            own_systems.any(|system| system.name == pool.system)
+        })
     }
 }
 
@@ -136,13 +135,17 @@ impl ParsedSystem {
 pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedPool> {
     if node.child("script").is_some() {
         let fields = node.fields("an object", &["pool.script"], problems)?;
-        return Some(ParsedPool::Script(ScriptPoolKeys::parse(&fields, problems).0.script));
+        let (keys, _) = ScriptPoolKeys::parse(&fields, problems);
+        return Some(ParsedPool::Script(keys.script));
     }
+
     let fields = node.fields("an object with the key `etcd`", &["pool"], problems)?;
     let (keys, _) = PoolKeys::parse(&fields, problems);
     fields.require_together("user", "password_file", problems);
     fields.require_together("cert_file", "key_file", problems);
+    // A missing `etcd` has been reported by its row.
     fields.get("etcd")?;
+
     Some(ParsedPool::Etcd(Box::new(EtcdPool {
         system: String::new(),
         etcd: keys.etcd,
@@ -159,6 +162,7 @@ fn read_members(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>>
     if urls.is_empty() {
         node.reject("at least one etcd endpoint URL", problems);
     }
+
     let mut members = Vec::with_capacity(urls.len());
     for text in &urls {
         match parse_etcd_url(&text.value) {
@@ -179,10 +183,15 @@ fn parse_etcd_url(text: &str) -> Result<String, &'static str> {
     if url.path != "/" {
         return Err("specify only the host and port; use `service` to set the key prefix");
     }
-    if !text.trim_end_matches('/').ends_with(&format!(":{}", url.endpoint.port)) {
+
+    // The parser fills in the port of the scheme, but the default here is that of etcd.
+    let names_port = text.trim_end_matches('/').ends_with(&format!(":{}", url.endpoint.port));
+    if !names_port {
         url.endpoint.port = DEFAULT_ETCD_PORT;
     }
-    Ok(format!("{}://{}", if url.tls { "https" } else { "http" }, url.endpoint))
+
+    let scheme = if url.tls { "https" } else { "http" };
+    Ok(format!("{scheme}://{}", url.endpoint))
 }
 
 fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
@@ -190,6 +199,7 @@ fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
         return node.invalid_hint("an etcd key prefix", "for example: \"/service/shop/\"", problems);
     }
+
     let name = text.trim_matches('/');
     Some(if name.is_empty() { "/".to_owned() } else { format!("/{name}/") })
 }

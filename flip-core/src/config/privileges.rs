@@ -126,25 +126,36 @@ impl PrivilegePlan {
     #[must_use]
     pub fn misses(&self, now: &Self) -> Option<String> {
         let kept = self.keep.as_ref()?;
-        let list = |all: Vec<&Capability>| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let Some(needed) = &now.keep else {
             let why = now.programs.as_deref().unwrap_or("the config sets \"privileges\": \"keep\"");
-            let kept = if kept.is_empty() { "nothing".into() } else { list(kept.iter().collect()) };
+            let kept = if kept.is_empty() { "nothing".into() } else { format_capabilities(kept) };
             return Some(format!(
                 "{why}, but the daemon dropped root privileges at startup and kept {kept}: restart the \
                  daemon if it needs more privileges, or set \"privileges\": \"least\""
             ));
         };
+
         // A check that lacks one of the other capabilities fails and reports that. A missing
         // real-time priority would go unnoticed.
-        let is_reported =
-            |capability: &&Capability| now.vital.contains(capability) || **capability == Capability::SysNice;
-        let missing =
-            list(needed.iter().filter(is_reported).filter(|capability| !kept.contains(capability)).collect());
-        let line =
-            format!("the config requires {missing}, which the daemon dropped at startup: restart the daemon");
-        (!missing.is_empty()).then_some(line)
+        let missing: Vec<_> = needed
+            .iter()
+            .copied()
+            .filter(|capability| now.vital.contains(capability) || *capability == Capability::SysNice)
+            .filter(|capability| !kept.contains(capability))
+            .collect();
+        if missing.is_empty() {
+            return None;
+        }
+
+        let missing = format_capabilities(&missing);
+        Some(format!(
+            "the config requires {missing}, which the daemon dropped at startup: restart the daemon"
+        ))
     }
+}
+
+fn format_capabilities(capabilities: &[Capability]) -> String {
+    capabilities.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 impl Config {
@@ -162,17 +173,38 @@ impl Config {
         let programs = self.reason_for_programs(server);
         // Naming root changes nothing, because the daemon is started as root.
         let user = self.privileges.user.clone().filter(|user| !["root", "0"].contains(&user.as_str()));
-        let all = match self.privileges.keep {
+
+        let keeps_all = match self.privileges.keep {
             PrivilegeMode::Auto => user.is_none() && programs.is_some(),
             PrivilegeMode::Least => false,
             PrivilegeMode::All => true,
         };
-        let vital = if all { Vec::new() } else { self.required_capabilities(server) };
-        let keep = (!all).then(|| self.capabilities_to_keep(server, user.is_none(), &vital));
-        let mut pass_on = vec![Capability::NetAdmin, Capability::NetRaw];
-        pass_on.retain(|net| programs.is_some() && keep.as_ref().is_some_and(|keep| keep.contains(net)));
-        let no_new_privileges = keep.is_some() && programs.is_none();
-        PrivilegePlan { user, keep, vital, pass_on, no_new_privileges, programs }
+        if keeps_all {
+            return PrivilegePlan {
+                user,
+                keep: None,
+                vital: Vec::new(),
+                pass_on: Vec::new(),
+                no_new_privileges: false,
+                programs,
+            };
+        }
+
+        let vital = self.required_capabilities(server);
+        let keep = self.capabilities_to_keep(server, user.is_none(), &vital);
+        let pass_on = if programs.is_some() {
+            [Capability::NetAdmin, Capability::NetRaw].into_iter().filter(|net| keep.contains(net)).collect()
+        } else {
+            Vec::new()
+        };
+        PrivilegePlan {
+            user,
+            keep: Some(keep),
+            vital,
+            pass_on,
+            no_new_privileges: programs.is_none(),
+            programs,
+        }
     }
 
     /// Returns whether `ping_timeout` is so short that the daemon needs real-time priority.
@@ -183,37 +215,46 @@ impl Config {
 
     /// Returns the capabilities without which this server's daemon cannot work, ascending.
     fn required_capabilities(&self, server: usize) -> Vec<Capability> {
-        let ip = self.systems_of(server).any(|system| system.alive == HANDLERS[0].0);
+        let has_ip_system = self.systems_of(server).any(|system| system.alive == HANDLERS[0].0);
         // Scripts manage addresses with `flip.ip`.
-        let addresses = ip || self.reason_for_scripts(server).is_some();
-        let ports = [
-            self.servers.get(server).map_or(u16::MAX, |server| server.addr.port()),
-            self.admin.as_ref().map_or(u16::MAX, |admin| admin.listen.port()),
-        ];
-        select_capabilities([
-            (addresses, Capability::NetAdmin),
-            (addresses || self.witness.is_some(), Capability::NetRaw),
-            (ports.iter().any(|port| *port < FIRST_UNPRIVILEGED_PORT), Capability::NetBindService),
-        ])
-        .collect()
+        let manages_addresses = has_ip_system || self.reason_for_scripts(server).is_some();
+        let cluster_port = self.servers.get(server).map(|server| server.addr.port());
+        let admin_port = self.admin.as_ref().map(|admin| admin.listen.port());
+
+        let mut required = Vec::new();
+        if manages_addresses {
+            required.push(Capability::NetAdmin);
+        }
+        if manages_addresses || self.witness.is_some() {
+            required.push(Capability::NetRaw);
+        }
+        if [cluster_port, admin_port].into_iter().flatten().any(|port| port < FIRST_UNPRIVILEGED_PORT) {
+            required.push(Capability::NetBindService);
+        }
+        required
     }
 
-    /// Returns the capabilities that this server's daemon needs or may need, ascending. A daemon that
-    /// stays `root` keeps the right to read the files of checks and `admin`, regardless of their owner.
-    /// Any other user must have access to these files.
-    fn capabilities_to_keep(&self, server: usize, root: bool, vital: &[Capability]) -> Vec<Capability> {
-        // Some hosts allow pings to everybody.
-        let pings = self.checks_of(server).any(|(_, check)| matches!(check.kind, CheckKind::Ping { .. }));
-        let files = self.checks_of(server).any(|(_, check)| check.kind.reads_file())
+    /// Returns the capabilities that this server's daemon needs or may need, ascending. A daemon
+    /// that stays `root` keeps the right to read the files of checks and `admin`, regardless of
+    /// their owner. Any other user must have access to these files.
+    fn capabilities_to_keep(&self, server: usize, stays_root: bool, vital: &[Capability]) -> Vec<Capability> {
+        let mut keep: BTreeSet<_> = vital.iter().copied().collect();
+
+        // This is not vital, because some hosts allow pings to everybody.
+        if self.checks_of(server).any(|(_, check)| matches!(check.kind, CheckKind::Ping { .. })) {
+            keep.insert(Capability::NetRaw);
+        }
+        if self.is_urgent() {
+            keep.insert(Capability::SysNice);
+        }
+
+        let reads_files = self.checks_of(server).any(|(_, check)| check.kind.reads_file())
             || self.pools_of(server).any(|pool| pool.reads_file())
             || self.admin.as_ref().is_some_and(|admin| admin.files().next().is_some());
-        let optional = select_capabilities([
-            (pings, Capability::NetRaw),
-            (self.is_urgent(), Capability::SysNice),
-            (root && files, Capability::DacReadSearch),
-        ]);
-        let all: BTreeSet<_> = vital.iter().copied().chain(optional).collect();
-        all.into_iter().collect()
+        if stays_root && reads_files {
+            keep.insert(Capability::DacReadSearch);
+        }
+        keep.into_iter().collect()
     }
 
     fn systems_of(&self, server: usize) -> impl Iterator<Item = &System> {
@@ -230,13 +271,16 @@ impl Config {
 
     /// Returns the reason why external programs run on this server, if any do.
     fn reason_for_programs(&self, server: usize) -> Option<String> {
-        let check = self.checks_of(server).find_map(|(system, check)| match &check.kind {
-            CheckKind::Exec { command, .. } => {
-                Some(format!("a health check in system {} runs {command}", system.name))
+        if let Some(reason) = self.reason_for_scripts(server) {
+            return Some(reason);
+        }
+
+        for (system, check) in self.checks_of(server) {
+            if let CheckKind::Exec { command, .. } = &check.kind {
+                return Some(format!("a health check in system {} runs {command}", system.name));
             }
-            _ => None,
-        });
-        self.reason_for_scripts(server).or(check).or_else(|| self.reason_for_notify(server))
+        }
+        self.reason_for_notify(server)
     }
 
     /// Returns the reason why a `notify` program runs on this server, if one does.
@@ -249,31 +293,38 @@ impl Config {
 
     /// Returns the reason why scripts run on this server, if any do.
     fn reason_for_scripts(&self, server: usize) -> Option<String> {
-        let native = |system: &System| match system.alive.as_str() {
-            name if name == RUN_HANDLERS.0 => system.is_run(),
-            name => HANDLERS.iter().any(|(alive, _)| *alive == name),
-        };
-        let hook = self.systems_of(server).find_map(|system| {
-            let HookSettings { post, via, pool, .. } = &system.hooks;
-            let script = (!native(system))
-                .then_some(&system.alive)
-                .or([post, via, pool].into_iter().flatten().next())?;
-            let what = if is_program(script) { "program" } else { "script" };
-            Some(format!("system {} runs the {what} {script}", system.name))
-        });
-        let check = self.checks_of(server).find_map(|(system, check)| match &check.kind {
-            CheckKind::Lua { script } => {
-                Some(format!("a health check in system {} runs the script {script}", system.name))
+        for system in self.systems_of(server) {
+            if let Some(script) = first_script(system) {
+                let what = if is_program(script) { "program" } else { "script" };
+                return Some(format!("system {} runs the {what} {script}", system.name));
             }
-            _ => None,
-        });
-        let plugin = self.lua.plugins.first().map(|name| format!("the plugin {name} is enabled"));
-        hook.or(check).or(plugin)
+        }
+
+        for (system, check) in self.checks_of(server) {
+            if let CheckKind::Lua { script } = &check.kind {
+                return Some(format!("a health check in system {} runs the script {script}", system.name));
+            }
+        }
+
+        let plugin = self.lua.plugins.first()?;
+        Some(format!("the plugin {plugin} is enabled"))
     }
 }
 
-fn select_capabilities(table: [(bool, Capability); 3]) -> impl Iterator<Item = Capability> {
-    table.into_iter().filter_map(|(needed, capability)| needed.then_some(capability))
+/// Returns a script or program that a system runs: its handler, else `post`, `via` or `pool`.
+fn first_script(system: &System) -> Option<&str> {
+    // A script may have the name of the handler of `flip run`.
+    let is_native = if system.alive == RUN_HANDLERS.0 {
+        system.is_run()
+    } else {
+        HANDLERS.iter().any(|(alive, _)| *alive == system.alive)
+    };
+    if !is_native {
+        return Some(&system.alive);
+    }
+
+    let HookSettings { post, via, pool, .. } = &system.hooks;
+    post.as_deref().or(via.as_deref()).or(pool.as_deref())
 }
 
 /// Rejects `user` together with `"privileges": "keep"`.
@@ -290,12 +341,22 @@ pub(super) fn check(settings: &PrivilegeSettings, given: &GivenKeys, problems: &
 fn read_user(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     let expected = "a user name or UID, such as \"flip\"";
     let user = node.text(expected, problems)?;
+
     // Each host knows its own users, so their existence is not checked here.
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-$@\\".contains(c);
-    let is_numeric = user.value.starts_with(|c: char| c.is_ascii_digit());
-    let is_valid_uid = user.value.parse::<u32>().is_ok_and(|uid| uid < u32::MAX);
-    let is_well_formed =
-        (1..=bounds::NAME_LENGTH).contains(&user.value.len()) && user.value.chars().all(is_allowed);
-    let is_valid = is_well_formed && (!is_numeric || is_valid_uid);
-    if is_valid { Some(user.value) } else { node.invalid(expected, problems) }
+    if !is_user_name_or_uid(&user.value) {
+        return node.invalid(expected, problems);
+    }
+    Some(user.value)
+}
+
+fn is_user_name_or_uid(text: &str) -> bool {
+    if !(1..=bounds::NAME_LENGTH).contains(&text.len()) {
+        return false;
+    }
+
+    if text.starts_with(|c: char| c.is_ascii_digit()) {
+        text.parse::<u32>().is_ok_and(|uid| uid < u32::MAX)
+    } else {
+        text.chars().all(|c| c.is_ascii_alphanumeric() || "._-$@\\".contains(c))
+    }
 }

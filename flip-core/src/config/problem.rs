@@ -1,5 +1,6 @@
-//! Errors and warnings about a config. A [`ConfigProblem`] has a message, a location in the file and
-//! optional help. Readers add them to [`Problems`] and continue, so one run reports all of them.
+//! Errors and warnings about a config. A [`ConfigProblem`] has a message, a location in the file
+//! and optional help. Readers add them to [`Problems`] and continue, so one run reports all of
+//! them.
 
 use std::fmt;
 
@@ -61,6 +62,7 @@ impl ConfigProblem {
         let mut text = SourceText::new(source);
         let parsed = raw::parse(text.text());
         let mut at = SourceLocation { span: Span::new(0, 1), path: String::new() };
+
         if parsed.is_err() {
             text.redact_likely_secrets();
         }
@@ -73,6 +75,7 @@ impl ConfigProblem {
             }
             at = node.at;
         }
+
         at.path = path.join(".");
         text.problem(severity, &at, message, help.map(str::to_owned))
     }
@@ -84,11 +87,13 @@ impl fmt::Display for ConfigProblem {
             Severity::Error => "error",
             Severity::Warning => "warning",
         };
+
         writeln!(f, "{severity}: {}", self.message)?;
         write!(f, " --> {}:{}:{}", self.file, self.line, self.column)?;
         if !self.path.is_empty() {
             write!(f, " (key {})", self.path)?;
         }
+
         // Tabs stay tabs, so that the marks are below the right characters at every tab width.
         let indent: String =
             self.excerpt.chars().take(self.caret).map(|c| if c == '\t' { '\t' } else { ' ' }).collect();
@@ -104,7 +109,7 @@ impl fmt::Display for ConfigProblem {
 /// Collects the problems of one file. Beyond [`MAX_REPORTED_PROBLEMS`], they are only counted.
 pub(super) struct Problems<'a> {
     pub text: SourceText<'a>,
-    /// It is here because every reader gets this struct.
+    /// The edition of the file. It is kept here because every reader gets this struct.
     pub edition: Edition,
     errors: ProblemList,
     warnings: ProblemList,
@@ -147,6 +152,7 @@ impl<'a> Problems<'a> {
     pub(super) fn warn_dangling(&mut self, at: &SourceLocation, message: impl ToString, help: impl ToString) {
         let known = self.warnings.list.len();
         self.warning(at, message, help);
+        // Beyond the limit, the warning has only been counted.
         if let Some((_, problem)) = self.warnings.list.get_mut(known) {
             problem.is_dangling_reference = true;
         }
@@ -179,6 +185,7 @@ impl<'a> Problems<'a> {
             problems.omitted += 1;
             return;
         }
+
         let problem = self.text.problem(severity, at, message, help);
         // Some objects are read twice: by their rows, and as plain JSON for hooks.
         let entry = (at.span.start, problem);
@@ -190,6 +197,7 @@ impl<'a> Problems<'a> {
     /// Returns all problems in the order of the file, and whether one of them is an error.
     pub(super) fn finish(self) -> (Vec<ConfigProblem>, bool) {
         let failed = self.has_errors();
+
         let mut all: Vec<(usize, ConfigProblem)> = Vec::new();
         for (problems, what) in [(self.errors, "errors"), (self.warnings, "warnings")] {
             let ProblemList { mut list, omitted } = problems;
@@ -201,6 +209,7 @@ impl<'a> Problems<'a> {
             }
             all.extend(list);
         }
+
         all.sort_by_key(|(offset, _)| *offset);
         (all.into_iter().map(|(_, problem)| problem).collect(), failed)
     }

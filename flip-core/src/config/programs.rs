@@ -8,7 +8,7 @@ use super::bounds;
 use super::forms::Custom;
 use super::parsed::ParsedSystem;
 use super::problem::Problems;
-use super::raw::{JsonNode, abbreviate};
+use super::raw::{JsonNode, abbreviate, read_all};
 use super::source::SourceLocation;
 
 /// A program, and the arguments that it gets before all others.
@@ -43,6 +43,12 @@ pub(super) struct ParsedHandler {
     pub at: SourceLocation,
 }
 
+impl ParsedHandler {
+    fn to_program(&self) -> Option<Executable> {
+        is_program(&self.name).then(|| Executable { path: self.name.clone(), args: self.args.clone() })
+    }
+}
+
 pub(super) fn read_handler(node: &JsonNode, problems: &mut Problems) -> Option<ParsedHandler> {
     let Executable { path: name, args } = match node.value {
         Value::Array(_) => read_executable(node, problems)?,
@@ -53,11 +59,9 @@ pub(super) fn read_handler(node: &JsonNode, problems: &mut Problems) -> Option<P
 
 /// Returns the hooks of a system that are programs.
 pub(super) fn for_system(system: &ParsedSystem) -> Option<HookPrograms> {
-    let program = |handler: &Option<ParsedHandler>| {
-        let handler = handler.as_ref().filter(|handler| is_program(&handler.name))?;
-        Some(Executable { path: handler.name.clone(), args: handler.args.clone() })
-    };
-    Some(HookPrograms { alive: program(&system.alive)?, down: program(&system.down)? })
+    let alive = system.alive.as_ref()?.to_program()?;
+    let down = system.down.as_ref()?.to_program()?;
+    Some(HookPrograms { alive, down })
 }
 
 /// The form of `notify`.
@@ -72,16 +76,16 @@ fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executabl
         arguments";
     let expected = if matches!(node.value, Value::Array(_)) { "a string" } else { EXPECTED };
     let elements = node.one_or_many(problems);
-    // Collected first, so that every invalid element is reported.
-    let words: Vec<_> = elements.iter().map(|word| Some(word.text(expected, problems)?.value)).collect();
-    let mut words = words.into_iter().collect::<Option<Vec<_>>>()?.into_iter();
-    let path = words.next().filter(|path| is_program(path) && !path.contains('\0'));
-    let args: Vec<_> = words.collect();
-    let Some(path) = path else {
+    let words = read_all(&elements, problems, |word, problems| Some(word.text(expected, problems)?.value))?;
+
+    let mut words = words.into_iter();
+    let Some(path) = words.next().filter(|path| is_program(path) && !path.contains('\0')) else {
         let help = "the program is not run through a shell: specify an absolute path, for example \
             \"/etc/flip/up.sh\"";
         return node.invalid_hint(EXPECTED, help, problems);
     };
+
+    let args: Vec<_> = words.collect();
     if args.len() > bounds::ARGS || args.iter().any(|arg| arg.contains('\0')) {
         let message =
             format!("{} has {} arguments, expected at most {}", abbreviate(&path), args.len(), bounds::ARGS);

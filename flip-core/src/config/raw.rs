@@ -1,5 +1,5 @@
-//! JSON with source positions. A [`JsonNode`] is a value and its location in the file; [`Fields`] are
-//! the keys of an object. Each reader (`text`, `integer`, …) returns the value, or reports
+//! JSON with source positions. A [`JsonNode`] is a value and its location in the file; [`Fields`]
+//! are the keys of an object. Each reader (`text`, `integer`, …) returns the value, or reports
 //! "found …, expected …" to [`Problems`] and returns `None`.
 
 use std::collections::BTreeMap;
@@ -127,6 +127,7 @@ impl<'t> JsonNode<'t> {
     /// Returns the entries of an object, in order. If a key is there twice, the first one counts.
     pub(super) fn entries(&self, expected: &str, problems: &mut Problems) -> Option<Vec<JsonEntry<'t>>> {
         let Value::Object(object) = self.value else { return self.invalid(expected, problems) };
+
         let mut seen = BTreeMap::new();
         let mut entries = Vec::new();
         for property in &object.properties {
@@ -140,6 +141,7 @@ impl<'t> JsonNode<'t> {
                 problems.error(&at, message, "remove or rename the duplicate");
                 continue;
             }
+
             seen.insert(key, at.span.start);
             let node = self.child_at(&property.value, at.path.clone());
             entries.push(JsonEntry { key: LocatedValue { value: key, at }, node });
@@ -163,8 +165,11 @@ impl<'t> JsonNode<'t> {
         let mut fields = self.any_fields(expected, problems)?;
         let known = reference::keys_at(sections);
         for JsonEntry { key, .. } in &fields.entries {
-            if !known.contains(&key.value) {
-                fields.misspelled.extend(report_unknown_key(key, &known, problems));
+            if known.contains(&key.value) {
+                continue;
+            }
+            if let Some(meant) = report_unknown_key(key, &known, problems) {
+                fields.misspelled.push(meant);
             }
         }
         Some(fields)
@@ -172,8 +177,12 @@ impl<'t> JsonNode<'t> {
 
     pub(super) fn elements(&self, expected: &str, problems: &mut Problems) -> Option<Vec<Self>> {
         let Value::Array(array) = self.value else { return self.invalid(expected, problems) };
-        let child = |(index, value)| self.child_at(value, format!("{}[{index}]", self.at.path));
-        Some(array.elements.iter().enumerate().map(child).collect())
+
+        let mut elements = Vec::with_capacity(array.elements.len());
+        for (index, value) in array.elements.iter().enumerate() {
+            elements.push(self.child_at(value, format!("{}[{index}]", self.at.path)));
+        }
+        Some(elements)
     }
 
     /// Returns the elements of an array, or else this value alone.
@@ -184,13 +193,14 @@ impl<'t> JsonNode<'t> {
         }
     }
 
-    /// Reports an error and returns `None` if this value has more than `max` entries. `what` names the
-    /// entries in the message.
+    /// Reports an error and returns `None` if this value has more than `max` entries. `what` names
+    /// the entries in the message.
     pub(super) fn at_most(&self, len: usize, max: usize, what: &str, problems: &mut Problems) -> Option<()> {
         if len > max {
             problems.plain_error(&self.at, format!("found {len} {what}, expected at most {max}"));
+            return None;
         }
-        (len <= max).then_some(())
+        Some(())
     }
 
     pub(super) fn text(&self, expected: &str, problems: &mut Problems) -> Option<LocatedValue<String>> {
@@ -211,13 +221,17 @@ impl<'t> JsonNode<'t> {
         problems: &mut Problems,
     ) -> Option<u64> {
         let expected = format!("{what} from {} to {}", range.start(), range.end());
-        let in_range = |text: &str| text.parse().ok().filter(|number| range.contains(number));
+        let parse_in_range = |text: &str| text.parse().ok().filter(|number| range.contains(number));
+
         match self.value {
             Value::NumberLit(number) if number.value.contains(['.', 'e', 'E']) => {
                 self.invalid_hint(&expected, "use an integer without a fraction or exponent", problems)
             }
-            Value::NumberLit(number) => in_range(number.value).or_else(|| self.invalid(&expected, problems)),
-            Value::StringLit(text) if in_range(&text.value).is_some() => {
+            Value::NumberLit(number) => match parse_in_range(number.value) {
+                Some(number) => Some(number),
+                None => self.invalid(&expected, problems),
+            },
+            Value::StringLit(text) if parse_in_range(&text.value).is_some() => {
                 self.invalid_hint(&expected, "remove the quotes", problems)
             }
             _ => self.invalid(&expected, problems),
@@ -226,13 +240,14 @@ impl<'t> JsonNode<'t> {
 
     /// Reads one of several words.
     pub(super) fn one_of<T: Copy>(&self, table: &[(&str, T)], problems: &mut Problems) -> Option<T> {
-        let words = || table.iter().map(|(word, _)| *word);
-        let expected = format!("one of {}", format_names(words()));
+        let words = table.iter().map(|(word, _)| *word);
+        let expected = format!("one of {}", format_names(words.clone()));
         let Value::StringLit(text) = self.value else { return self.invalid(&expected, problems) };
+
         if let Some((_, meaning)) = table.iter().find(|(word, _)| *word == text.value) {
             return Some(*meaning);
         }
-        match nearest(&text.value, words()) {
+        match nearest(&text.value, words) {
             Some(near) => self.invalid_hint(&expected, &format!("did you mean \"{near}\"?"), problems),
             None => self.invalid(&expected, problems),
         }
@@ -266,13 +281,17 @@ impl<'t> JsonNode<'t> {
                 Err(_) => return self.invalid("a number that fits in 64 bits", problems),
             },
             Value::Object(_) => {
-                let entries = self.entries("an object", problems)?;
-                let read = |entry: &JsonEntry| Some((entry.key.value.to_owned(), entry.node.json(problems)?));
-                serde_json::Value::Object(entries.iter().filter_map(read).collect())
+                let mut object = serde_json::Map::new();
+                for entry in self.entries("an object", problems)? {
+                    if let Some(value) = entry.node.json(problems) {
+                        object.insert(entry.key.value.to_owned(), value);
+                    }
+                }
+                serde_json::Value::Object(object)
             }
             Value::Array(_) => {
                 let elements = self.elements("an array", problems)?;
-                serde_json::Value::Array(elements.iter().filter_map(|node| node.json(problems)).collect())
+                serde_json::Value::Array(read_valid(&elements, problems, Self::json))
             }
         })
     }
@@ -280,6 +299,41 @@ impl<'t> JsonNode<'t> {
     pub(super) fn spanned<T>(&self, value: T) -> LocatedValue<T> {
         LocatedValue { value, at: self.at.clone() }
     }
+}
+
+/// Reads each element, and returns the valid ones. `read` reports the others.
+pub(super) fn read_valid<'t, T>(
+    elements: &[JsonNode<'t>],
+    problems: &mut Problems,
+    read: impl Fn(&JsonNode<'t>, &mut Problems) -> Option<T>,
+) -> Vec<T> {
+    let mut values = Vec::with_capacity(elements.len());
+    for element in elements {
+        if let Some(value) = read(element, problems) {
+            values.push(value);
+        }
+    }
+    values
+}
+
+/// Like [`read_valid`], but returns none if any element is invalid. All are read even then, so that
+/// each error is reported.
+pub(super) fn read_all<'t, T>(
+    elements: &[JsonNode<'t>],
+    problems: &mut Problems,
+    read: impl Fn(&JsonNode<'t>, &mut Problems) -> Option<T>,
+) -> Option<Vec<T>> {
+    let values = read_valid(elements, problems, read);
+    (values.len() == elements.len()).then_some(values)
+}
+
+/// Returns the elements that are strings, and reports the others.
+pub(super) fn read_texts(
+    elements: &[JsonNode],
+    expected: &str,
+    problems: &mut Problems,
+) -> Vec<LocatedValue<String>> {
+    read_valid(elements, problems, |element, problems| element.text(expected, problems))
 }
 
 /// Reports a key that is not among `known`. Returns the known key that it is probably a typo of.

@@ -46,22 +46,25 @@ pub fn key_file_path(source: &ConfigSource) -> Option<String> {
     node.value.as_string_lit().map(|path| path.value.clone().into_owned())
 }
 
-/// Returns the first server's id if neither `id` nor the host name selects a server, so that the config
-/// can be checked on any host. `None` if a server is selected, or if there are no servers.
+/// Returns the first server's id if neither `id` nor the host name selects a server, so that the
+/// config can be checked on any host. `None` if a server is selected, or if there are no servers.
 #[must_use]
 pub fn fallback_server_id(source: &ConfigSource, host_name: &str) -> Option<String> {
     let root = parse_file(source)?;
     let root = JsonNode::root(&root);
     let Value::Object(servers) = root.child("servers")?.value else { return None };
+    let first = servers.properties.first()?.name.as_str();
+
     let mut ids = servers.properties.iter().map(|server| server.name.as_str());
-    let first = ids.clone().next()?;
-    let is_named = ids.any(|id| id == host_name || id == resolve::first_label(host_name));
-    (root.child("id").is_none() && !is_named).then(|| first.to_owned())
+    let is_selected =
+        root.child("id").is_some() || ids.any(|id| id == host_name || id == resolve::first_label(host_name));
+    if is_selected { None } else { Some(first.to_owned()) }
 }
 
-/// Identifies this server by its address, for a host whose name matches no server (at boot, the name
-/// may be set later than the address). Returns the id of the only server for whose address `is_here` is
-/// true; loopback addresses are ignored. `None` if `id` or the host name already selects a server.
+/// Identifies this server by its address, for a host whose name matches no server (at boot, the
+/// name may be set later than the address). Returns the id of the only server for whose address
+/// `is_here` is true; loopback addresses are ignored. `None` if `id` or the host name already
+/// selects a server.
 #[must_use]
 pub fn find_local_server(
     source: &ConfigSource,
@@ -72,15 +75,22 @@ pub fn find_local_server(
     let root = raw::try_parse(source.text)?;
     let servers = JsonNode::root(&root).child("servers")?;
     let Value::Object(listed) = servers.value else { return None };
-    let mut here = listed.properties.iter().filter(|server| {
-        let ip = servers.child(server.name.as_str()).and_then(|server| server.child("ip"));
-        let Some(ip) = ip else { return false };
-        let all = ip.value.as_array().map_or(std::slice::from_ref(ip.value), |list| &list.elements);
-        let mut all = all.iter().filter_map(|ip| ip.as_string_lit()?.value.parse::<IpAddr>().ok());
-        all.any(|ip| !ip.is_loopback() && is_here(ip))
+
+    let ids = listed.properties.iter().map(|server| server.name.as_str());
+    let mut local_ids = ids.filter(|id| {
+        let Some(ip) = servers.descendant(&[id, "ip"]) else { return false };
+        literal_addresses(ip.value).any(|ip| !ip.is_loopback() && is_here(ip))
     });
-    let only = here.next()?.name.as_str().to_owned();
-    here.next().is_none().then_some(only)
+
+    let first = local_ids.next()?;
+    let is_ambiguous = local_ids.next().is_some();
+    if is_ambiguous { None } else { Some(first.to_owned()) }
+}
+
+/// Returns the IP addresses in the value of a server's `ip`, which may be an array.
+fn literal_addresses(value: &Value) -> impl Iterator<Item = IpAddr> {
+    let elements = value.as_array().map_or(std::slice::from_ref(value), |array| &array.elements);
+    elements.iter().filter_map(|element| element.as_string_lit()?.value.parse().ok())
 }
 
 /// Parses a file, unless it is too large or is not valid JSON.
@@ -141,9 +151,11 @@ pub(super) fn load_with(
         ClusterKeyOrigin::Derive(_) => bounds::FILE_BYTES,
         ClusterKeyOrigin::Known(_) => bounds::CATALOG_BYTES,
     };
+
     let ((config, members), warnings) = read_source(source, max_bytes, "servers", |root, problems| {
         let parsed = parsed::read(root, overrides.scripts, problems)?;
-        Some((resolve::resolve(root, &parsed, overrides, key_origin, problems)?, parsed.local.seeds))
+        let config = resolve::resolve(root, &parsed, overrides, key_origin, problems)?;
+        Some((config, parsed.local.seeds))
     })?;
     Ok(LoadedConfig { config, warnings, members })
 }
@@ -156,10 +168,11 @@ pub(super) fn read_source<T>(
     read: impl FnOnce(&JsonNode, &mut Problems) -> Option<T>,
 ) -> Result<(T, Vec<ConfigProblem>), Vec<ConfigProblem>> {
     let mut problems = Problems::new(source);
-    let read = read_root(max_bytes, required_key, &mut problems, read);
+    let result = read_root(max_bytes, required_key, &mut problems, read);
+
     let (problems, failed) = problems.finish();
-    match read {
-        Some(read) if !failed => Ok((read, problems)),
+    match result {
+        Some(value) if !failed => Ok((value, problems)),
         Some(_) | None => Err(problems),
     }
 }
@@ -177,6 +190,7 @@ fn read_root<T>(
         problems.error(&start, message, "check that this is a flip config file");
         return None;
     }
+
     let root = match raw::parse(text) {
         Ok(Some(root)) => root,
         Ok(None) => {

@@ -73,11 +73,13 @@ pub(crate) struct NewKeys(pub(crate) Vec<NewKey>);
 impl NewKeys {
     fn visit_root(&mut self, root: &Map<String, Value>) {
         self.visit("", &["cluster-wide", "timings", "local"], root);
+
         if root.get("edition").and_then(Value::as_u64) >= Some(MERGING_EDITION)
             && let Some(key) = self.0.iter_mut().find(|key| key.path == "edition")
         {
             key.version = MERGING_EDITION_VERSION;
         }
+
         if !root.contains_key("servers") {
             // The file of a joining server has always had `join`.
             self.0.retain(|key| key.path != "join");
@@ -87,6 +89,7 @@ impl NewKeys {
         for (id, server) in objects_in(root.get("servers")) {
             self.visit_settings(&format!("servers.{id}."), server);
         }
+
         let Some(cluster) = root.get("cluster").and_then(Value::as_object) else { return };
         self.visit_settings("cluster.", cluster);
         for (name, system) in objects_in(cluster.get("system").or_else(|| cluster.get("systems"))) {

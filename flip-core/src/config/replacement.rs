@@ -8,7 +8,8 @@ use super::{Config, REPLACES, System};
 impl System {
     /// Returns the name of the system that this one replaces. The config may lack that one.
     pub(crate) fn replaced_system(&self) -> Option<&str> {
-        self.config.get(REPLACES).filter(|_| self.is_embedded())?.as_str()
+        let replaced = self.config.get(REPLACES)?;
+        if self.is_embedded() { replaced.as_str() } else { None }
     }
 }
 
@@ -16,9 +17,14 @@ impl Config {
     /// Returns the systems that replace another one, or are replaced.
     pub(crate) fn versioned_systems(&self) -> Vec<usize> {
         let replaced: BTreeSet<_> = self.systems.iter().filter_map(System::replaced_system).collect();
-        let is_versioned =
-            |system: &System| system.replaced_system().is_some() || replaced.contains(system.name.as_str());
-        (0..self.systems.len()).filter(|system| is_versioned(&self.systems[*system])).collect()
+
+        let mut versioned = Vec::new();
+        for (index, system) in self.systems.iter().enumerate() {
+            if system.replaced_system().is_some() || replaced.contains(system.name.as_str()) {
+                versioned.push(index);
+            }
+        }
+        versioned
     }
 
     /// Returns the other versions of a system: those that a chain of replacements links with it.
@@ -33,6 +39,7 @@ impl Config {
         let links = self.systems.iter().filter_map(|new| Some([new.name.as_str(), new.replaced_system()?]));
         let links: Vec<_> = links.collect();
 
+        // The set grows along each link that has exactly one end in it.
         let mut names = BTreeSet::from([name]);
         while let Some(link) = links.iter().find(|[new, old]| names.contains(new) != names.contains(old)) {
             names.extend(link);

@@ -169,6 +169,7 @@ impl RowVisitor for RowReader<'_, '_, '_> {
             Some((alias, _)) => self.fields.get_aliased(row.name, alias, self.problems),
             None => self.fields.get(row.name),
         };
+
         if let Some(node) = node {
             match form.read(node, self.problems) {
                 Some(value) => {
@@ -196,8 +197,10 @@ impl RowVisitor for Vec<Key> {
             None if value.is_null() => DefaultValue::Text("none".into()),
             None => DefaultValue::Is(value),
         };
+
         let text = substitute_limits(row.text.concat().trim_start()).into();
         self.push(Key { name: row.name, values: form.values(), default, text, example: row.example });
+
         if let Some((name, example)) = row.alias {
             let text = format!("Another spelling of `{}`.", row.name).into();
             let default = DefaultValue::Text("".into());

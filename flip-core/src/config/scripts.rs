@@ -9,7 +9,7 @@ use super::handlers::is_native;
 use super::parsed::ParsedSystem;
 use super::problem::Problems;
 use super::programs::is_program;
-use super::raw::{self, JsonNode};
+use super::raw::{self, JsonNode, read_texts};
 use super::reference::Values;
 use super::rows::settings;
 use super::source::{ConfigSource, LocatedValue};
@@ -80,32 +80,38 @@ pub fn script_names(source: &ConfigSource) -> ScriptNames {
 pub(crate) fn script_names_in(text: &str) -> ScriptNames {
     let Some(root) = raw::try_parse(text) else { return ScriptNames::default() };
     let root = JsonNode::root(&root);
-    let text_of = |node: JsonNode| node.value.as_string_lit().map(|text| text.value.clone().into_owned());
-    let mut names = ScriptNames { dir: root.child("scripts_dir").and_then(text_of), names: Vec::new() };
-    let mut add = |name: String| {
-        if !is_native(&name) && !is_program(&name) && !names.names.contains(&name) {
-            names.names.push(name);
-        }
-    };
+
+    let mut mentioned = Vec::new();
     let systems = root.descendant(&["cluster", "system"]);
     if let Some(Value::Object(systems)) = systems.map(|node| node.value) {
         for property in &systems.properties {
             let name = property.name.as_str();
             let system = JsonNode::root(&property.value);
-            // An array has a program and its arguments.
-            let given = |key| {
-                let node = system.child(key)?;
-                node.child("0").or(Some(node)).and_then(text_of)
-            };
-            add(given("alive").unwrap_or_else(|| format!("{name}_up")));
-            add(given("down").unwrap_or_else(|| format!("{name}_down")));
+            mentioned.push(handler_name(&system, "alive").unwrap_or_else(|| format!("{name}_up")));
+            mentioned.push(handler_name(&system, "down").unwrap_or_else(|| format!("{name}_down")));
         }
     }
-    for used in find_uses(&root) {
-        add(used.name.value);
+    mentioned.extend(find_uses(&root).into_iter().map(|used| used.name.value));
+    mentioned.extend(array_under(&root, "plugins").filter_map(text_of));
+
+    let mut names = Vec::new();
+    for name in mentioned {
+        if !is_native(&name) && !is_program(&name) && !names.contains(&name) {
+            names.push(name);
+        }
     }
-    array_under(&root, "plugins").filter_map(text_of).for_each(add);
-    names
+    ScriptNames { dir: root.child("scripts_dir").and_then(text_of), names }
+}
+
+/// Returns the handler under `alive` or `down` of a system.
+fn handler_name(system: &JsonNode, key: &str) -> Option<String> {
+    let node = system.child(key)?;
+    // An array has a program and its arguments.
+    text_of(node.child("0").unwrap_or(node))
+}
+
+fn text_of(node: JsonNode) -> Option<String> {
+    Some(node.value.as_string_lit()?.value.clone().into_owned())
 }
 
 settings! {
@@ -148,7 +154,7 @@ impl ValueForm<u32> for MemoryForm {
 fn read_plugins(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
     let names = node.elements("an array of script names", problems)?;
     node.at_most(names.len(), bounds::PLUGINS, "plugins", problems)?;
-    Some(names.iter().filter_map(|name| name.text("the name of a script", problems)).collect())
+    Some(read_texts(&names, "the name of a script", problems))
 }
 
 impl ParsedLua {
@@ -176,6 +182,7 @@ pub(super) fn find_uses(root: &JsonNode) -> Vec<ScriptUse> {
     let mut uses = Vec::new();
     let Some(systems) = root.descendant(&["cluster", "system"]) else { return uses };
     let Value::Object(object) = systems.value else { return uses };
+
     for property in &object.properties {
         let Some(system) = systems.child(property.name.as_str()) else { continue };
         push_use(&mut uses, system.child("post"), "post");
@@ -246,7 +253,8 @@ pub(super) fn find<'s>(name: &str, scripts: &[NamedScript<'s>]) -> Option<Script
 
 /// Returns whether a script exists, and returns a function of this name.
 pub(super) fn has_function(script: &str, function: &str, scripts: &[NamedScript]) -> bool {
-    matches!(find(script, scripts), Some(ScriptFileStatus::Functions(all)) if all.iter().any(|it| it == function))
+    let Some(ScriptFileStatus::Functions(functions)) = find(script, scripts) else { return false };
+    functions.iter().any(|name| name == function)
 }
 
 /// Warns of an `observe_interval` without a function to call.
@@ -265,6 +273,7 @@ pub(super) fn check_lua(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut
         let message = "the Lua sandbox is disabled: scripts can use and modify the whole standard library";
         problems.warning(at, message, "remove `unsafe_lua` unless a script requires it (docs/scripts.md)");
     }
+
     for (at, name) in lua.plugins.iter().enumerate() {
         if lua.plugins[..at].iter().any(|other| other.value == name.value) {
             let message = format!("plugin \"{name}\" is listed twice");

@@ -28,6 +28,8 @@ pub(super) const SECRET_SUFFIXES: [&str; 10] = [
 pub fn secret_paths(source: &ConfigSource) -> Vec<Vec<String>> {
     let text = raw::without_bom(source.text);
     let Ok(Some(root)) = raw::parse(text) else { return Vec::new() };
+
+    // An empty string is no secret.
     let secrets = find(&root).into_iter().filter(|(_, span)| &text[span.start..span.end] != "\"\"");
     secrets.map(|(path, _)| path).collect()
 }
@@ -42,11 +44,12 @@ fn find(root: &Value) -> Vec<(Vec<String>, Span)> {
     let Value::Object(object) = root else { return Vec::new() };
     let mut found = Vec::new();
     for property in &object.properties {
-        let (name, value) = (property.name.as_str(), &property.value);
-        // `admin` only names files, one of them under `key`.
+        let name = property.name.as_str();
+        let value = &property.value;
         if is_secret(name) {
             found.push((vec![name.to_owned()], span(value)));
         } else if name != "admin" {
+            // `admin` is skipped because it only names files, one of them under `key`.
             search(value, name, &mut vec![name.to_owned()], &mut found);
         }
     }
@@ -84,21 +87,26 @@ fn search(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Ve
 
 /// Returns whether a text is a secret by its name. A file path is not a secret.
 fn has_secret_name(name: &str, text: &str) -> bool {
-    let ends_with = |ending: &&str| {
-        let start = name.len().checked_sub(ending.len());
-        start.is_some_and(|start| name.as_bytes()[start..].eq_ignore_ascii_case(ending.as_bytes()))
-    };
-    SECRET_SUFFIXES.iter().any(ends_with) && !text.is_empty() && !text.starts_with(['/', '$'])
+    SECRET_SUFFIXES.iter().any(|suffix| ends_with_ignoring_case(name, suffix))
+        && !text.is_empty()
+        && !text.starts_with(['/', '$'])
+}
+
+fn ends_with_ignoring_case(name: &str, suffix: &str) -> bool {
+    let Some(start) = name.len().checked_sub(suffix.len()) else { return false };
+    name.as_bytes()[start..].eq_ignore_ascii_case(suffix.as_bytes())
 }
 
 /// Returns whether a URL or a command has `USER:PASSWORD@`, or a secret as `NAME=VALUE`.
 fn contains_secret(text: &str) -> bool {
-    let has_password = |url: &str| {
-        let authority = url.split(['/', ' ']).next().unwrap_or_default();
-        authority.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'))
-    };
     text.split("://").skip(1).any(has_password)
         || text.match_indices('=').any(|(at, _)| has_secret_name(&text[..at], &text[at + 1..]))
+}
+
+/// Returns whether the part of a URL after `://` begins with `USER:PASSWORD@`.
+fn has_password(after_scheme: &str) -> bool {
+    let authority = after_scheme.split(['/', ' ']).next().unwrap_or_default();
+    authority.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'))
 }
 
 fn span(value: &Value) -> Span {

@@ -93,6 +93,7 @@ impl Servers {
             all.sort_by_key(|at| &servers[*at as usize].id);
             all
         });
+
         let first = by_id.partition_point(|at| servers[*at as usize].id.as_str() < id);
         by_id.get(first).map(|at| *at as usize).filter(|at| servers[*at].id == id)
     }
@@ -107,14 +108,15 @@ impl Servers {
     /// only one with that IP address, on any port.
     #[must_use]
     pub fn speaking_from(&self, addr: SocketAddr) -> Option<usize> {
-        let alone = || {
-            let sorted = self.by_addr();
-            let first = sorted.partition_point(|(other, _)| *other < SocketAddr::new(addr.ip(), 0));
-            let mut same = sorted[first..].iter().take_while(|(other, _)| other.ip() == addr.ip());
-            let (_, at) = same.next()?;
-            same.next().is_none().then_some(*at as usize)
-        };
-        self.with_addr(addr).or_else(alone)
+        if let Some(at) = self.with_addr(addr) {
+            return Some(at);
+        }
+
+        let sorted = self.by_addr();
+        let first = sorted.partition_point(|(other, _)| *other < SocketAddr::new(addr.ip(), 0));
+        let mut with_same_ip = sorted[first..].iter().take_while(|(other, _)| other.ip() == addr.ip());
+        let (_, at) = with_same_ip.next()?;
+        with_same_ip.next().is_none().then_some(*at as usize)
     }
 
     /// Returns the positions of the servers whose host names have never been resolved.
@@ -168,6 +170,7 @@ impl Deref for Servers {
 
 impl DerefMut for Servers {
     fn deref_mut(&mut self) -> &mut Vec<Server> {
+        // The caller may change any server, so the indexes are discarded.
         let listed = Arc::make_mut(&mut self.0);
         let servers = std::mem::take(&mut listed.servers);
         *listed = IndexedServers { servers, ..IndexedServers::default() };

@@ -106,25 +106,17 @@ impl<'a> SourceText<'a> {
         let line_start = self.line_starts[line - 1];
         let rest = &self.text[line_start..];
         let content = rest.split('\n').next().unwrap_or(rest).trim_end_matches('\r');
-        let before = self.text[line_start..start].chars().count();
-        let covered = self.text[start..].char_indices();
-        let covered = covered.take_while(|(at_char, _)| start + at_char < at.span.end).count();
+
+        // From here on, positions and lengths count characters, not bytes.
         let length = content.chars().count();
+        let before = self.text[line_start..start].chars().count();
+        let marked = self.text[start..].char_indices().take_while(|(offset, _)| start + offset < at.span.end);
 
-        let line_end = line_start + content.len();
-        let secrets: Vec<_> =
-            self.secrets.iter().filter(|span| span.start < line_end && span.end > line_start).collect();
-        let hidden = |offset: usize| secrets.iter().any(|span| (span.start..span.end).contains(&offset));
+        let skipped =
+            if length > MAX_EXCERPT_CHARS { before.saturating_sub(EXCERPT_CONTEXT_CHARS) } else { 0 };
+        let ellipsis = usize::from(skipped > 0);
+        let shown_from_caret = length.min(skipped + MAX_EXCERPT_CHARS).saturating_sub(before);
 
-        let first = if length > MAX_EXCERPT_CHARS { before.saturating_sub(EXCERPT_CONTEXT_CHARS) } else { 0 };
-        let shown = content.char_indices().skip(first).take(MAX_EXCERPT_CHARS);
-        let mut excerpt = String::from(if first > 0 { "…" } else { "" });
-        excerpt.extend(shown.map(|(at_char, c)| printable(c, hidden(line_start + at_char))));
-        if length > first + MAX_EXCERPT_CHARS {
-            excerpt.push('…');
-        }
-        let caret = before - first + usize::from(first > 0);
-        let room = (length.min(first + MAX_EXCERPT_CHARS)).saturating_sub(before);
         ConfigProblem {
             severity,
             file: self.file.to_owned(),
@@ -133,11 +125,33 @@ impl<'a> SourceText<'a> {
             path: at.path.clone(),
             message: message.into(),
             help,
-            excerpt,
-            caret,
-            width: covered.min(room).max(1),
+            excerpt: self.excerpt(content, line_start, skipped),
+            caret: before - skipped + ellipsis,
+            width: marked.count().min(shown_from_caret).max(1),
             is_dangling_reference: false,
         }
+    }
+
+    /// Returns a line without its first `skipped` characters, with secrets hidden and cut to
+    /// [`MAX_EXCERPT_CHARS`]. `line_start` is its byte offset in the text.
+    fn excerpt(&self, line: &str, line_start: usize, skipped: usize) -> String {
+        let line_end = line_start + line.len();
+        let secrets: Vec<_> =
+            self.secrets.iter().filter(|span| span.start < line_end && span.end > line_start).collect();
+
+        let mut excerpt = String::new();
+        if skipped > 0 {
+            excerpt.push('…');
+        }
+        for (offset, c) in line.char_indices().skip(skipped).take(MAX_EXCERPT_CHARS) {
+            let is_hidden =
+                secrets.iter().any(|span| (span.start..span.end).contains(&(line_start + offset)));
+            excerpt.push(printable(c, is_hidden));
+        }
+        if line.chars().count() > skipped + MAX_EXCERPT_CHARS {
+            excerpt.push('…');
+        }
+        excerpt
     }
 }
 
@@ -161,7 +175,8 @@ pub(super) fn is_secret(key: &str) -> bool {
     key != "key_file" && (named || nearest::edit_distance(&key, "key") == 1 || key == "kye" || key == "eky")
 }
 
-/// Finds the strings that no colon follows, in a file that may not be JSON. Each ends with its line.
+/// Finds the strings that no colon follows, in a file that may not be JSON. Each ends with its
+/// line.
 fn quoted_values(text: &str) -> Vec<Span> {
     let bytes = text.as_bytes();
     let mut found = Vec::new();
@@ -188,16 +203,17 @@ fn quoted_values(text: &str) -> Vec<Span> {
 /// Finds the texts that follow a word with this ending, in a file that may not be JSON.
 fn values_after(ending: &str, text: &str) -> Vec<Span> {
     let bytes = text.as_bytes();
-    let is_separator = |b: &u8| b" \t\r\n:=,\"'".contains(b);
     let mut found: Vec<Span> = Vec::new();
     for (at, _) in text.to_ascii_lowercase().match_indices(ending) {
-        let after = bytes[at + ending.len()..].iter().take_while(|b| is_separator(b)).count();
+        let word_end = at + ending.len();
+        let separators = bytes[word_end..].iter().take_while(|b| b" \t\r\n:=,\"'".contains(b)).count();
         // A word within a hidden range would be scanned again and again.
-        let inside = found.last().is_some_and(|last| at < last.end);
-        if after == 0 || inside {
+        let is_hidden = found.last().is_some_and(|last| at < last.end);
+        if separators == 0 || is_hidden {
             continue;
         }
-        let start = at + ending.len() + after;
+
+        let start = word_end + separators;
         let mut end = start;
         while bytes.get(end).is_some_and(|b| !b"\"'\n".contains(b)) {
             end += if bytes[end] == b'\\' { 2 } else { 1 };

@@ -2,23 +2,47 @@
 //! because the invalid text may contain the cluster's key.
 
 use jsonc_parser::ParseStringErrorKind;
-use jsonc_parser::errors::{ParseError, ParseErrorKind};
+use jsonc_parser::errors::{ParseError, ParseErrorKind as Kind};
 
 use super::problem::Problems;
 use super::source::{SourceLocation, Span};
 
 pub(super) fn report(error: &ParseError, problems: &mut Problems) {
-    use ParseErrorKind as Kind;
     let range = error.range();
     let mut span = Span::new(range.start, range.end);
     let text = problems.text.text();
     let found = describe_first_char(text, &span);
-    let expected = |what: &str| format!("found {found}, expected {what}");
-    let (message, help) = match error.kind() {
-        _ if looks_like_yaml(text) => {
-            ("found YAML, expected JSON".into(), "convert the file to JSON; comments with // are allowed")
+
+    // The parser's own error would not help the author of a file in another format.
+    let (message, help) = if looks_like_yaml(text) {
+        ("found YAML, expected JSON".into(), "convert the file to JSON; comments with // are allowed")
+    } else if found == "`#`" {
+        ("found `#`, expected JSON".into(), "start a comment with //")
+    } else {
+        span.end = mark_end(error.kind(), text, span);
+        explain(error.kind(), &found)
+    };
+    problems.error(&SourceLocation { span, path: String::new() }, message, help);
+}
+
+/// Returns where the mark under an error ends. For something that is never closed, it covers only
+/// the opening, or the first line of a string.
+fn mark_end(kind: &Kind, text: &str, span: Span) -> usize {
+    match kind {
+        Kind::String(ParseStringErrorKind::UnterminatedStringLiteral) => {
+            text[span.start..].find('\n').map_or(text.len(), |at| span.start + at)
         }
-        _ if found == "`#`" => ("found `#`, expected JSON".into(), "start a comment with //"),
+        Kind::UnterminatedArray | Kind::UnterminatedObject => span.start + 1,
+        Kind::UnterminatedCommentBlock => span.start + 2,
+        _ => span.end,
+    }
+}
+
+/// Returns the message and the help for an error. `found` describes its first character.
+fn explain(kind: &Kind, found: &str) -> (String, &'static str) {
+    let expected = |what: &str| format!("found {found}, expected {what}");
+
+    match kind {
         Kind::ExpectedComma => {
             ("expected a comma after this value".into(), "add a comma, or remove the text after the value")
         }
@@ -45,7 +69,6 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
             (expected("a string in double quotes"), "use double quotes instead of single quotes")
         }
         Kind::String(ParseStringErrorKind::UnterminatedStringLiteral) => {
-            span.end = text[span.start..].find('\n').map_or(text.len(), |at| span.start + at);
             ("unterminated string".into(), "add the missing \"")
         }
         Kind::String(_) => ("invalid escape sequence in string".into(), "write a backslash as \\\\"),
@@ -65,17 +88,12 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
             (expected("a key in double quotes or `}`"), "check for a misplaced bracket")
         }
         Kind::UnterminatedArray => {
-            span.end = span.start + 1;
             ("unclosed `[`".into(), "add the missing `]`, or check whether the file is truncated")
         }
         Kind::UnterminatedObject => {
-            span.end = span.start + 1;
             ("unclosed `{`".into(), "add the missing `}`, or check whether the file is truncated")
         }
-        Kind::UnterminatedCommentBlock => {
-            span.end = span.start + 2;
-            ("unterminated comment".into(), "add the missing */")
-        }
+        Kind::UnterminatedCommentBlock => ("unterminated comment".into(), "add the missing */"),
         Kind::NestingDepthExceeded => (
             "brackets are nested too deeply".into(),
             "a valid config never needs more than ten levels of nesting",
@@ -84,15 +102,21 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
         Kind::CommentsNotAllowed | Kind::TrailingCommasNotAllowed => {
             (format!("invalid JSON: unexpected {found}"), "remove this text")
         }
-    };
-    problems.error(&SourceLocation { span, path: String::new() }, message, help);
+    }
 }
 
 /// Returns whether the first line that is not a comment is `---` or `KEY: …`.
 fn looks_like_yaml(text: &str) -> bool {
-    let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
-    let is_key = |key: &str| key.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c));
-    first.is_some_and(|line| line == "---" || line.split_once(':').is_some_and(|(key, _)| is_key(key)))
+    let Some(first) = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'))
+    else {
+        return false;
+    };
+    if first == "---" {
+        return true;
+    }
+
+    let Some((key, _)) = first.split_once(':') else { return false };
+    key.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c))
 }
 
 /// Returns the first character of the invalid part, and no more, because the part may contain the

@@ -1,7 +1,8 @@
 //! The timeouts and intervals of failure detection ([`Timing`]), and their presets ([`Profile`]).
 //!
-//! A server that leaves pings unanswered for a quarter of `ping_timeout` is suspected. The rest of that
-//! time is the *suspicion window*, in which it is pinged repeatedly. After that, voters vote it down.
+//! A server that leaves pings unanswered for a quarter of `ping_timeout` is suspected. The rest of
+//! that time is the *suspicion window*, in which it is pinged repeatedly. After that, voters vote
+//! it down.
 
 use std::time::Duration;
 
@@ -105,26 +106,85 @@ impl Profile {
     pub fn timing(self, servers: usize) -> Timing {
         // Up to nine servers all ping each other: detection takes one round, and every voter knows
         // the loss of every path before it has to decide that a server is down.
-        let pings_per_interval = if servers <= 9 { servers.saturating_sub(1).max(1) } else { 1 };
-        let ms = Duration::from_millis;
-        let timing = |(few, many), timeout, pings, settle, digest, mature| Timing {
-            // Two servers that take turns need half of the pings.
-            probe_interval: ms(if servers <= 9 { few } else { many }),
-            pings_per_interval,
-            ping_timeout: ms(timeout),
-            case_pings: pings,
-            settle: ms(settle),
-            digest_interval: ms(digest),
-            hook_timeout: ms(10_000),
-            mature: ms(mature),
+        let is_small = servers <= 9;
+        let preset = self.preset();
+        let probe_interval_ms =
+            if is_small { preset.small_probe_interval_ms } else { preset.large_probe_interval_ms };
+
+        Timing {
+            probe_interval: Duration::from_millis(probe_interval_ms),
+            pings_per_interval: if is_small { servers.saturating_sub(1).max(1) } else { 1 },
+            ping_timeout: Duration::from_millis(preset.ping_timeout_ms),
+            case_pings: preset.case_pings,
+            settle: Duration::from_millis(preset.settle_ms),
+            digest_interval: Duration::from_millis(preset.digest_interval_ms),
+            hook_timeout: Duration::from_secs(10),
+            mature: Duration::from_millis(preset.mature_ms),
             start_delay: Duration::ZERO,
-        };
-        match self {
-            Self::Wan => timing((1500, 3000), 6000, 10, 1000, 10_000, 10_000),
-            Self::Lan => timing((600, 1300), 1000, 10, 500, 5000, 5000),
-            Self::Balanced => timing((270, 500), 500, 10, 300, 3000, 3000),
-            Self::Fast => timing((200, 200), 200, 10, 100, 2000, 1000),
-            Self::Turbo => timing((15, 15), 32, 8, 10, 500, 500),
         }
     }
+
+    const fn preset(self) -> Preset {
+        match self {
+            Self::Wan => Preset {
+                small_probe_interval_ms: 1500,
+                large_probe_interval_ms: 3000,
+                ping_timeout_ms: 6000,
+                case_pings: 10,
+                settle_ms: 1000,
+                digest_interval_ms: 10_000,
+                mature_ms: 10_000,
+            },
+            Self::Lan => Preset {
+                small_probe_interval_ms: 600,
+                large_probe_interval_ms: 1300,
+                ping_timeout_ms: 1000,
+                case_pings: 10,
+                settle_ms: 500,
+                digest_interval_ms: 5000,
+                mature_ms: 5000,
+            },
+            Self::Balanced => Preset {
+                small_probe_interval_ms: 270,
+                large_probe_interval_ms: 500,
+                ping_timeout_ms: 500,
+                case_pings: 10,
+                settle_ms: 300,
+                digest_interval_ms: 3000,
+                mature_ms: 3000,
+            },
+            Self::Fast => Preset {
+                small_probe_interval_ms: 200,
+                large_probe_interval_ms: 200,
+                ping_timeout_ms: 200,
+                case_pings: 10,
+                settle_ms: 100,
+                digest_interval_ms: 2000,
+                mature_ms: 1000,
+            },
+            Self::Turbo => Preset {
+                small_probe_interval_ms: 15,
+                large_probe_interval_ms: 15,
+                ping_timeout_ms: 32,
+                case_pings: 8,
+                settle_ms: 10,
+                digest_interval_ms: 500,
+                mature_ms: 500,
+            },
+        }
+    }
+}
+
+/// The numbers in which profiles differ. Each sets the field of [`Timing`] with that name.
+struct Preset {
+    /// The probe interval for up to nine servers. It can be shorter, because two servers that take
+    /// turns need half of the pings.
+    small_probe_interval_ms: u64,
+    /// The probe interval for more servers.
+    large_probe_interval_ms: u64,
+    ping_timeout_ms: u64,
+    case_pings: u32,
+    settle_ms: u64,
+    digest_interval_ms: u64,
+    mature_ms: u64,
 }

@@ -1,10 +1,10 @@
-//! Estimates what a config's timings mean in practice, as a summary for the operator: how long a server
-//! may be silent, how long a failover takes, and how much traffic failure detection causes.
+//! Estimates what a config's timings mean in practice, as a summary for the operator: how long a
+//! server may be silent, how long a failover takes, and how much traffic failure detection causes.
 
 use std::fmt;
 use std::time::Duration;
 
-use super::{Config, ReleaseMechanism, System, Timing};
+use super::{Config, ReleaseMechanism, Timing};
 use crate::base::time::{format_duration, millis};
 
 /// The gains and costs of a cluster's timings. `sim::DetectionBench` measures the same values.
@@ -52,12 +52,15 @@ impl Config {
     pub fn trade(&self) -> TimingTradeoff {
         let servers = self.named_servers();
         let outage = self.timing.detection(servers);
-        let leased = |system: &System| system.release == ReleaseMechanism::Kernel && system.has_leases();
-        let leased = self.systems.iter().any(leased);
+        let has_kernel_leases = self
+            .systems
+            .iter()
+            .any(|system| system.release == ReleaseMechanism::Kernel && system.has_leases());
+
         TimingTradeoff {
             forgives: self.timing.ping_timeout,
             outage,
-            leased: leased.then(|| outage.max(self.lease)),
+            leased: has_kernel_leases.then(|| outage.max(self.lease)),
             datagrams: self.timing.datagrams(servers),
         }
     }
@@ -71,7 +74,8 @@ fn format_estimate(span: Duration) -> String {
 
 impl fmt::Display for TimingTradeoff {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (silence, outage) = (format_estimate(self.forgives), format_estimate(self.outage));
+        let silence = format_estimate(self.forgives);
+        let outage = format_estimate(self.outage);
         write!(f, "a server loses its items after {silence} without a response")?;
         write!(f, "; failover takes about {outage}")?;
         if let Some(leased) = self.leased {

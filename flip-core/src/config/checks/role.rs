@@ -1,6 +1,6 @@
-//! Role checks: checks that only one server passes at a time, such as "is the database primary". Failing
-//! such a check is normal for a standby. The key `passes_on` marks them; without it, they are recognized
-//! by their type, or by words such as "primary" in the URL or command.
+//! Role checks: checks that only one server passes at a time, such as "is the database primary".
+//! Failing such a check is normal for a standby. The key `passes_on` marks them; without it, they
+//! are recognized by their type, or by words such as "primary" in the URL or command.
 
 use super::{Check, CheckKind, PostgresRole};
 
@@ -29,8 +29,8 @@ impl Check {
         matches!(self.kind, CheckKind::Postgres { role: Some(PostgresRole::Primary), .. })
     }
 
-    /// Returns whether healthy servers may fail the check, because it tests for a role that one server
-    /// has at a time.
+    /// Returns whether healthy servers may fail the check, because it tests for a role that one
+    /// server has at a time.
     #[must_use]
     pub fn looks_for_role(&self) -> bool {
         self.expected_passes() == Some(PassesOn::One)
@@ -38,13 +38,19 @@ impl Check {
 
     /// Returns which servers should pass it; none if that is unknown.
     pub(crate) fn expected_passes(&self) -> Option<PassesOn> {
-        self.passes_on.or_else(|| match &self.kind {
-            _ if self.asks_for_one() => Some(PassesOn::One),
+        if self.passes_on.is_some() {
+            return self.passes_on;
+        }
+        if self.asks_for_one() {
+            return Some(PassesOn::One);
+        }
+
+        match &self.kind {
             CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. } | CheckKind::Ping { .. } => {
                 Some(PassesOn::All)
             }
             kind => mentions_role(kind).then_some(PassesOn::One),
-        })
+        }
     }
 }
 
@@ -61,8 +67,8 @@ fn mentions_role(kind: &CheckKind) -> bool {
     }
 }
 
-/// Returns whether a program has a name like `is-primary` or `check_master.sh`. Plain `master` does not
-/// count, because that is a Postfix daemon.
+/// Returns whether a program has a name like `is-primary` or `check_master.sh`. Plain `master` does
+/// not count, because that is a Postfix daemon.
 fn is_named_for_role(program: &str) -> bool {
     let name = program.rsplit('/').next().unwrap_or(program);
     has_role_word(&normalize_words(name), name != "master")
@@ -71,19 +77,30 @@ fn is_named_for_role(program: &str) -> bool {
 /// Many processes and units are called "master", so that word counts only in the path of a URL, or
 /// in a command that queries the role.
 fn is_role_argument(argument: &str) -> bool {
-    let paths = argument.split_whitespace().filter_map(|word| word.split_once("://")?.1.split_once('/'));
-    let all = normalize_words(argument);
-    let asks = all.contains(" role ") || all.contains(" is master ");
-    has_role_word(&all, asks)
-        || paths.into_iter().any(|(_, path)| has_role_word(&normalize_words(path), true))
+    let words = normalize_words(argument);
+    let queries_role = words.contains(" role ") || words.contains(" is master ");
+    if has_role_word(&words, queries_role) {
+        return true;
+    }
+
+    let mut paths = argument.split_whitespace().filter_map(url_path);
+    paths.any(|path| has_role_word(&normalize_words(path), true))
+}
+
+/// Returns the path of a URL without its first slash; none if the word is not a URL with a path.
+fn url_path(word: &str) -> Option<&str> {
+    let (_scheme, rest) = word.split_once("://")?;
+    let (_authority, path) = rest.split_once('/')?;
+    Some(path)
 }
 
 fn has_role_word(words: &str, master_counts: bool) -> bool {
     let roles = [" primary ", " leader ", " read write ", " isprimary ", " isleader ", " ismaster "];
-    roles.iter().any(|role| words.contains(role)) || master_counts && words.contains(" master ")
+    roles.iter().any(|role| words.contains(role)) || (master_counts && words.contains(" master "))
 }
 
-/// Returns the words of a text in lower case, with a space before and after each.
+/// Returns the words of a text in lower case, with a space before and after each. A capital after a
+/// small letter begins a new word, as in `isPrimary`.
 fn normalize_words(text: &str) -> String {
     let mut words = String::from(" ");
     for word in text.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| !word.is_empty()) {

@@ -20,6 +20,7 @@ pub(in crate::config) fn parse(text: &str) -> Result<CheckUrl, &'static str> {
     if text.bytes().any(|byte| !byte.is_ascii_graphic()) {
         return Err("percent-encode spaces and non-ASCII characters, for example %20 for a space");
     }
+
     let (scheme, rest) = text.split_once("://").ok_or("for example: http://127.0.0.1:8080/health")?;
     let tls = match scheme {
         "http" => false,
@@ -29,33 +30,53 @@ pub(in crate::config) fn parse(text: &str) -> Result<CheckUrl, &'static str> {
     if rest.contains('#') {
         return Err("remove the fragment (#…) from the URL");
     }
-    let end = rest.find(['/', '?']).unwrap_or(rest.len());
-    let (authority, path) = rest.split_at(end);
+
+    let authority_end = rest.find(['/', '?']).unwrap_or(rest.len());
+    let (authority, path) = rest.split_at(authority_end);
+    let default_port = if tls { 443 } else { 80 };
+    let endpoint = parse_authority(authority, default_port)?;
+
+    let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
+    Ok(CheckUrl { tls, endpoint, path })
+}
+
+/// Parses `HOST` or `HOST:PORT`. An IPv6 address is in brackets.
+fn parse_authority(authority: &str, default_port: u16) -> Result<CheckEndpoint, &'static str> {
+    const BRACKETS_HELP: &str = "put an IPv6 address in brackets: [fd00::1]";
     if authority.contains('@') {
         return Err(
             "credentials in the URL are not supported; use \"headers\": {\"Authorization\": \"Basic …\"}",
         );
     }
-    let (host, port) = match authority.strip_prefix('[') {
+
+    let (host, after_host) = match authority.strip_prefix('[') {
         Some(rest) => {
-            let (host, port) = rest.split_once(']').ok_or("put an IPv6 address in brackets: [fd00::1]")?;
-            host.parse::<std::net::Ipv6Addr>().map_err(|_| "put an IPv6 address in brackets: [fd00::1]")?;
-            (host, port)
+            let (host, after_host) = rest.split_once(']').ok_or(BRACKETS_HELP)?;
+            host.parse::<std::net::Ipv6Addr>().map_err(|_| BRACKETS_HELP)?;
+            (host, after_host)
         }
         None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
     };
     if host.is_empty() {
         return Err("specify a host, for example http://127.0.0.1/");
     }
-    let digits = port.strip_prefix(':').filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
-    let port = match digits.map(str::parse) {
-        None if port.is_empty() && tls => 443,
-        None if port.is_empty() => 80,
-        Some(Ok(port)) if port > 0 => port,
-        _ => return Err("the port must be a number from 1 to 65535"),
+
+    let port = if after_host.is_empty() {
+        default_port
+    } else {
+        parse_port(after_host).ok_or("the port must be a number from 1 to 65535")?
     };
-    let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
-    Ok(CheckUrl { tls, endpoint: CheckEndpoint { host: host.to_owned(), port }, path })
+    Ok(CheckEndpoint { host: host.to_owned(), port })
+}
+
+/// Parses `:PORT`.
+fn parse_port(text: &str) -> Option<u16> {
+    let digits = text.strip_prefix(':')?;
+    // `parse` alone would accept a plus sign.
+    if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    digits.parse().ok().filter(|port| *port > 0)
 }
 
 #[cfg(test)]

@@ -49,15 +49,20 @@ fn parse(text: &str) -> Option<ParsedMac> {
         let number = number.parse::<u8>().ok().filter(|number| *number > 0)?;
         return Some(ParsedMac::Explicit(vrrp_mac(number)));
     }
-    let mut bytes = text.split(':').map(|byte| {
-        let is_byte = byte.len() == 2 && byte.bytes().all(|b| b.is_ascii_hexdigit());
-        is_byte.then(|| u8::from_str_radix(byte, 16).ok())?
-    });
+
+    let mut pairs = text.split(':');
     let mut mac = [0; 6];
     for byte in &mut mac {
-        *byte = bytes.next()??;
+        *byte = parse_hex_byte(pairs.next()?)?;
     }
-    bytes.next().is_none().then_some(ParsedMac::Explicit(mac))
+    pairs.next().is_none().then_some(ParsedMac::Explicit(mac))
+}
+
+fn parse_hex_byte(text: &str) -> Option<u8> {
+    if text.len() != 2 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
+        return None;
+    }
+    u8::from_str_radix(text, 16).ok()
 }
 
 /// Returns the message for another host that uses the MAC address of an item.
@@ -84,6 +89,7 @@ pub(in crate::config) fn assign(
     parsed: &[Vec<Option<LocatedValue<ParsedMac>>>],
     problems: &mut Problems,
 ) {
+    // Explicit addresses come first, so that the automatic ones can avoid them.
     let mut taken: BTreeMap<[u8; 6], &SourceLocation> = BTreeMap::new();
     let mut automatic = Vec::new();
     for (system, macs) in parsed.iter().enumerate() {
@@ -104,11 +110,10 @@ pub(in crate::config) fn assign(
             set_mac(&mut items[system][item], given);
         }
     }
+
     for (system, item, at) in automatic {
         let id = items[system][item].id.0;
-        // 1 to 255, because 0 is not a valid VRID.
-        let mut numbers = (0..255u64).filter_map(|step| u8::try_from((id % 255 + step) % 255 + 1).ok());
-        let Some(mac) = numbers.find_map(|n| Some(vrrp_mac(n)).filter(|mac| !taken.contains_key(mac))) else {
+        let Some(mac) = virtual_mac_candidates(id).find(|mac| !taken.contains_key(mac)) else {
             let message = "found more than 255 items with virtual MAC addresses";
             let help = "set explicit MAC addresses for the remaining items: \"mac\": \"02:…\"";
             problems.error(at, message, help);
@@ -117,6 +122,13 @@ pub(in crate::config) fn assign(
         taken.insert(mac, at);
         set_mac(&mut items[system][item], mac);
     }
+}
+
+/// Returns all virtual MAC addresses, in the order in which the item with this id tries them.
+fn virtual_mac_candidates(id: u64) -> impl Iterator<Item = [u8; 6]> {
+    // The numbers are 1 to 255, because 0 is not a valid VRID.
+    let numbers = (0..255).filter_map(move |step| u8::try_from((id % 255 + step) % 255 + 1).ok());
+    numbers.map(vrrp_mac)
 }
 
 fn set_mac(item: &mut Item, mac: [u8; 6]) {

@@ -1,7 +1,9 @@
-//! Systems whose items are floating IPs (`ip` systems): their `config` settings, and the parsers for IP
-//! addresses and interface names. `item` reads the entries of `data`, `group` has the resulting types,
-//! `options` reads routes and rules, and `mac` assigns virtual MAC addresses.
+//! Systems whose items are floating IPs (`ip` systems): their `config` settings, and the parsers
+//! for IP addresses and interface names. `item` reads the entries of `data`, `assignments` resolves
+//! them for one server, `group` has the resulting types, `options` reads routes and rules, and
+//! `mac` assigns virtual MAC addresses.
 
+pub(super) mod assignments;
 mod group;
 pub(super) mod item;
 pub(super) mod mac;
@@ -23,7 +25,7 @@ use super::parsed::{ParsedConfig, ParsedServer, ParsedSetting, ParsedSystem};
 use super::problem::Problems;
 use super::raw::{JsonEntry, JsonNode, abbreviate, format_names};
 use super::rows::{Settings, settings};
-use super::source::{LocatedValue, SourceLocation};
+use super::source::LocatedValue;
 use super::{
     AnnounceSchedule, CONFLICT_NAMES, DEFAULT_PROBE_MS, NotifySettings, announce, bounds, finish, reference,
 };
@@ -80,12 +82,17 @@ settings! {
 /// # Errors
 /// Returns the expectation, as a fragment that fits after "found …, expected ".
 pub fn parse_vip(text: &str) -> Result<IpNet, String> {
-    let (address, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
+    let (address, prefix) = match text.split_once('/') {
+        Some((address, prefix)) => (address, Some(prefix)),
+        None => (text, None),
+    };
+
     let example = "an IP address such as 192.168.0.1, 192.168.0.1/24 or fd00::1";
     let address: IpAddr = address.parse().map_err(|_| example.to_owned())?;
     if let Some(why) = unusable_reason(address) {
         return Err(format!("a unicast address, not {why}"));
     }
+
     let most = if address.is_ipv4() { 32 } else { 128 };
     let length = match prefix {
         None => Some(most),
@@ -112,8 +119,8 @@ pub(super) fn read_ping_address(node: &JsonNode, problems: &mut Problems) -> Opt
     read_host_address(node, PING_PORT_HELP, "specify the address of the host to ping", problems)
 }
 
-/// Reads the unicast address of a host. `port_help` is the help for an address with a port, and `help`
-/// for an address that no host can have.
+/// Reads the unicast address of a host. `port_help` is the help for an address with a port, and
+/// `help` for an address that no host can have.
 fn read_host_address(
     node: &JsonNode,
     port_help: &str,
@@ -123,21 +130,9 @@ fn read_host_address(
     let expected = "an IP address such as 10.0.0.1";
     let text = node.text(expected, problems)?;
     let Ok(address) = text.value.parse::<IpAddr>() else {
-        let help = if text.value.parse::<std::net::SocketAddr>().is_ok() {
-            port_help
-        } else if text.value.contains('/') {
-            "remove the prefix length from the address"
-        } else if text.value.contains('%') {
-            "link-local addresses are not supported; use a global or unique local address"
-        } else if is_host_name(&text.value) {
-            "host names are not supported here; use an IP address"
-        } else if text.value.contains(|c: char| c.is_ascii_alphabetic()) && !text.value.contains(':') {
-            "a host name may contain only letters, digits, hyphens and dots"
-        } else {
-            "an IPv4 address consists of four numbers from 0 to 255 without leading zeros"
-        };
-        return node.invalid_hint(expected, help, problems);
+        return node.invalid_hint(expected, invalid_address_help(&text.value, port_help), problems);
     };
+
     let link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let why = unusable_reason(address).or(link_local.then_some("a link-local address"));
     if let Some(why) = why {
@@ -146,6 +141,23 @@ fn read_host_address(
         return None;
     }
     Some(node.spanned(address))
+}
+
+/// Returns the remedy for a text that is not an IP address.
+fn invalid_address_help<'h>(text: &str, port_help: &'h str) -> &'h str {
+    if text.parse::<std::net::SocketAddr>().is_ok() {
+        port_help
+    } else if text.contains('/') {
+        "remove the prefix length from the address"
+    } else if text.contains('%') {
+        "link-local addresses are not supported; use a global or unique local address"
+    } else if is_host_name(text) {
+        "host names are not supported here; use an IP address"
+    } else if text.contains(|c: char| c.is_ascii_alphabetic()) && !text.contains(':') {
+        "a host name may contain only letters, digits, hyphens and dots"
+    } else {
+        "an IPv4 address consists of four numbers from 0 to 255 without leading zeros"
+    }
 }
 
 /// Returns the reason why no single host can have this address, if there is one.
@@ -176,21 +188,29 @@ pub(super) fn is_routed(shared: &[ParsedSetting], system: &ParsedSystem) -> bool
 /// Checks all settings that an `ip` system reads, and that every server has an interface for it.
 pub(super) fn check_settings(root: &JsonNode, parsed: &ParsedConfig, problems: &mut Problems) {
     let systems = &parsed.cluster.systems;
-    let is_native = |system: &ParsedSystem| is_ip(system) && !system.has_address_script();
     if systems.iter().any(is_ip) {
-        check_config(root, &["cluster", "config"], systems.iter().all(is_native), problems);
+        check_config(root, &["cluster", "config"], systems.iter().all(is_plain_ip), problems);
     }
+
     for system in systems.iter().filter(|system| is_ip(system)) {
-        check_config(root, &["cluster", "system", &system.name.value, "config"], is_native(system), problems);
+        let path = ["cluster", "system", &system.name.value, "config"];
+        check_config(root, &path, is_plain_ip(system), problems);
         finish::check_system(&parsed.cluster.config, system, problems);
         check_has_interface(parsed, system, problems);
     }
+
     for server in parsed.servers.iter().filter(|server| !server.config.is_empty()) {
-        let own = || systems.iter().filter(|system| takes_part(server, system));
-        if own().any(is_ip) {
-            check_config(root, &["servers", &server.id.value, "config"], own().all(is_native), problems);
+        let mut own_systems = systems.iter().filter(|system| takes_part(server, system));
+        if own_systems.clone().any(is_ip) {
+            let only_for_ip = own_systems.all(is_plain_ip);
+            check_config(root, &["servers", &server.id.value, "config"], only_for_ip, problems);
         }
     }
+}
+
+/// Returns whether a system's items are addresses, and no script reads its settings.
+fn is_plain_ip(system: &ParsedSystem) -> bool {
+    is_ip(system) && !system.has_address_script()
 }
 
 pub(super) fn takes_part(server: &ParsedServer, system: &ParsedSystem) -> bool {
@@ -205,6 +225,7 @@ fn check_config(root: &JsonNode, path: &[&str], only_for_ip: bool, problems: &mu
     if !only_for_ip {
         return;
     }
+
     let known = reference::keys_at(&["settings"]);
     for JsonEntry { key, .. } in fields.all().iter().filter(|entry| !known.contains(&entry.key.value)) {
         if let Some(near) = nearest(key.value, known.iter().copied()) {
@@ -227,12 +248,14 @@ fn read_interface(node: &JsonNode, problems: &mut Problems) -> Option<Interface>
     if is_interface_name(&name.value) {
         return Some(Interface::of(&name.value));
     }
+
     let list_help = "run `ip link` to list the interfaces";
     if has_interface_length(&name.value) {
         let alias_help = "use the base interface; aliases such as eth0:1 are not needed";
         let help = if name.value.contains(':') { alias_help } else { list_help };
         return node.invalid_hint(EXPECTED_INTERFACE, help, problems);
     }
+
     let message = format!("invalid interface name \"{name}\": expected 1 to {} bytes", bounds::INTERFACE);
     problems.error(&name.at, message, list_help);
     None
@@ -250,46 +273,32 @@ fn has_interface_length(name: &str) -> bool {
 }
 
 fn check_has_interface(parsed: &ParsedConfig, system: &ParsedSystem, problems: &mut Problems) {
-    // A misspelt key has been reported already.
-    let is_interface = |key: &str| key == "interface" || nearest(key, ["interface"]).is_some();
-    let has_interface =
-        |settings: &[ParsedSetting]| settings.iter().any(|setting| is_interface(&setting.key.value));
-    let all_have_one = !system.items.is_empty()
+    let all_addresses_name_one = !system.items.is_empty()
         && system.items.iter().flat_map(|item| &item.addresses).all(|part| part.interface.is_some());
-    if all_have_one || has_interface(&parsed.cluster.config) || has_interface(&system.config) {
+    if all_addresses_name_one || has_interface(&parsed.cluster.config) || has_interface(&system.config) {
         return;
     }
-    let name = &system.name;
-    let members = parsed.servers.iter().filter(|server| takes_part(server, system));
-    let without = members.filter(|server| !has_interface(&server.config));
-    let without: Vec<_> = without.map(|server| server.id.value.as_str()).collect();
+
+    let without: Vec<_> = parsed
+        .servers
+        .iter()
+        .filter(|server| takes_part(server, system) && !has_interface(&server.config))
+        .map(|server| server.id.value.as_str())
+        .collect();
     let Some(first) = without.first() else { return };
+
+    let name = &system.name;
     let first = abbreviate(first);
     let message = format!("`interface` is not set in system `{name}` for {}", format_names(without));
     let help = format!("add \"config\": {{\"interface\": \"eth0\"}} to system `{name}` or server `{first}`");
     problems.error(&system.name.at, message, help);
 }
 
-/// Reports the address of a server's daemon among the items, because the daemon would remove it
-/// from its own host.
-fn reject_server_address(
-    address: IpAddr,
-    at: &SourceLocation,
-    parsed: &ParsedConfig,
-    problems: &mut Problems,
-) {
-    let is_same = |ip: &LocatedValue<IpAddr>| ip.value == address.to_canonical();
-    let owns = |server: &&ParsedServer| server.address.ips().any(is_same);
-    let Some(server) = parsed.servers.iter().find(owns) else { return };
-    let id = &server.id;
-    let message = format!("{address} cannot be a floating IP: it is the address of server `{id}`");
-    let help = format!("remove the address from `data`, or correct the `ip` of `{id}`");
-    if server.address.ip.iter().any(is_same) {
-        problems.error(at, message, help);
-    } else {
-        // Edits that add it are rejected, but a released config that has it stays valid.
-        problems.warn_dangling(at, message, help);
-    }
+/// Returns whether settings have the key `interface`. A misspelt key counts, because it has been
+/// reported already.
+fn has_interface(settings: &[ParsedSetting]) -> bool {
+    let mut keys = settings.iter().map(|setting| setting.key.value.as_str());
+    keys.any(|key| key == "interface" || nearest(key, ["interface"]).is_some())
 }
 
 #[cfg(test)]

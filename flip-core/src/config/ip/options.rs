@@ -9,7 +9,7 @@ use super::Ipv4Scope;
 use crate::config::bounds;
 use crate::config::forms::{Optional, ReadLater, WholeNumber};
 use crate::config::problem::Problems;
-use crate::config::raw::{Fields, JsonNode};
+use crate::config::raw::{Fields, JsonNode, read_valid};
 use crate::config::rows::{Settings, settings};
 use crate::config::source::LocatedValue;
 
@@ -78,8 +78,11 @@ pub(super) fn reject_in_group(fields: &Fields, problems: &mut Problems) {
 }
 
 pub(super) fn check_scope(scope: &LocatedValue<Ipv4Scope>, net: IpNet, problems: &mut Problems) {
+    if scope.value == Ipv4Scope::Global {
+        return;
+    }
+
     match net {
-        _ if scope.value == Ipv4Scope::Global => {}
         IpNet::V6(_) => {
             let message = format!("`scope` is not supported for IPv6 address {net}");
             let help = "remove `scope`: floating IPv6 addresses are never selected as a source address";
@@ -101,7 +104,7 @@ pub(super) fn read_routes(fields: &Fields, net: IpNet, problems: &mut Problems) 
     let node = fields.get("routes")?;
     let elements = node.elements("an array of routes", problems)?;
     node.at_most(elements.len(), bounds::ROUTES, "routes", problems)?;
-    Some(elements.iter().filter_map(|element| read_route(element, net, problems)).collect())
+    Some(read_valid(&elements, problems, |element, problems| read_route(element, net, problems)))
 }
 
 /// Reads the `rules` of the address `net`.
@@ -109,7 +112,7 @@ pub(super) fn read_rules(fields: &Fields, net: IpNet, problems: &mut Problems) -
     let node = fields.get("rules")?;
     let elements = node.elements("an array of rules", problems)?;
     node.at_most(elements.len(), bounds::ROUTES, "rules", problems)?;
-    Some(elements.iter().filter_map(|element| read_rule(element, net, problems)).collect())
+    Some(read_valid(&elements, problems, |element, problems| read_rule(element, net, problems)))
 }
 
 fn read_route(node: &JsonNode, net: IpNet, problems: &mut Problems) -> Option<IpRoute> {
@@ -124,11 +127,14 @@ fn read_route(node: &JsonNode, net: IpNet, problems: &mut Problems) -> Option<Ip
 fn read_rule(node: &JsonNode, net: IpNet, problems: &mut Problems) -> Option<IpRule> {
     let fields = node.fields("a rule: an object with the key `table`", &["rules"], problems)?;
     let (mut keys, given) = RuleKeys::parse(&fields, problems);
+
     keys.to = fields.get("to").and_then(|node| read_network(node, net, problems));
     keys.from = match fields.get("from") {
         Some(node) => read_network(node, net, problems),
-        None => keys.to.is_none().then(|| IpNet::from(net.addr())),
+        None if keys.to.is_none() => Some(IpNet::from(net.addr())),
+        None => None,
     };
+
     let RuleKeys { table, from, to, priority } = keys;
     given.all_valid().then_some(IpRule { from, to, table, priority })
 }
@@ -140,6 +146,7 @@ fn read_network(node: &JsonNode, of: IpNet, problems: &mut Problems) -> Option<I
     if text.value == "default" {
         return IpNet::new(of.addr(), 0).ok().map(|net| net.trunc());
     }
+
     let parsed = text.value.parse::<IpNet>().or_else(|_| text.value.parse::<IpAddr>().map(IpNet::from));
     let Ok(net) = parsed else { return node.invalid(expected, problems) };
     check_same_family(node, net.addr(), of, problems).then(|| net.trunc())

@@ -1,0 +1,85 @@
+//! The entries of `data` of a system other than `ip`: a name, or an object with a name. Keys that
+//! flip does not know are settings for the item's hooks.
+
+use jsonc_parser::ast::Value;
+
+use super::nearest::nearest;
+use super::parsed::ParsedItem;
+use super::problem::Problems;
+use super::raw::{Fields, JsonNode};
+use super::{ItemPolicy, bounds, failback, reference};
+
+const EXPECTED: &str = "an item: a string, or an object with the key `name`";
+
+/// Keys of an item that earlier releases passed to hooks as settings. Hooks still get them.
+const LEGACY_SCRIPT_KEYS: &[&str] = &["servers", "apart"];
+
+/// Returns whether a key of an item is a setting for its hooks.
+pub(super) fn is_hook_setting(key: &str) -> bool {
+    LEGACY_SCRIPT_KEYS.contains(&key) || !reference::keys_at(&["items"]).contains(&key)
+}
+
+/// Reads one entry of a system with this policy.
+pub(super) fn read(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> Option<ParsedItem> {
+    if matches!(node.value, Value::Object(_)) {
+        return read_object(node, policy, problems);
+    }
+
+    let name = node.text(EXPECTED, problems)?;
+    check_name(node, &name.value, problems).then(|| ParsedItem::plain(name, policy))
+}
+
+fn read_object(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> Option<ParsedItem> {
+    let mut fields = node.any_fields(EXPECTED, problems)?;
+    warn_misspelt_keys(&fields, problems);
+    if fields.get("name").is_none() {
+        let help = "for example: {\"name\": \"x\", \"isolated\": \"drop\"}";
+        fields.report_missing("name", "the name of the item", help.into(), problems);
+    }
+
+    // Earlier releases passed `failback` to hooks, so an unknown value is a setting for them.
+    let foreign_failback = fields.remove_if("failback", |node| !failback::is_failback_value(node));
+    let has_settings =
+        foreign_failback.is_some() || fields.all().iter().any(|entry| is_hook_setting(entry.key.value));
+    let hook_settings = if has_settings { node.json(problems)?.as_object().cloned() } else { None };
+    if let Some(node) = &foreign_failback {
+        let message = "this `failback` value is passed to the item's hooks and does not control failback";
+        let help = "to control failback, use \"auto\", \"never\", \"manual\", or a delay in milliseconds";
+        problems.warning(&node.at, message, help);
+    }
+
+    // Earlier releases passed these keys to hooks too, so a value of another form is no error.
+    for key in LEGACY_SCRIPT_KEYS {
+        fields.remove_if(key, |node| !is_list_of_names(node.value));
+    }
+
+    let item = ParsedItem { hook_settings, ..ParsedItem::read(&fields, policy, problems) };
+    item.given_keys.at("name").is_some().then_some(item)
+}
+
+/// Warns of settings for the hooks whose names resemble a key of flip.
+fn warn_misspelt_keys(fields: &Fields, problems: &mut Problems) {
+    let known = reference::keys_at(&["items"]);
+    for key in fields.all().iter().map(|entry| &entry.key).filter(|key| !known.contains(&key.value)) {
+        if let Some(near) = nearest(key.value, known.iter().copied()) {
+            let message = format!("`{key}` is not a built-in key and is passed to the item's hooks");
+            problems.warning(&key.at, message, format!("did you mean `{near}`?"));
+        }
+    }
+}
+
+/// Returns whether a value is a string, or a non-empty array of strings.
+fn is_list_of_names(value: &Value) -> bool {
+    let names = value.as_array().map_or(std::slice::from_ref(value), |array| &array.elements);
+    !names.is_empty() && names.iter().all(|name| name.as_string_lit().is_some())
+}
+
+/// Reports a text that cannot name an item of any system, and returns false for it.
+pub(super) fn check_name(node: &JsonNode, text: &str, problems: &mut Problems) -> bool {
+    if text.is_empty() || text.len() > bounds::ITEM_NAME_BYTES || text.contains(char::is_control) {
+        let expected = format!("an item: 1 to {} bytes without control characters", bounds::ITEM_NAME_BYTES);
+        node.reject(&expected, problems);
+        return false;
+    }
+    true
+}

@@ -34,8 +34,7 @@ impl Default for TrafficByKind {
 impl TrafficByKind {
     /// Counts a message. Kinds of a newer version count as kind 0.
     pub(crate) fn add(&mut self, kind: u8, bytes: usize) {
-        let at = usize::from(kind);
-        let at = if message::name(kind).is_some() { at } else { 0 };
+        let at = if message::name(kind).is_some() { usize::from(kind) } else { 0 };
         if let Some(traffic) = self.0.get_mut(at) {
             traffic.add(bytes);
         }

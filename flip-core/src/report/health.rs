@@ -3,7 +3,8 @@
 use crate::base::event::ItemState;
 use crate::report::hint::{join_first_names, join_names, pluralize};
 use crate::report::status::{
-    CheckHealth, ExposureCause, ItemStatus, MemberState, MemberStatus, POOL_PROBLEM_PREFIX, Status,
+    CheckHealth, CheckStatus, ExposureCause, ItemStatus, MemberState, MemberStatus, POOL_PROBLEM_PREFIX,
+    Status,
 };
 
 impl Status {
@@ -19,40 +20,54 @@ impl Status {
     /// Returns the reasons why the cluster is not healthy, one line each, the worst first.
     pub fn problems(&self) -> impl Iterator<Item = String> + '_ {
         let quorum = (!self.has_quorum).then(|| "this server has no quorum".to_owned());
-        let (unheld, items): (Vec<_>, Vec<_>) =
-            self.items.iter().filter(|item| !is_correctly_placed(item)).partition(|item| is_unheld(item));
-        let items = items.into_iter().map(|item| {
-            let (name, silent) = (&item.item, item.silent_on.join(", "));
-            match item.silent_on.is_empty() || is_active(item) {
-                true if item.wanted.is_empty() && !item.retired => {
-                    format!("no server is eligible for {name}")
-                }
-                true => format!("{name} has not moved to its assigned server yet"),
-                false => format!("{name} was last active on {silent}, which is not responding"),
-            }
-        });
-        let items = describe_unheld_items(&unheld).into_iter().chain(items);
-        let unhealthy =
-            self.items.iter().filter(|item| is_correctly_placed(item)).filter_map(describe_unhealthy_holders);
+        let has_config_error = self.catalog.as_ref().is_some_and(|catalog| catalog.invalid.is_some());
+        let config = has_config_error.then(|| format!("{} cannot apply the latest config", self.node));
+        let members = self.members.iter().filter_map(member_problem);
+
+        let exposed = self.exposed.iter().flatten().filter(|exposed| exposed.by == ExposureCause::Trouble);
+        let pools = self
+            .failing_pools()
+            .map(|(system, server)| format!("the pool of system {system} fails on {server}"));
         let leases = self.grants_in_ms.map(|left| {
             format!("this server has just started, and will grant leases in {} s", left.div_ceil(1000))
         });
-        let exposed = self.exposed.iter().flatten().filter(|exposed| exposed.by == ExposureCause::Trouble);
-        let exposed = exposed.map(|exposed| exposed.text.clone());
-        let members = self.members.iter().filter_map(member_problem);
-        let drained = self.members.iter().filter(|member| member.drained).filter_map(|member| {
+
+        quorum
+            .into_iter()
+            .chain(config)
+            .chain(members)
+            .chain(self.misplaced_items())
+            .chain(self.unhealthy_items())
+            .chain(self.items_on_drained_servers())
+            .chain(self.conflicts())
+            .chain(self.unmonitored_items())
+            .chain(exposed.map(|exposed| exposed.text.clone()))
+            .chain(pools)
+            .chain(leases)
+    }
+
+    /// Describes the items that are not where placement wants them, first those without a holder.
+    fn misplaced_items(&self) -> impl Iterator<Item = String> + '_ {
+        let misplaced = self.items.iter().filter(|item| !is_correctly_placed(item));
+        let (unheld, held): (Vec<_>, Vec<_>) = misplaced.partition(|item| is_unheld(item));
+        describe_unheld_items(&unheld).into_iter().chain(held.into_iter().map(describe_misplaced_item))
+    }
+
+    /// Describes the items that are in the right place, but fail their checks there.
+    fn unhealthy_items(&self) -> impl Iterator<Item = String> + '_ {
+        self.items.iter().filter(|item| is_correctly_placed(item)).filter_map(describe_unhealthy_holders)
+    }
+
+    /// Describes the items that placement puts on a drained server, in one line per server.
+    fn items_on_drained_servers(&self) -> impl Iterator<Item = String> + '_ {
+        self.members.iter().filter(|member| member.drained).filter_map(|member| {
             let held = self.items.iter().filter(|item| item.wanted.contains(&member.id));
-            let held: Vec<_> = held.map(|item| item.item.as_str()).collect();
-            let names = join_first_names(&held);
-            (!held.is_empty()).then(|| format!("no server but the drained {} can hold {names}", member.id))
-        });
-        let items =
-            items.chain(unhealthy).chain(drained).chain(self.conflicts()).chain(self.unmonitored_items());
-        let config_error = self.catalog.as_ref().and_then(|catalog| catalog.invalid.as_ref());
-        let config = config_error.map(|_| format!("{} cannot apply the latest config", self.node));
-        let pools = self.failing_pools();
-        let pools = pools.map(|(system, server)| format!("the pool of system {system} fails on {server}"));
-        quorum.into_iter().chain(config).chain(members).chain(items).chain(exposed).chain(pools).chain(leases)
+            let names: Vec<_> = held.map(|item| item.item.as_str()).collect();
+            if names.is_empty() {
+                return None;
+            }
+            Some(format!("no server but the drained {} can hold {}", member.id, join_first_names(&names)))
+        })
     }
 
     /// Returns each system whose pool's script keeps failing, and the server that calls it.
@@ -77,17 +92,22 @@ impl Status {
     /// Describes the address conflicts of active items: the local ones, then those that other
     /// servers reported.
     fn conflicts(&self) -> impl Iterator<Item = String> + '_ {
-        let line = |item: &ItemStatus, server: &str, why: &str| format!("{} on {server}: {why}", item.item);
-        let own = self.items.iter().filter_map(move |item| Some(line(item, &self.node, &item.conflict()?)));
-        let reported = self.members.iter().filter(|member| !member.is_self);
-        let reported =
-            reported.flat_map(|member| member.troubles.iter().map(move |problem| (&member.id, problem)));
-        own.chain(reported.filter_map(move |(server, (at, why))| {
-            let is_active_there = |item: &&ItemStatus| {
-                at.split_once('/') == Some((&item.system, &item.item)) && is_active_on(item, server)
-            };
-            Some(line(self.items.iter().find(is_active_there)?, server, why))
-        }))
+        let local = self.items.iter().filter_map(|item| {
+            let why = item.conflict()?;
+            Some(format!("{} on {}: {why}", item.item, self.node))
+        });
+        let others = self.members.iter().filter(|member| !member.is_self);
+        local.chain(others.flat_map(|member| self.conflicts_reported_by(member)))
+    }
+
+    /// Describes the problems that a member reports about items that are active there.
+    fn conflicts_reported_by<'a>(&'a self, member: &'a MemberStatus) -> impl Iterator<Item = String> + 'a {
+        member.troubles.iter().filter_map(|(key, why)| {
+            let (system, name) = key.split_once('/')?;
+            let mut named = self.items.iter().filter(|item| item.system == system && item.item == name);
+            let is_active_there = named.any(|item| is_active_on(item, &member.id));
+            is_active_there.then(|| format!("{name} on {}: {why}", member.id))
+        })
     }
 
     /// Returns what becomes of the items if one more server dies, in one line. None if that is
@@ -95,17 +115,25 @@ impl Status {
     #[must_use]
     pub fn if_one_more_dies(&self) -> Option<String> {
         let exposed = self.exposed.as_ref()?;
-        // If no item has a holder, there is nothing to take over.
-        let has_trouble = exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble);
-        if self.items.iter().all(is_unheld) || has_trouble {
+        if exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble) {
             return None;
         }
-        let texts: Vec<_> = exposed.iter().map(|exposed| exposed.text.as_str()).collect();
-        let fine = match self.items.iter().any(|item| !item.unhealthy_on.is_empty()) {
-            true => "the remaining servers take over its items, as far as they pass the checks by then",
-            false => "the remaining servers take over its items",
+        // If no item has a holder, there is nothing to take over.
+        if self.items.iter().all(is_unheld) {
+            return None;
+        }
+
+        if !exposed.is_empty() {
+            let texts: Vec<_> = exposed.iter().map(|exposed| exposed.text.as_str()).collect();
+            return Some(texts.join("; "));
+        }
+
+        let outcome = if self.items.iter().any(|item| !item.unhealthy_on.is_empty()) {
+            "the remaining servers take over its items, as far as they pass the checks by then"
+        } else {
+            "the remaining servers take over its items"
         };
-        Some(if texts.is_empty() { fine.to_owned() } else { texts.join("; ") })
+        Some(outcome.to_owned())
     }
 }
 
@@ -130,64 +158,73 @@ impl Status {
     #[must_use]
     pub fn problem_summary(&self) -> Option<String> {
         let mut problems = self.problems();
-        let first: Vec<_> = problems.by_ref().take(MAX_LISTED_PROBLEMS).collect();
-        let more = match problems.count() {
-            0 => String::new(),
-            more => format!("; and {more} more"),
-        };
-        (!first.is_empty()).then(|| first.join("; ") + &more)
+        let worst: Vec<_> = problems.by_ref().take(MAX_LISTED_PROBLEMS).collect();
+        if worst.is_empty() {
+            return None;
+        }
+
+        let listed = worst.join("; ");
+        match problems.count() {
+            0 => Some(listed),
+            more => Some(format!("{listed}; and {more} more")),
+        }
     }
 }
 
 impl ItemStatus {
-    /// Returns whether its `failure` on the server `me` only says that its script waits (`flip.later`).
+    /// Returns whether its `failure` on the server `me` only says that its script waits
+    /// (`flip.later`).
     #[doc(hidden)]
     #[must_use]
     pub fn is_deferred(&self, me: &str) -> bool {
         let is_here = self.holders.iter().any(|holder| {
             holder.server == me && matches!(holder.state, ItemState::Acquiring | ItemState::Active)
         });
-        is_here
-            && self
-                .failure
-                .as_ref()
-                .is_some_and(|failure| failure.failures == 0 && failure.retry_ms.is_some())
+        let Some(failure) = &self.failure else { return false };
+        is_here && failure.failures == 0 && failure.retry_ms.is_some()
     }
 
     /// Describes the item's conflict with another host, if the answering node holds it.
     #[must_use]
     pub fn conflict(&self) -> Option<String> {
         let announced = self.announced.as_ref()?;
-        let other = announced.other.as_ref();
-        let other = other.map(|mac| {
-            format!(
+        match &announced.other {
+            Some(mac) => Some(format!(
                 "another host answers for it ({mac}): remove the duplicate address from that host, or turn \
                  off its proxy ARP"
-            )
-        });
-        other.or_else(|| announced.same_mac.clone())
+            )),
+            None => announced.same_mac.clone(),
+        }
     }
 
     /// Returns why the answering node cannot hold the item: its link, its checks and its hooks.
     /// None if nothing is known against it.
     #[must_use]
     pub fn local_problem(&self) -> Option<String> {
-        let link = self.unusable.iter().filter(|unusable| unusable.returns_in_ms.is_none());
-        let checks = self.checks.iter().filter(|check| check.health == CheckHealth::Unhealthy);
-        let checks = checks.map(|check| match &check.error {
-            // The error of a program begins with its path.
-            Some(error) if check.check.strip_prefix("exec ").is_some_and(|path| error.starts_with(path)) => {
-                error.clone()
-            }
-            Some(error) => format!("{}: {error}", check.check),
-            None => check.check.clone(),
-        });
-        let hooks = self.failure.iter().map(|failure| failure.error.clone());
-        let mut all: Vec<_> = link.map(|unusable| unusable.why.clone()).chain(checks).chain(hooks).collect();
+        let mut problems = Vec::new();
+        if let Some(unusable) = &self.unusable
+            && unusable.returns_in_ms.is_none()
+        {
+            problems.push(unusable.why.clone());
+        }
+        let failed_checks = self.checks.iter().filter(|check| check.health == CheckHealth::Unhealthy);
+        problems.extend(failed_checks.map(describe_failed_check));
+        if let Some(failure) = &self.failure {
+            problems.push(failure.error.clone());
+        }
+
         // Two checks of one service fail alike while it is down.
-        all.dedup();
-        (!all.is_empty()).then(|| all.join("; "))
+        problems.dedup();
+        (!problems.is_empty()).then(|| problems.join("; "))
     }
+}
+
+fn describe_failed_check(check: &CheckStatus) -> String {
+    let Some(error) = &check.error else { return check.check.clone() };
+
+    // The error of a program begins with its path, which need not be repeated.
+    let names_program = check.check.strip_prefix("exec ").is_some_and(|path| error.starts_with(path));
+    if names_program { error.clone() } else { format!("{}: {error}", check.check) }
 }
 
 fn member_problem(member: &MemberStatus) -> Option<String> {
@@ -206,6 +243,18 @@ fn member_problem(member: &MemberStatus) -> Option<String> {
     }
 }
 
+/// Describes an item that has a holder, or had an unreachable one, but is not where it belongs.
+fn describe_misplaced_item(item: &ItemStatus) -> String {
+    let name = &item.item;
+    if !item.silent_on.is_empty() && !is_active(item) {
+        format!("{name} was last active on {}, which is not responding", item.silent_on.join(", "))
+    } else if item.wanted.is_empty() && !item.retired {
+        format!("no server is eligible for {name}")
+    } else {
+        format!("{name} has not moved to its assigned server yet")
+    }
+}
+
 /// Describes the items without a holder, in one line per cause.
 fn describe_unheld_items(items: &[&ItemStatus]) -> Vec<String> {
     let mut causes: Vec<(String, Vec<&str>)> = Vec::new();
@@ -220,6 +269,7 @@ fn describe_unheld_items(items: &[&ItemStatus]) -> Vec<String> {
             None => causes.push((cause, vec![&item.item])),
         }
     }
+
     let lines = causes.into_iter().map(|(cause, names)| {
         format!("{} {} active nowhere{cause}", join_first_names(&names), pluralize(names.len(), "is", "are"))
     });
@@ -229,11 +279,15 @@ fn describe_unheld_items(items: &[&ItemStatus]) -> Vec<String> {
 /// Lists the servers on which an item's hooks or checks fail.
 fn describe_unfit_servers(item: &ItemStatus) -> String {
     let failing = servers_in_state(item, ItemState::Failing);
-    let hooks: Vec<_> = failing.filter(|server| !item.unhealthy_on.contains(server)).collect();
-    let hooks = (!hooks.is_empty()).then(|| format!("hooks fail on {}", join_names(&hooks)));
-    let checks =
-        (!item.unhealthy_on.is_empty()).then(|| format!("unhealthy on {}", join_names(&item.unhealthy_on)));
-    let causes: Vec<_> = hooks.into_iter().chain(checks).collect();
+    let hooks_fail_on: Vec<_> = failing.filter(|server| !item.unhealthy_on.contains(server)).collect();
+
+    let mut causes = Vec::new();
+    if !hooks_fail_on.is_empty() {
+        causes.push(format!("hooks fail on {}", join_names(&hooks_fail_on)));
+    }
+    if !item.unhealthy_on.is_empty() {
+        causes.push(format!("unhealthy on {}", join_names(&item.unhealthy_on)));
+    }
     if causes.is_empty() { String::new() } else { format!(": {}", causes.join(", ")) }
 }
 
@@ -276,10 +330,12 @@ fn is_correctly_placed(item: &ItemStatus) -> bool {
     if item.parked {
         return item.holders.is_empty();
     }
+
     let mut active: Vec<_> = servers_in_state(item, ItemState::Active).collect();
     let mut wanted: Vec<_> = item.wanted.iter().collect();
     active.sort();
     wanted.sort();
+
     // Placement knows which servers gave an item up, because of its checks, its link or its hooks.
     let mut others = item.holders.iter().filter(|h| h.state != ItemState::Active);
     !wanted.is_empty() && active == wanted && others.all(|h| h.state == ItemState::Failing)

@@ -144,6 +144,7 @@ impl HintStep {
             Self::Restart(server) => return format!("restart the daemon on {server}"),
             Self::Type { command, premise, on } => (command, premise, on),
         };
+
         let comma = if *premise == StepPrecondition::Always { "" } else { ", " };
         let what = match shell_line(command, global) {
             Some(line) => format!("run `{line}`"),
@@ -170,6 +171,7 @@ impl HintStep {
 impl fmt::Display for OperatorHint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.trouble)?;
+
         for step in &self.steps {
             let text = step.text(self.global);
             let mut letters = text.chars();
@@ -179,9 +181,11 @@ impl fmt::Display for OperatorHint {
             }
             f.write_str(letters.as_str())?;
         }
+
         if let Some(cost) = &self.cost {
             write!(f, ". {cost}")?;
         }
+
         let Some(ends) = self.ends else { return Ok(()) };
         // Round up to minutes or hours, because every change of a hint is sent to the watchers of
         // the status.
@@ -200,7 +204,8 @@ impl fmt::Display for HintStep {
 
 /// Returns the command line, with `--global` if it is for the federation.
 fn shell_line(command: &Command, global: bool) -> Option<String> {
-    command.shell_line().map(|line| line + if global { " --global" } else { "" })
+    let line = command.shell_line()?;
+    Some(if global { line + " --global" } else { line })
 }
 
 /// The precondition as the beginning of a sentence; empty if there is none.

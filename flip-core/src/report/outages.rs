@@ -20,6 +20,7 @@
 //! the time until the takeover is unknown, for a minute at most; a host that has the address when
 //! its next daemon starts had it in between.
 
+mod causes;
 mod classify;
 mod evidence;
 
@@ -199,19 +200,27 @@ impl FullOutageReport {
         let evidence = OutageEvidence::new(records);
         let mut outages = Vec::new();
         let mut unknown = Vec::new();
+
         for (item, trial) in items {
-            let own = evidence.item_spans.get(item.as_str()).map_or(&[][..], Vec::as_slice);
-            let intervals = ItemEvidence { evidence: &evidence, item_spans: own, trial: *trial }
-                .intervals(from_ms, to_ms);
-            for gap in &intervals {
-                if (gap.view, gap.kind) == (OutageView::Actual, OutageKind::Unknown) {
-                    unknown.push(EvidenceGap { item: item.clone(), from_ms: gap.from, to_ms: gap.to });
+            let item_spans = evidence.item_spans.get(item.as_str()).map_or(&[][..], Vec::as_slice);
+            let item_evidence = ItemEvidence { evidence: &evidence, item_spans, trial: *trial };
+            let intervals = item_evidence.intervals(from_ms, to_ms);
+
+            for interval in &intervals {
+                if interval.view == OutageView::Actual && interval.kind == OutageKind::Unknown {
+                    unknown.push(EvidenceGap {
+                        item: item.clone(),
+                        from_ms: interval.from,
+                        to_ms: interval.to,
+                    });
                 }
             }
             for (outage, end) in merge_into_outages(item, *trial, &intervals) {
-                outages.push(Outage { saw: evidence.causes(outage.from_ms, end, to_ms), ..outage });
+                let saw = causes::describe(&evidence, outage.from_ms, end, to_ms);
+                outages.push(Outage { saw, ..outage });
             }
         }
+
         outages.sort_by(|a, b| (a.from_ms, &a.item).cmp(&(b.from_ms, &b.item)));
         unknown.sort_by_key(|gap| gap.from_ms);
         Self { report: OutageReport { from_ms, to_ms, outages, ..OutageReport::default() }, unknown }
@@ -255,19 +264,29 @@ const FALSE_POSITIVE_RATE: f64 = 1e-3;
 impl ReachabilityTracker {
     /// Records the result of a probe that was sent at `at`.
     pub fn take(&mut self, answered: bool, at: u64) -> Option<ReachabilityChange> {
-        if !answered {
-            if self.missed == 0 {
-                self.first_missed_ms = at;
-            }
-            self.missed = self.missed.saturating_add(1);
-            return (self.ever_answered && self.missed == self.miss_threshold())
-                .then_some(ReachabilityChange::Silent(self.first_missed_ms));
+        if answered { self.record_response(at) } else { self.record_miss(at) }
+    }
+
+    fn record_miss(&mut self, at: u64) -> Option<ReachabilityChange> {
+        if self.missed == 0 {
+            self.first_missed_ms = at;
         }
+        self.missed = self.missed.saturating_add(1);
+
+        let becomes_silent = self.ever_answered && self.missed == self.miss_threshold();
+        becomes_silent.then_some(ReachabilityChange::Silent(self.first_missed_ms))
+    }
+
+    fn record_response(&mut self, at: u64) -> Option<ReachabilityChange> {
         let was_silent = self.missed >= self.miss_threshold();
-        let was_known = std::mem::replace(&mut self.ever_answered, true);
-        update_loss(&mut self.loss, if was_known { self.missed } else { 0 });
+        let is_first = !self.ever_answered;
+
+        // Probes before the first response may have been filtered, so they do not count as loss.
+        update_loss(&mut self.loss, if is_first { 0 } else { self.missed });
+        self.ever_answered = true;
         self.missed = 0;
-        if !was_known {
+
+        if is_first {
             return Some(ReachabilityChange::First(at));
         }
         was_silent.then_some(ReachabilityChange::Again(at))
@@ -282,7 +301,7 @@ impl ReachabilityTracker {
     /// Returns how many missed probes in a row are unlikely to be random loss.
     fn miss_threshold(&self) -> u32 {
         let needed = FALSE_POSITIVE_RATE.ln() / self.loss.clamp(0.03, 0.9).ln();
-        // At most 66.
+        // The upper limit of the loss keeps this at 66 or less.
         (needed.ceil() as u32).max(2)
     }
 }
@@ -306,24 +325,29 @@ pub fn outages(records: &[ServerSpans], items: &[(String, bool)], from: u64, to:
 fn merge_into_outages(item: &str, trial: bool, intervals: &[OutageInterval]) -> Vec<(Outage, u64)> {
     let mut outages: Vec<(Outage, u64)> = Vec::new();
     for &OutageInterval { from, to, view, kind } in intervals {
-        let part: fn(&mut OutageDurations) -> &mut u64 = match kind {
-            OutageKind::Unreachable => |times| &mut times.nobody_ms,
-            OutageKind::HeldTwice => |times| &mut times.two_ms,
-            OutageKind::PartlyReachable => |times| &mut times.partly_ms,
-            OutageKind::Unknown => continue,
-        };
-        if outages.last().is_none_or(|(_, end)| from > end + OUTAGE_MERGE_WINDOW_MS) {
+        if kind == OutageKind::Unknown {
+            continue;
+        }
+
+        let is_new = outages.last().is_none_or(|(_, end)| from > end + OUTAGE_MERGE_WINDOW_MS);
+        if is_new {
             let had = OutageDurations::default();
             let flip = trial.then_some(had);
             outages.push((Outage { item: item.to_owned(), from_ms: from, had, flip, saw: Vec::new() }, to));
         }
+
         let Some((outage, end)) = outages.last_mut() else { continue };
         *end = to.max(*end);
         let durations = match view {
             OutageView::Actual => &mut outage.had,
             OutageView::WithFlip => outage.flip.get_or_insert_default(),
         };
-        *part(durations) += to - from;
+        match kind {
+            OutageKind::Unreachable => durations.nobody_ms += to - from,
+            OutageKind::HeldTwice => durations.two_ms += to - from,
+            OutageKind::PartlyReachable => durations.partly_ms += to - from,
+            OutageKind::Unknown => {}
+        }
     }
     outages
 }

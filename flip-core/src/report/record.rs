@@ -5,6 +5,7 @@
 
 mod causes;
 mod describe;
+mod names;
 #[cfg(test)]
 mod tests;
 
@@ -176,7 +177,6 @@ impl Record {
     /// Returns the memory that the record takes with its texts, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let owned = |text: &Cow<'static, str>| if matches!(text, Cow::Owned(_)) { text.len() } else { 0 };
         let texts = [
             &self.server,
             &self.system,
@@ -188,13 +188,18 @@ impl Record {
             &self.by,
             &self.mac,
         ];
-        let texts: usize = texts.into_iter().flatten().map(String::capacity).sum();
-        let lists = self.voters.iter().chain(&self.keys).chain(&self.ended);
-        let lists: usize = lists.map(|text| text.capacity() + size_of::<String>()).sum();
-        let words = owned(&self.kind) + owned(&self.text);
-        let words =
-            words + [&self.reason, &self.cause, &self.action].into_iter().flatten().map(owned).sum::<usize>();
-        size_of::<Self>() + texts + lists + words
+        let text_bytes: usize = texts.into_iter().flatten().map(String::capacity).sum();
+
+        let list_entries = self.voters.iter().chain(&self.keys).chain(&self.ended);
+        let list_bytes: usize = list_entries.map(|text| text.capacity() + size_of::<String>()).sum();
+
+        // A borrowed word is static, and takes no memory of its own.
+        let optional_words = [&self.reason, &self.cause, &self.action].into_iter().flatten();
+        let words = [&self.kind, &self.text].into_iter().chain(optional_words);
+        let word_bytes: usize =
+            words.filter(|word| matches!(word, Cow::Owned(_))).map(|word| word.len()).sum();
+
+        size_of::<Self>() + text_bytes + list_bytes + word_bytes
     }
 
     /// Returns the record as one line for the operator, without its time: the text, then the other
@@ -204,10 +209,12 @@ impl Record {
         let mut line = self.text.to_string();
         // A record is an object of simple values and lists of texts.
         let Ok(serde_json::Value::Object(fields)) = serde_json::to_value(self) else { return line };
+
         for (name, value) in fields {
             if ["seq", "wall_ms", "kind", "level", "text"].contains(&name.as_str()) {
                 continue;
             }
+
             let value = match value {
                 serde_json::Value::String(text) if needs_no_quotes(&text) => text,
                 serde_json::Value::Array(list) => {

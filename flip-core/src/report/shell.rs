@@ -25,28 +25,31 @@ impl Command {
     /// command that only programs give.
     #[must_use]
     pub fn shell_line(&self) -> Option<String> {
-        let mut words = vec!["flip".to_owned()];
-        let mut add = |more: &[&str]| words.extend(more.iter().map(|word| (*word).to_owned()));
-        match self {
-            Self::Drain { server } => add(&["drain", server]),
-            Self::Undrain { server } => add(&["undrain", server]),
+        let args = match self {
+            Self::Drain { server } => to_args(&["drain", server]),
+            Self::Undrain { server } => to_args(&["undrain", server]),
             Self::ConfirmReleased { item } => {
                 return Some(format!("flip confirm-released {}", shell_operand(item)));
             }
             Self::Retry { item } => return Some(format!("flip retry {}", shell_operand(item))),
-            Self::Announce { item: None } => add(&["announce"]),
-            Self::Announce { item: Some(item) } => add(&["announce", item]),
-            Self::KeyAddOwn => add(&["key", "add", "config"]),
-            Self::KeyUse { id } => add(&["key", "use", &format!("{id:02x}")]),
-            Self::KeyRemove { id } => add(&["key", "remove", &format!("{id:02x}")]),
-            Self::File { .. } => add(&["reload"]),
+            Self::Announce { item: None } => to_args(&["announce"]),
+            Self::Announce { item: Some(item) } => to_args(&["announce", item]),
+            Self::KeyAddOwn => to_args(&["key", "add", "config"]),
+            Self::KeyUse { id } => to_args(&["key", "use", &format!("{id:02x}")]),
+            Self::KeyRemove { id } => to_args(&["key", "remove", &format!("{id:02x}")]),
+            Self::File { .. } => to_args(&["reload"]),
             Self::Edit { edits, local, force, timeout } => {
-                words.extend(edit_args(edits)?);
-                words.extend(local.then(|| "--local".to_owned()));
-                words.extend(force.then(|| "--force".to_owned()));
-                if *timeout != EDIT_TIMEOUT {
-                    words.extend(["--timeout".to_owned(), timeout.as_secs().to_string()]);
+                let mut args = edit_args(edits)?;
+                if *local {
+                    args.push("--local".to_owned());
                 }
+                if *force {
+                    args.push("--force".to_owned());
+                }
+                if *timeout != EDIT_TIMEOUT {
+                    args.extend(["--timeout".to_owned(), timeout.as_secs().to_string()]);
+                }
+                args
             }
             Self::ByForce(command) => return command.shell_line().map(|line| line + " --force"),
             Self::SetFact { .. }
@@ -54,42 +57,53 @@ impl Command {
             | Self::Reloaded { .. }
             | Self::Asked { .. }
             | Self::KeyAdd { .. } => return None,
-        }
-        let quoted: Vec<_> = words.iter().map(|word| shell_quote(word)).collect();
-        Some(quoted.join(" "))
+        };
+
+        let quoted: Vec<_> = args.iter().map(|arg| shell_quote(arg)).collect();
+        Some(format!("flip {}", quoted.join(" ")))
     }
+}
+
+fn to_args(words: &[&str]) -> Vec<String> {
+    words.iter().map(|word| (*word).to_owned()).collect()
 }
 
 /// Returns the arguments for edits that one command makes together.
 fn edit_args(edits: &[Edit]) -> Option<Vec<String>> {
-    let removed = |edit: &Edit| match edit {
-        Edit::RemoveServer { id } => Some(id.clone()),
-        _ => None,
-    };
-    let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-    let with_settings = |command: &[&str], settings| [words(command), setting_args(settings)].concat();
-    if let Some(ids) = edits.iter().map(removed).collect::<Option<Vec<_>>>().filter(|ids| !ids.is_empty()) {
-        return Some([words(&["server", "remove"]), ids].concat());
+    match edits {
+        [] => None,
+        [edit] => single_edit_args(edit),
+        // Several edits have a command line only if they all remove servers.
+        _ => {
+            let mut args = to_args(&["server", "remove"]);
+            for edit in edits {
+                let Edit::RemoveServer { id } = edit else { return None };
+                args.push(id.clone());
+            }
+            Some(args)
+        }
     }
-    let [edit] = edits else { return None };
+}
+
+fn single_edit_args(edit: &Edit) -> Option<Vec<String>> {
     Some(match edit {
         Edit::SetServer { id, value, new: true } => {
-            [words(&["server", "add", id, &server_address_arg(value)?]), server_option_args(value)].concat()
+            [to_args(&["server", "add", id, &server_address_arg(value)?]), server_option_args(value)].concat()
         }
         Edit::ChangeServer { id, change } => with_settings(&["server", "set", id], change),
+        Edit::RemoveServer { id } => to_args(&["server", "remove", id]),
         Edit::SetSystem { name, value, new: true } => with_settings(&["system", "add", name], value),
         Edit::ChangeSystem { name, change } => with_settings(&["system", "set", name], change),
-        Edit::RemoveSystem { name } => words(&["system", "remove", name]),
+        Edit::RemoveSystem { name } => to_args(&["system", "remove", name]),
         Edit::SetItem { system, value, new: true } => {
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-            words(&["item", "add", system, &value])
+            to_args(&["item", "add", system, &value])
         }
         Edit::ChangeItem { system, item, change } => with_settings(&["item", "set", system, item], change),
-        Edit::RemoveItem { system, item } => words(&["item", "remove", system, item]),
-        Edit::MoveItem { system, item, to } => words(&["move", &format!("{system}/{item}"), to]),
-        Edit::Unfreeze { since_ms: None } => words(&["unfreeze"]),
+        Edit::RemoveItem { system, item } => to_args(&["item", "remove", system, item]),
+        Edit::MoveItem { system, item, to } => to_args(&["move", &format!("{system}/{item}"), to]),
+        Edit::Unfreeze { since_ms: None } => to_args(&["unfreeze"]),
         Edit::SetServer { .. }
-        | Edit::RemoveServer { .. }
         | Edit::SetSystem { .. }
         | Edit::SetItem { .. }
         | Edit::Freeze(_)
@@ -110,27 +124,42 @@ fn server_address_arg(value: &Map<String, Value>) -> Option<String> {
 
 /// Returns the options for the other settings of a server that is added.
 fn server_option_args(value: &Map<String, Value>) -> Vec<String> {
-    let rest = value.iter().filter(|(key, _)| !matches!(key.as_str(), "ip" | "port"));
-    let option = |(key, value): (&String, &Value)| {
-        let names: Option<Vec<&str>> =
-            value.as_array().and_then(|names| names.iter().map(Value::as_str).collect());
-        match names {
-            Some(names) if key == "systems" && !names.is_empty() => ["--systems".to_owned(), names.join(",")],
-            _ => ["--set".to_owned(), setting_arg(key, value)],
+    let mut args = Vec::new();
+    for (key, setting) in value {
+        if key == "ip" || key == "port" {
+            continue;
         }
-    };
-    rest.flat_map(option).collect()
+
+        if key == "systems"
+            && let Some(names) = array_of_strings(setting)
+            && !names.is_empty()
+        {
+            args.extend(["--systems".to_owned(), names.join(",")]);
+        } else {
+            args.extend(["--set".to_owned(), setting_arg(key, setting)]);
+        }
+    }
+    args
 }
 
-/// Returns a change as `KEY=VALUE` arguments.
-fn setting_args(change: &Map<String, Value>) -> Vec<String> {
-    let words = |(key, value): (&String, &Value)| match value {
-        Value::Object(config) if key == "config" && !config.is_empty() => {
-            config.iter().map(|(name, value)| setting_arg(&format!("config.{name}"), value)).collect()
+fn array_of_strings(value: &Value) -> Option<Vec<&str>> {
+    value.as_array()?.iter().map(Value::as_str).collect()
+}
+
+/// Returns the words of a command, followed by settings as `KEY=VALUE` arguments.
+fn with_settings(command: &[&str], settings: &Map<String, Value>) -> Vec<String> {
+    let mut args = to_args(command);
+    for (key, value) in settings {
+        match value {
+            Value::Object(config) if key == "config" && !config.is_empty() => {
+                for (name, setting) in config {
+                    args.push(setting_arg(&format!("config.{name}"), setting));
+                }
+            }
+            _ => args.push(setting_arg(key, value)),
         }
-        value => vec![setting_arg(key, value)],
-    };
-    change.iter().flat_map(words).collect()
+    }
+    args
 }
 
 /// Returns `KEY=VALUE`. The value is JSON, or plain text if it could not be taken for JSON.
@@ -144,8 +173,8 @@ fn setting_arg(key: &str, value: &Value) -> String {
 /// Quotes a word for a POSIX shell, unless it has only characters that need no quotes.
 #[must_use]
 pub fn shell_quote(word: &str) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-/:=,@%+".contains(letter);
-    if !word.is_empty() && word.chars().all(is_plain) {
+    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "._-/:=,@%+".contains(c));
+    if is_plain && !word.is_empty() {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))
@@ -154,7 +183,8 @@ pub fn shell_quote(word: &str) -> String {
 /// Quotes the name of an item for a command line, after `--` if it would be taken for an option.
 #[must_use]
 pub fn shell_operand(name: &str) -> String {
-    format!("{}{}", if name.starts_with('-') { "-- " } else { "" }, shell_quote(name))
+    let quoted = shell_quote(name);
+    if name.starts_with('-') { format!("-- {quoted}") } else { quoted }
 }
 
 /// Quotes a path for a command line.

@@ -1,8 +1,9 @@
-//! The preconditions and catalog edits of `flip trial end` and `flip trial begin`, computed from a status.
+//! The preconditions and catalog edits of `flip trial end` and `flip trial begin`, computed from a
+//! status.
 //!
-//! In a trial, another failover tool (such as keepalived) manages the addresses, and flip only reports
-//! what it would do. The switchover passes through `"both"`, in which both tools have each address on
-//! the same server. The `against_*` methods return the reasons not to switch.
+//! In a trial, another failover tool (such as keepalived) manages the addresses, and flip only
+//! reports what it would do. The switchover passes through `"both"`, in which both tools have each
+//! address on the same server. The `against_*` methods return the reasons not to switch.
 //!
 //! ```text
 //!                     flip trial end                 the other tool is stopped
@@ -30,8 +31,8 @@ impl<'a> TrialSwitchover<'a> {
     /// Selects the items with addresses for which `select` is true.
     #[must_use]
     pub fn new(status: &'a Status, select: impl Fn(&ItemStatus) -> bool) -> Self {
-        let has_addresses = |item: &&ItemStatus| !item.addresses.is_empty() && !item.retired;
-        let items = status.items.iter().filter(has_addresses).filter(|item| select(item)).collect();
+        let with_addresses = status.items.iter().filter(|item| !item.addresses.is_empty() && !item.retired);
+        let items = with_addresses.filter(|item| select(item)).collect();
         Self { status, items }
     }
 
@@ -53,21 +54,26 @@ impl<'a> TrialSwitchover<'a> {
     /// Returns the edits that give the key `trial` of the systems this value.
     #[must_use]
     pub fn edits(&self, trial: &serde_json::Value) -> Vec<Edit> {
-        let change =
-            |name| Edit::ChangeSystem { name, change: Map::from_iter([("trial".to_owned(), trial.clone())]) };
-        self.systems().into_iter().map(change).collect()
+        let change = Map::from_iter([("trial".to_owned(), trial.clone())]);
+        self.systems().into_iter().map(|name| Edit::ChangeSystem { name, change: change.clone() }).collect()
     }
 
     /// Returns the edits that pin each item to the server where the other tool has it.
     #[must_use]
     pub fn stays(&self) -> Vec<Edit> {
-        let elsewhere = |item: &&&ItemStatus| item.outside_on.len() == 1 && item.wanted != item.outside_on;
-        let stay = |item: &&ItemStatus| Edit::MoveItem {
-            system: item.system.clone(),
-            item: item.item.clone(),
-            to: item.outside_on[0].clone(),
-        };
-        self.items.iter().filter(elsewhere).map(stay).collect()
+        let mut edits = Vec::new();
+        for item in &self.items {
+            if let [host] = &item.outside_on[..]
+                && item.wanted != item.outside_on
+            {
+                edits.push(Edit::MoveItem {
+                    system: item.system.clone(),
+                    item: item.item.clone(),
+                    to: host.clone(),
+                });
+            }
+        }
+        edits
     }
 
     /// Returns what is wrong with the servers: each has to be up, with the same config and the
@@ -76,13 +82,15 @@ impl<'a> TrialSwitchover<'a> {
     pub fn against_servers(&self) -> Vec<String> {
         let members = self.status.members.iter().filter(|member| !member.retired);
         let mut problems: Vec<_> = members.clone().filter_map(member_problem).collect();
+
         for member in members {
-            let concerns = |(at, _): &(&String, &String)| {
-                let system = at.split('/').next().unwrap_or_default();
-                self.items.iter().any(|item| item.system == system)
-            };
-            let relevant = member.troubles.iter().filter(concerns);
-            problems.extend(relevant.map(|(_, text)| format!("{}: {text}", member.id)));
+            // A problem is listed under `system` or `system/item`.
+            for (key, text) in &member.troubles {
+                let system = key.split('/').next().unwrap_or_default();
+                if self.items.iter().any(|item| item.system == system) {
+                    problems.push(format!("{}: {text}", member.id));
+                }
+            }
         }
         problems
     }
@@ -91,32 +99,19 @@ impl<'a> TrialSwitchover<'a> {
     /// with each.
     #[must_use]
     pub fn against_other(&self) -> Vec<String> {
-        let wrong = |item: &&ItemStatus| match &item.outside_on[..] {
-            [] => Some(format!("no server has {}", item.item)),
-            [host] if item.unhealthy_on.contains(host) => Some(format!(
-                "{} is active but unhealthy on {host}, so flip would move it: see `flip why {}`",
-                item.item,
-                shell_operand(&item.item)
-            )),
-            [_] => None,
-            hosts => Some(format!("{} is active on {} at the same time", item.item, hosts.join(" and "))),
-        };
-        self.items.iter().filter_map(wrong).collect()
+        self.items.iter().copied().filter_map(other_tool_problem).collect()
     }
 
     /// Returns the items that flip does not have on exactly one server.
     #[must_use]
     pub fn against_flip(&self) -> Vec<String> {
-        let wrong = |item: &&&ItemStatus| active_holders(item).count() != 1;
-        let items = self.items.iter().filter(wrong);
+        let items = self.items.iter().filter(|item| active_holders(item).count() != 1);
         items.map(|item| format!("flip holds {} on either no server or more than one", item.item)).collect()
     }
 
     /// Returns the items that flip does not yet hold on the same servers as the other tool.
     #[must_use]
     pub fn without_copy(&self) -> Vec<&'a str> {
-        let has_copy =
-            |item: &ItemStatus| active_holders(item).eq(item.outside_on.iter().map(String::as_str));
         self.items.iter().filter(|item| !has_copy(item)).map(|item| item.item.as_str()).collect()
     }
 
@@ -129,6 +124,25 @@ impl<'a> TrialSwitchover<'a> {
         hosts.dedup();
         hosts
     }
+}
+
+/// Returns what is wrong with the way in which the other tool holds an item.
+fn other_tool_problem(item: &ItemStatus) -> Option<String> {
+    let name = &item.item;
+    match &item.outside_on[..] {
+        [] => Some(format!("no server has {name}")),
+        [host] if item.unhealthy_on.contains(host) => Some(format!(
+            "{name} is active but unhealthy on {host}, so flip would move it: see `flip why {}`",
+            shell_operand(name)
+        )),
+        [_] => None,
+        hosts => Some(format!("{name} is active on {} at the same time", hosts.join(" and "))),
+    }
+}
+
+/// Returns whether flip holds an item on the same servers as the other tool.
+fn has_copy(item: &ItemStatus) -> bool {
+    active_holders(item).eq(item.outside_on.iter().map(String::as_str))
 }
 
 /// Returns the servers on which flip has an item.

@@ -46,14 +46,22 @@ pub(super) struct OutageInterval {
 
 type ServerIdSet<'a> = BTreeSet<&'a str>;
 
+/// The beginning or the end of an evidence span.
+struct SpanEdge<'a> {
+    at: u64,
+    span: &'a EvidenceSpan<'a>,
+    begins: bool,
+}
+
 /// The evidence spans that cover a slice, counted by kind, server and recording server.
 #[derive(Default)]
 struct TimeSlice<'a>(BTreeMap<EvidenceKind, BTreeMap<(&'a str, &'a str), usize>>);
 
 impl<'a> TimeSlice<'a> {
-    fn apply(&mut self, span: &EvidenceSpan<'a>, begins: bool) {
+    fn apply(&mut self, edge: &SpanEdge<'a>) {
+        let span = edge.span;
         let count = self.0.entry(span.kind).or_default().entry((span.server, span.recorded_by)).or_default();
-        *count = if begins { *count + 1 } else { count.saturating_sub(1) };
+        *count = if edge.begins { *count + 1 } else { count.saturating_sub(1) };
     }
 
     /// Returns the servers with this kind of evidence, counting only trusted recording servers.
@@ -70,8 +78,9 @@ impl<'a> TimeSlice<'a> {
     /// no server with a quorum has declared them down.
     fn observers(&self) -> ServerIdSet<'a> {
         let isolated = self.servers(EvidenceKind::NoQuorumOrStalled);
-        &(&self.servers(EvidenceKind::Recording) - &isolated)
-            - &self.servers_recorded_by(EvidenceKind::DeclaredDown, |by| !isolated.contains(by))
+        let with_quorum = &self.servers(EvidenceKind::Recording) - &isolated;
+        let declared_down = self.servers_recorded_by(EvidenceKind::DeclaredDown, |by| !isolated.contains(by));
+        &with_quorum - &declared_down
     }
 }
 
@@ -85,73 +94,101 @@ pub(super) struct ItemEvidence<'a> {
 impl ItemEvidence<'_> {
     /// Returns the outage intervals between two times, oldest first.
     pub(super) fn intervals(&self, from: u64, to: u64) -> Vec<OutageInterval> {
-        let spans =
-            self.evidence.server_spans.iter().chain(self.item_spans).filter(|span| span.overlaps(from, to));
-        let ends = spans.flat_map(|span| [(span.from.max(from), span, true), (span.to.min(to), span, false)]);
-        let mut changes: Vec<_> = ends.collect();
-        changes.sort_by_key(|(at, ..)| *at);
         let mut slice = TimeSlice::default();
-        let mut open = BTreeMap::new();
+        // The outages that go on, with the times at which they began.
+        let mut open: BTreeMap<(OutageView, OutageKind), u64> = BTreeMap::new();
         let mut intervals = Vec::new();
-        for changes in changes.chunk_by(|a, b| a.0 == b.0) {
-            let at = changes[0].0;
-            for (_, span, begins) in changes {
-                slice.apply(span, *begins);
+
+        let edges = self.edges(from, to);
+        for simultaneous in edges.chunk_by(|a, b| a.at == b.at) {
+            let at = simultaneous[0].at;
+            for edge in simultaneous {
+                slice.apply(edge);
             }
-            let kinds = if at < to { self.classify(&slice, at) } else { BTreeSet::new() };
-            open.retain(|&(view, kind), began| {
-                let continues = kinds.contains(&(view, kind));
-                if !continues {
-                    intervals.push(OutageInterval { from: *began, to: at, view, kind });
+
+            let current = if at < to { self.classify(&slice, at) } else { BTreeSet::new() };
+            for ((view, kind), began) in std::mem::take(&mut open) {
+                if current.contains(&(view, kind)) {
+                    open.insert((view, kind), began);
+                } else {
+                    intervals.push(OutageInterval { from: began, to: at, view, kind });
                 }
-                continues
-            });
-            for kind in kinds {
-                open.entry(kind).or_insert(at);
+            }
+            for outage in current {
+                open.entry(outage).or_insert(at);
             }
         }
+
         // All records may end before the report does.
-        for ((view, kind), from) in open {
-            intervals.push(OutageInterval { from, to, view, kind });
+        for ((view, kind), began) in open {
+            intervals.push(OutageInterval { from: began, to, view, kind });
         }
-        intervals
-            .retain(|one| one.to - one.from >= self.min_duration_ms(one) && !self.is_first_start(one, from));
+
+        intervals.retain(|interval| {
+            interval.to - interval.from >= self.min_duration_ms(interval)
+                && !self.is_first_start(interval, from)
+        });
         intervals.sort_unstable();
         intervals
     }
 
+    /// Returns the edges of all spans, clipped to the time between `from` and `to`, oldest first.
+    fn edges(&self, from: u64, to: u64) -> Vec<SpanEdge<'_>> {
+        let mut edges = Vec::new();
+        for span in self.evidence.server_spans.iter().chain(self.item_spans) {
+            if span.overlaps(from, to) {
+                edges.push(SpanEdge { at: span.from.max(from), span, begins: true });
+                edges.push(SpanEdge { at: span.to.min(to), span, begins: false });
+            }
+        }
+
+        edges.sort_by_key(|edge| edge.at);
+        edges
+    }
+
+    /// Returns the outages during the slice that begins `at`.
     fn classify(&self, slice: &TimeSlice, at: u64) -> BTreeSet<(OutageView, OutageKind)> {
         let mut kinds = BTreeSet::new();
+
+        // An item has no outage while all recording servers lack it in their configs.
         let unconfigured = slice.servers(EvidenceKind::Unconfigured);
         if !unconfigured.is_empty() && slice.servers(EvidenceKind::Recording).is_subset(&unconfigured) {
             return kinds;
         }
-        for view in [OutageView::Actual].into_iter().chain(self.trial.then_some(OutageView::WithFlip)) {
+
+        let views: &[OutageView] =
+            if self.trial { &[OutageView::Actual, OutageView::WithFlip] } else { &[OutageView::Actual] };
+        for &view in views {
             if self.are_on_two_hosts(&slice.servers(view.holder_evidence()), view) {
                 kinds.insert((view, OutageKind::HeldTwice));
             }
-            // Probe responses reflect what clients see, so they override the kernel state.
-            let responses = if view == OutageView::Actual { Self::probe_responses(slice) } else { None };
-            let kind = match responses {
-                Some(ProbeResponses::All) => None,
-                Some(ProbeResponses::Some) => Some(OutageKind::PartlyReachable),
-                Some(ProbeResponses::None) => Some(OutageKind::Unreachable),
-                None => self.classify_by_holders(slice, view, at),
-            };
-            kinds.extend(kind.map(|kind| (view, kind)));
+            if let Some(kind) = self.classify_reachability(slice, view, at) {
+                kinds.insert((view, kind));
+            }
         }
         kinds
     }
 
-    /// Daemons that share a host all see its addresses.
+    /// Classifies a slice by whether clients reach the address; none if they do.
+    fn classify_reachability(&self, slice: &TimeSlice, view: OutageView, at: u64) -> Option<OutageKind> {
+        // Probe responses reflect what clients see, so they override the kernel state.
+        let responses = if view == OutageView::Actual { Self::probe_responses(slice) } else { None };
+        match responses {
+            Some(ProbeResponses::All) => None,
+            Some(ProbeResponses::Some) => Some(OutageKind::PartlyReachable),
+            Some(ProbeResponses::None) => Some(OutageKind::Unreachable),
+            None => self.classify_by_holders(slice, view, at),
+        }
+    }
+
     fn are_on_two_hosts(&self, holders: &ServerIdSet, view: OutageView) -> bool {
-        let share_host = |a: &str, b: &str| {
-            let reports = |a: &str, b: &str| {
-                self.evidence.of_kind_for_server(EvidenceKind::SameHost, a).any(|span| span.recorded_by == b)
-            };
-            view == OutageView::Actual && (reports(a, b) || reports(b, a))
-        };
-        holders.first().is_some_and(|first| holders.iter().skip(1).any(|other| !share_host(first, other)))
+        let mut holders = holders.iter();
+        let Some(first) = holders.next() else { return false };
+        match view {
+            // Daemons that share a host all see its addresses, so they count as one holder.
+            OutageView::Actual => holders.any(|other| !self.evidence.share_host(first, other)),
+            OutageView::WithFlip => holders.next().is_some(),
+        }
     }
 
     /// Returns which of the servers that ping the address get answers; none if that shows nothing.
@@ -173,9 +210,11 @@ impl ItemEvidence<'_> {
         let recording = slice.servers(EvidenceKind::Recording);
         let observers = slice.observers();
         let holders = slice.servers(view.holder_evidence());
-        let mut away = slice.servers_recorded_by(EvidenceKind::DeclaredDown, |by| {
+        // Without any trusted server, the verdicts of all count.
+        let mut absent = slice.servers_recorded_by(EvidenceKind::DeclaredDown, |by| {
             observers.is_empty() || observers.contains(by)
         });
+
         if observers.is_empty() {
             if !holders.is_empty() {
                 // In a total partition, no server knows which one the clients reach.
@@ -187,19 +226,24 @@ impl ItemEvidence<'_> {
             if self.is_taken_over(view, at) {
                 return Some(OutageKind::Unreachable);
             }
-            away.extend(slice.servers(EvidenceKind::Rebooted));
+            absent.extend(slice.servers(EvidenceKind::Rebooted));
         } else {
-            let out_of_reach = &(&away | &slice.servers(EvidenceKind::CutOff)) & &recording;
+            let down_or_cut_off = &absent | &slice.servers(EvidenceKind::CutOff);
+            let out_of_reach = &down_or_cut_off & &recording;
             if !holders.is_subset(&out_of_reach) {
                 return None;
             }
         }
+
         // In a trial, the other tool continues without flip's daemon.
         if !self.trial || view == OutageView::WithFlip {
-            away.extend(&slice.servers(EvidenceKind::Left) | &slice.servers(EvidenceKind::NeverSeen));
+            absent.extend(slice.servers(EvidenceKind::Left));
+            absent.extend(slice.servers(EvidenceKind::NeverSeen));
         }
+
+        // A server without a record may have had the address, unless it is known to be absent.
         let unrecorded = &slice.servers(EvidenceKind::Member) - &recording;
-        Some(if unrecorded.is_subset(&away) { OutageKind::Unreachable } else { OutageKind::Unknown })
+        Some(if unrecorded.is_subset(&absent) { OutageKind::Unreachable } else { OutageKind::Unknown })
     }
 
     /// Returns whether a server had just lost its quorum at this time, and then took the address.
@@ -224,6 +268,7 @@ impl ItemEvidence<'_> {
         let mut held = self.item_spans.iter().filter(|span| span.kind == EvidenceKind::HasAddress);
         let ends_by_takeover = held.any(|span| span.from == interval.to);
         let is_failover = ends_by_takeover && self.starts_near(EvidenceKind::DeclaredDown, interval.from);
+
         match (interval.view, interval.kind) {
             (OutageView::Actual, OutageKind::Unreachable) if is_failover => 100,
             (OutageView::Actual, OutageKind::Unreachable) => 300,
@@ -246,6 +291,7 @@ impl ItemEvidence<'_> {
             }
             OutageView::WithFlip => &[EvidenceKind::HeldByFlip, EvidenceKind::Unconfigured],
         };
+
         interval.kind == OutageKind::Unreachable
             && interval.to - interval.from < ORPHAN_TTL_MS
             && self.evidence.of_kind(EvidenceKind::Recording).all(|run| run.from >= from)

@@ -2,13 +2,11 @@
 //! in which a daemon could not record.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use super::{
     CORRELATION_WINDOW_MS, HOST_ONLY_SUBJECT, ORPHAN_TTL_MS, ObservedSpan, PeerObservation, ServerSpans,
     SpanKind,
 };
-use crate::base::time::format_duration;
 
 /// What holds for a server during an [`EvidenceSpan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,6 +83,11 @@ impl<'a> EvidenceSpan<'a> {
     pub(super) const fn overlaps(&self, from: u64, to: u64) -> bool {
         self.from < to && self.to > from
     }
+
+    /// Returns whether it is about the same server as another span, and ends at the same time.
+    fn ends_with(&self, other: &EvidenceSpan) -> bool {
+        self.server == other.server && self.to == other.to
+    }
 }
 
 /// All evidence for a report.
@@ -105,10 +108,12 @@ impl<'a> OutageEvidence<'a> {
                 }
             }
         }
+
         evidence.add_members(records);
         evidence.downgrade_daemon_only_losses(records);
         evidence.extend_past_daemon_exit();
         evidence.add_cut_off();
+
         evidence.server_spans.retain(|span| span.from < span.to);
         for spans in evidence.item_spans.values_mut() {
             spans.retain(|span| span.from < span.to);
@@ -128,14 +133,24 @@ impl<'a> OutageEvidence<'a> {
         self.of_kind(kind).filter(move |span| span.server == server)
     }
 
+    /// Returns whether either of two servers has recorded that they run on the same host.
+    pub(super) fn share_host(&self, a: &str, b: &str) -> bool {
+        self.of_kind(EvidenceKind::SameHost).any(|span| {
+            (span.server == a && span.recorded_by == b) || (span.server == b && span.recorded_by == a)
+        })
+    }
+
     /// Release 0.1.0 recorded no members. For its time, every server that is known counts as one.
     fn add_members(&mut self, records: &'a [ServerSpans]) {
-        for run in self.of_kind(EvidenceKind::Recording).collect::<Vec<_>>() {
-            let is_own =
-                |span: EvidenceSpan| span.recorded_by == run.recorded_by && span.overlaps(run.from, run.to);
-            if self.of_kind_for_server(EvidenceKind::Member, run.recorded_by).any(is_own) {
+        let runs: Vec<_> = self.of_kind(EvidenceKind::Recording).collect();
+        for run in runs {
+            let has_recorded_members = self
+                .of_kind_for_server(EvidenceKind::Member, run.recorded_by)
+                .any(|span| span.recorded_by == run.recorded_by && span.overlaps(run.from, run.to));
+            if has_recorded_members {
                 continue;
             }
+
             let lost = self.of_kind(EvidenceKind::DeclaredDown).filter(|lost| lost.to > run.from);
             let mut known: BTreeSet<_> = lost.map(|lost| lost.server).collect();
             known.extend(records.iter().map(|record| record.server.as_str()));
@@ -157,7 +172,8 @@ impl<'a> OutageEvidence<'a> {
                     && span.server == server
                     && span.from.abs_diff(answered.from) < CORRELATION_WINDOW_MS
                 {
-                    (span.kind, span.from) = (EvidenceKind::Left, span.from + ORPHAN_TTL_MS);
+                    span.kind = EvidenceKind::Left;
+                    span.from += ORPHAN_TTL_MS;
                 }
             }
         }
@@ -170,38 +186,58 @@ impl<'a> OutageEvidence<'a> {
     /// - Otherwise the host died when the others declared it down. Its own record may end earlier,
     ///   because a power loss drops the last seconds of writes.
     fn extend_past_daemon_exit(&mut self) {
-        for run in self.of_kind(EvidenceKind::Recording).collect::<Vec<_>>() {
-            let (server, end) = (run.server, run.to);
-            let recordings = self.of_kind_for_server(EvidenceKind::Recording, server);
-            let next = recordings.map(|next| next.from).filter(|from| *from >= end).min();
-            let latest = next.unwrap_or(u64::MAX).min(end + ORPHAN_TTL_MS);
-            let mut without_daemon = self.of_kind_for_server(EvidenceKind::NoDaemon, server);
-            let restarted =
-                next.filter(move |next| without_daemon.any(|host| host.from <= end && host.to >= *next));
-            if let (Some(next), None) = (next, restarted) {
-                let reboot = EvidenceSpan { kind: EvidenceKind::Rebooted, from: end, to: next, ..run };
+        let runs: Vec<_> = self.of_kind(EvidenceKind::Recording).collect();
+        for run in runs {
+            let exit = run.to;
+            let restart = self.next_start(run.server, exit);
+            let latest = restart.unwrap_or(u64::MAX).min(exit + ORPHAN_TTL_MS);
+
+            if let Some(restart) = restart {
+                if self.host_stayed_up(run.server, exit, restart) {
+                    self.extend_item_spans(&run, latest, Some(restart));
+                    continue;
+                }
+                let reboot = EvidenceSpan { kind: EvidenceKind::Rebooted, from: exit, to: restart, ..run };
                 self.server_spans.push(reboot);
             }
-            let lost = self.of_kind_for_server(EvidenceKind::DeclaredDown, server).map(|lost| lost.from);
-            let lost = lost.filter(|from| (end..latest).contains(from)).min();
-            let Some(until) = restarted.map(|_| latest).or(lost) else { continue };
-            let ends_here =
-                |span: &EvidenceSpan, kind| span.kind == kind && span.server == server && span.to == end;
-            for spans in self.item_spans.values_mut() {
-                let stays = restarted.is_none_or(|next| {
-                    let soon = next..next + CORRELATION_WINDOW_MS;
-                    let mut held = spans.iter().filter(|span| span.kind == EvidenceKind::HasAddress);
-                    held.any(|span| span.server == server && soon.contains(&span.from))
-                });
-                for span in spans {
-                    let keeps_address = stays && ends_here(span, EvidenceKind::HasAddress);
-                    if keeps_address || ends_here(span, EvidenceKind::HeldByFlip) {
-                        span.to = until;
-                    }
+
+            let verdicts =
+                self.of_kind_for_server(EvidenceKind::DeclaredDown, run.server).map(|down| down.from);
+            let Some(death) = verdicts.filter(|at| (exit..latest).contains(at)).min() else { continue };
+            self.extend_item_spans(&run, death, None);
+            for span in &mut self.server_spans {
+                if span.kind == EvidenceKind::Recording && span.ends_with(&run) {
+                    span.to = death;
                 }
             }
-            for span in &mut self.server_spans {
-                if restarted.is_none() && ends_here(span, EvidenceKind::Recording) {
+        }
+    }
+
+    /// Returns when a server next began to record, at this time or later.
+    pub(super) fn next_start(&self, server: &str, after: u64) -> Option<u64> {
+        let starts = self.of_kind_for_server(EvidenceKind::Recording, server).map(|run| run.from);
+        starts.filter(|start| *start >= after).min()
+    }
+
+    /// Returns whether a server's host was up, without a daemon, for all of this time.
+    fn host_stayed_up(&self, server: &str, from: u64, to: u64) -> bool {
+        self.of_kind_for_server(EvidenceKind::NoDaemon, server).any(|span| span.from <= from && span.to >= to)
+    }
+
+    /// Lets a server hold the items that it had at the end of a daemon's `run` until a later time.
+    /// With a `restart`, an address counts only if the daemon that started then found it.
+    fn extend_item_spans(&mut self, run: &EvidenceSpan, until: u64, restart: Option<u64>) {
+        for spans in self.item_spans.values_mut() {
+            let keeps_address = restart.is_none_or(|restart| {
+                let soon = restart..restart + CORRELATION_WINDOW_MS;
+                let mut held = spans.iter().filter(|span| span.kind == EvidenceKind::HasAddress);
+                held.any(|span| span.server == run.server && soon.contains(&span.from))
+            });
+
+            for span in spans.iter_mut().filter(|span| span.ends_with(run)) {
+                if span.kind == EvidenceKind::HeldByFlip
+                    || (span.kind == EvidenceKind::HasAddress && keeps_address)
+                {
                     span.to = until;
                 }
             }
@@ -211,74 +247,14 @@ impl<'a> OutageEvidence<'a> {
     /// A server without a quorum counts as cut off only if the others declared it down. Otherwise
     /// it may just have been busy.
     fn add_cut_off(&mut self) {
-        let was_declared_down = |isolated: &EvidenceSpan| {
-            self.of_kind_for_server(EvidenceKind::DeclaredDown, isolated.server)
-                .any(|lost| lost.overlaps(isolated.from, isolated.to))
-        };
-        let isolated = self.of_kind(EvidenceKind::NoQuorumOrStalled).filter(was_declared_down);
-        let cut_off = isolated.map(|isolated| EvidenceSpan { kind: EvidenceKind::CutOff, ..isolated });
-        let cut_off: Vec<_> = cut_off.collect();
-        self.server_spans.extend(cut_off);
-    }
-
-    /// Returns what happened to servers near an outage, in a report that ends at `report_end`.
-    pub(super) fn causes(&self, from: u64, to: u64, report_end: u64) -> Vec<String> {
-        let near = |at: u64| at + CORRELATION_WINDOW_MS >= from && at <= to + CORRELATION_WINDOW_MS;
-        let between = |from: u64, to: u64| format_duration(Duration::from_millis(to - from));
-        let mut causes = BTreeSet::new();
-        for span in &self.server_spans {
-            let server = span.server;
-            let length = between(span.from, span.to);
-            let is_also = |kind, at| self.of_kind_for_server(kind, server).any(|other| other.from == at);
-            let concerns = near(span.from) || span.overlaps(from, to);
-            let text = match span.kind {
-                EvidenceKind::NoDaemon if concerns => {
-                    format!("the daemon on {server} was not running for {length}")
-                }
-                EvidenceKind::CutOff if concerns => format!("{server} was isolated or stalled for {length}"),
-                // Each daemon begins without a quorum, which does not explain a much longer outage.
-                EvidenceKind::NoQuorumOrStalled
-                    if is_also(EvidenceKind::Recording, span.from)
-                        && (span.to - span.from) * 10 < to - from =>
-                {
-                    continue;
-                }
-                EvidenceKind::NoQuorumOrStalled if concerns && !is_also(EvidenceKind::CutOff, span.from) => {
-                    format!("{server} had no quorum or was stalled for {length}")
-                }
-                EvidenceKind::Recording
-                    if near(span.to)
-                        && span.to + CORRELATION_WINDOW_MS < report_end
-                        && !is_also(EvidenceKind::NoDaemon, span.to) =>
-                {
-                    let runs = self.of_kind_for_server(EvidenceKind::Recording, server).map(|next| next.from);
-                    match runs.filter(|next| *next >= span.to).min() {
-                        Some(back) if back == span.to => continue,
-                        Some(back) => format!("{server} recorded nothing for {}", between(span.to, back)),
-                        None => format!("{server} stopped recording"),
-                    }
-                }
-                _ => continue,
-            };
-            causes.insert((server, text));
-        }
-        // For the other servers, there is only what was seen of them.
-        let seen = [
-            (EvidenceKind::DeclaredDown, "was declared down"),
-            (EvidenceKind::Left, "was stopped"),
-            (EvidenceKind::NeverSeen, "was not seen"),
-            (EvidenceKind::Member, "has no records for that period"),
-        ];
-        for (kind, text) in seen {
-            for EvidenceSpan { server, .. } in self.of_kind(kind).filter(|span| span.overlaps(from, to)) {
-                let mut runs = self.of_kind_for_server(EvidenceKind::Recording, server);
-                let has_records =
-                    kind == EvidenceKind::Member && runs.any(|run| run.from <= from && run.to >= to);
-                if !has_records && causes.iter().all(|(known, _)| *known != server) {
-                    causes.insert((server, format!("{server} {text}")));
-                }
+        let isolations: Vec<_> = self.of_kind(EvidenceKind::NoQuorumOrStalled).collect();
+        for isolated in isolations {
+            let was_declared_down = self
+                .of_kind_for_server(EvidenceKind::DeclaredDown, isolated.server)
+                .any(|down| down.overlaps(isolated.from, isolated.to));
+            if was_declared_down {
+                self.server_spans.push(EvidenceSpan { kind: EvidenceKind::CutOff, ..isolated });
             }
         }
-        causes.into_iter().map(|(_, text)| text).collect()
     }
 }

@@ -1,14 +1,12 @@
-//! Converts each [`Event`] into a [`Record`]: its kind, level, log message and fields. Also defines the
-//! stable names of reasons and states that records, the status and metrics use.
+//! Converts each [`Event`] into a [`Record`]: its kind, level, log message and fields.
 
 use std::borrow::Cow;
 
 use super::EventLevel::{Debug, Error, Info, Warning};
 use super::{EventLevel, Record, fractional_millis};
-use crate::base::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
+use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::CheckRef;
 use crate::config::{Check, Config, IsolationPolicy, format_mac};
-use crate::io::HookAction;
 use crate::report::shell::shell_operand;
 
 /// Returns a record with a kind, a level and a text only.
@@ -22,18 +20,16 @@ impl Record {
     /// The node fills in the sequence number and time of the record.
     #[must_use]
     pub fn site(name: &str, up: bool) -> Self {
-        let record = match up {
-            true => plain("site", Info, "site is up"),
-            false => plain("site", Error, "site is down"),
-        };
+        let record =
+            if up { plain("site", Info, "site is up") } else { plain("site", Error, "site is down") };
         Self { server: Some(name.to_owned()), on: Some(up), ..record }
     }
 
     /// No server could take some items if their holder died, or others could take them again. The
     /// level is `info` if the cause is planned, such as a drain.
     ///
-    /// `text` names the items and the reasons, and is empty if there are none any more. `is_fault` is
-    /// false for a planned cause. The node fills in the sequence number and time of the record.
+    /// `text` names the items and the reasons, and is empty if there are none any more. `is_fault`
+    /// is false for a planned cause. The node fills in the sequence number and time of the record.
     #[must_use]
     pub fn standby(text: String, is_fault: bool) -> Self {
         if text.is_empty() {
@@ -177,30 +173,9 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
 
         // Items.
         Event::Item { item, from, to, reason } => {
-            let record = match to {
-                // This is only a debug message, because the failed link has an event of its own,
-                // once for each interface.
-                ItemState::Failing if *reason == Reason::Unusable => {
-                    plain("item", Debug, "item failed on this server")
-                }
-                // A check has an event of its own, and a standby that fails it has lost nothing.
-                ItemState::Failing if *reason == Reason::HealthCheck && *from == ItemState::Standby => {
-                    plain("item", Info, "this server is not eligible for the item while its check fails")
-                }
-                ItemState::Failing => plain("item", Error, "item failed on this server"),
-                ItemState::Unclean => {
-                    plain("item", Error, "failed to release the item in time: it may still be active")
-                }
-                ItemState::Active => plain("item", Info, "item is active here"),
-                ItemState::Standby if *from == ItemState::Failing => {
-                    plain("item", Info, "this server is eligible for the item again")
-                }
-                ItemState::Standby => plain("item", Info, "item was released on this server"),
-                ItemState::Acquiring => plain("item", Debug, "item is being acquired"),
-                ItemState::Releasing => plain("item", Debug, "item is being released"),
-            };
+            let (level, text) = describe_transition(*from, *to, *reason);
             let reason = Some(Cow::Borrowed(reason.name()));
-            let record = record.with_item(config, *item).with_server(config, config.me);
+            let record = plain("item", level, text).with_item(config, *item).with_server(config, config.me);
             Record { from: Some(*from), to: Some(*to), reason, ..record }
         }
         Event::HookFailed { item, action, error, failures, retry_in } => Record {
@@ -270,12 +245,12 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
             Record { error: Some(error.clone()), failures, fall: Some(u64::from(*fall)), ..record }
         }
         Event::Health { check, healthy } => {
-            let record = match healthy {
-                true => plain("health", Info, "healthy"),
-                false if is_role_check(config, *check) => {
-                    plain("health", Info, "unhealthy, as is normal for a standby")
-                }
-                false => plain("health", Error, "unhealthy"),
+            let record = if *healthy {
+                plain("health", Info, "healthy")
+            } else if is_role_check(config, *check) {
+                plain("health", Info, "unhealthy, as is normal for a standby")
+            } else {
+                plain("health", Error, "unhealthy")
             };
             Record { on: Some(*healthy), ..record.with_check(config, *check) }
         }
@@ -362,6 +337,28 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
     }
 }
 
+/// Returns the level and the text for a change of an item's state on this server.
+fn describe_transition(from: ItemState, to: ItemState, reason: Reason) -> (EventLevel, &'static str) {
+    match to {
+        // This is only a debug message, because the failed link has an event of its own, once for
+        // each interface.
+        ItemState::Failing if reason == Reason::Unusable => (Debug, "item failed on this server"),
+        // A check has an event of its own, and a standby that fails it has lost nothing.
+        ItemState::Failing if reason == Reason::HealthCheck && from == ItemState::Standby => {
+            (Info, "this server is not eligible for the item while its check fails")
+        }
+        ItemState::Failing => (Error, "item failed on this server"),
+        ItemState::Unclean => (Error, "failed to release the item in time: it may still be active"),
+        ItemState::Active => (Info, "item is active here"),
+        ItemState::Standby if from == ItemState::Failing => {
+            (Info, "this server is eligible for the item again")
+        }
+        ItemState::Standby => (Info, "item was released on this server"),
+        ItemState::Acquiring => (Debug, "item is being acquired"),
+        ItemState::Releasing => (Debug, "item is being released"),
+    }
+}
+
 /// Formats the speed of another clock, given in parts per million by which it is faster than this
 /// server's.
 pub(crate) fn describe_clock_drift(ppm: i64) -> String {
@@ -372,11 +369,11 @@ pub(crate) fn describe_clock_drift(ppm: i64) -> String {
 
 /// Describes the behaviour of the items without a quorum.
 fn describe_isolation_policy(config: &Config) -> &'static str {
-    let any = |policy| {
-        let mut items = config.systems.iter().flat_map(|system| &system.items);
-        items.any(|item| item.policy.isolated == policy)
-    };
-    match (any(IsolationPolicy::Drop), any(IsolationPolicy::Take)) {
+    let items = config.systems.iter().flat_map(|system| &system.items);
+    let has_drop = items.clone().any(|item| item.policy.isolated == IsolationPolicy::Drop);
+    let has_take = items.clone().any(|item| item.policy.isolated == IsolationPolicy::Take);
+
+    match (has_drop, has_take) {
         (false, false) => "keeping current items, not taking over any others",
         (true, false) => {
             "releasing items with \"isolated\": \"drop\", keeping the other items, not taking over new ones"
@@ -386,138 +383,6 @@ fn describe_isolation_policy(config: &Config) -> &'static str {
              server holds"
         }
         (true, true) => "applying the \"isolated\" policy of each item: keep, take or drop",
-    }
-}
-
-impl CaseCause {
-    /// All causes.
-    pub const ALL: [Self; 5] =
-        [Self::ProbeFailed, Self::Suspicion, Self::Ballot, Self::PortUnreachable, Self::NeverSeen];
-
-    /// Returns its name in records, the status and metrics.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::ProbeFailed => "probe_failed",
-            Self::Suspicion => "suspicion",
-            Self::Ballot => "ballot",
-            Self::PortUnreachable => "port_unreachable",
-            Self::NeverSeen => "never_seen",
-        }
-    }
-}
-
-impl AbstainReason {
-    /// All reasons.
-    pub const ALL: [Self; 3] = [Self::NoContact, Self::Stalled, Self::WitnessSilent];
-
-    /// Returns its name in records and metrics.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::NoContact => "no_contact",
-            Self::Stalled => "stalled",
-            Self::WitnessSilent => "witness_silent",
-        }
-    }
-}
-
-impl Refusal {
-    /// Returns its name in records and metrics.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Length => "length",
-            Self::Version => "version",
-            Self::Cluster => "cluster",
-            Self::Sender => "sender",
-            Self::Budget => "budget",
-            Self::Replay => "replay",
-            Self::Seal => "seal",
-            Self::Session => "session",
-            Self::Malformed => "malformed",
-            Self::OwnId => "own_id",
-        }
-    }
-}
-
-impl ItemState {
-    /// Returns its name, which is the same everywhere.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Standby => "standby",
-            Self::Acquiring => "acquiring",
-            Self::Active => "active",
-            Self::Releasing => "releasing",
-            Self::Failing => "failing",
-            Self::Unclean => "unclean",
-        }
-    }
-}
-
-impl HookAction {
-    /// Returns its name in records and metrics.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Alive => "alive",
-            Self::Down => "down",
-            Self::Announce => "announce",
-        }
-    }
-}
-
-impl Reason {
-    /// All reasons.
-    pub const ALL: [Self; 20] = [
-        Self::Home,
-        Self::Failover,
-        Self::Leave,
-        Self::Failback,
-        Self::Adopted,
-        Self::Shutdown,
-        Self::Drift,
-        Self::Isolated,
-        Self::LeaseLost,
-        Self::Confirmed,
-        Self::Drain,
-        Self::HealthCheck,
-        Self::Inactive,
-        Self::Unusable,
-        Self::Conflict,
-        Self::OtherConfig,
-        Self::Removed,
-        Self::Redefined,
-        Self::HookFailed,
-        Self::HookDone,
-    ];
-
-    /// Returns its name in records and metrics.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Home => "home",
-            Self::Failover => "failover",
-            Self::Leave => "leave",
-            Self::Failback => "failback",
-            Self::Adopted => "adopted",
-            Self::Shutdown => "shutdown",
-            Self::Drift => "drift",
-            Self::Isolated => "isolated",
-            Self::LeaseLost => "lease_lost",
-            Self::Confirmed => "confirmed",
-            Self::Drain => "drain",
-            Self::HealthCheck => "health_check",
-            Self::Inactive => "inactive",
-            Self::Unusable => "unusable",
-            Self::Conflict => "conflict",
-            Self::OtherConfig => "other_config",
-            Self::Removed => "removed",
-            Self::Redefined => "redefined",
-            Self::HookFailed => "hook_failed",
-            Self::HookDone => "hook_done",
-        }
     }
 }
 

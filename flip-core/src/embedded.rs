@@ -1,5 +1,5 @@
-//! The library's decisions that need no I/O: a member's config, the edits that declare a system, and
-//! the owner of each item. flip-cluster and the simulator both use them.
+//! The library's decisions that need no I/O: a member's config, the edits that declare a system,
+//! and the owner of each item. flip-cluster and the simulator both use them.
 
 mod turns;
 
@@ -56,9 +56,16 @@ impl MemberSettings<'_> {
     pub fn config_text(&self) -> String {
         let MemberTiming { profile, lease, forget_after } = self.timing;
         let config = json!({
-            "id": self.id, "cluster_id": self.cluster, "key_file": "secret", "bind": self.addr.ip(),
-            "port": self.addr.port(), "join": self.seeds, "bootstrap_expect": self.expect, "profile": profile,
-            "lease": lease.as_millis() as u64, "forget_after": forget_after.as_millis() as u64,
+            "id": self.id,
+            "cluster_id": self.cluster,
+            "key_file": "secret",
+            "bind": self.addr.ip(),
+            "port": self.addr.port(),
+            "join": self.seeds,
+            "bootstrap_expect": self.expect,
+            "profile": profile,
+            "lease": lease.as_millis() as u64,
+            "forget_after": forget_after.as_millis() as u64,
         });
         config.to_string()
     }
@@ -76,8 +83,12 @@ impl MemberSettings<'_> {
     pub fn standalone_config_text(&self) -> String {
         let MemberTiming { profile, lease, .. } = self.timing;
         let config = json!({
-            "id": self.id, "cluster_id": self.cluster, "key_file": "secret", "profile": profile,
-            "lease": lease.as_millis() as u64, "servers": {self.id: {"ip": self.addr.ip(), "port": self.addr.port()}},
+            "id": self.id,
+            "cluster_id": self.cluster,
+            "key_file": "secret",
+            "profile": profile,
+            "lease": lease.as_millis() as u64,
+            "servers": {self.id: {"ip": self.addr.ip(), "port": self.addr.port()}},
         });
         config.to_string()
     }
@@ -141,7 +152,8 @@ impl Declaration<'_> {
     /// The pause before such a repetition.
     pub const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-    /// Returns the edits after which the cluster has this system with these items, and this member serves it.
+    /// Returns the edits after which the cluster has this system with these items, and this member
+    /// serves it.
     ///
     /// # Errors
     /// If the declaration contradicts the cluster.
@@ -150,7 +162,9 @@ impl Declaration<'_> {
 
         let mut edits = Vec::from_iter(self.system_edit(config, scope));
         edits.extend(self.item_edits(config, scope));
-        edits.extend(self.own_entry_edit(config, scope));
+        if let Some(edit) = self.own_entry_edit(config, scope) {
+            edits.push(edit);
+        }
         Ok(edits)
     }
 
@@ -164,7 +178,9 @@ impl Declaration<'_> {
         scope: EditScope,
     ) -> Result<Vec<Edit>, DeclarationConflict> {
         self.check(config)?;
-        Ok(self.system_edit(config, scope).into_iter().chain(self.own_entry_edit(config, scope)).collect())
+
+        let edits = [self.system_edit(config, scope), self.own_entry_edit(config, scope)];
+        Ok(edits.into_iter().flatten().collect())
     }
 
     /// Compares the declaration with the cluster's system.
@@ -181,21 +197,34 @@ impl Declaration<'_> {
             });
         }
 
-        let present_items = match (self.kind, self.system(config).and_then(stored_shard_count)) {
-            (DeclarationKind::Spread, _) => return Ok(()),
-            (DeclarationKind::Shards, Some(count)) if count == self.items.len() => return Ok(()),
-            (DeclarationKind::Shards, Some(count)) => count,
-            (DeclarationKind::Shards | DeclarationKind::Singleton, stored_count) => {
-                let present = item_names(config, self.name);
-                let is_same = present.len() == self.items.len()
-                    && self.items.iter().all(|item| present.contains(item.as_str()));
-                if present.is_empty() || is_same {
-                    return Ok(());
-                }
-                stored_count.unwrap_or(present.len())
+        match self.conflicting_item_count(config) {
+            Some(present_items) => {
+                Err(DeclarationConflict::Items { system: self.name.into(), present_items })
             }
-        };
-        Err(DeclarationConflict::Items { system: self.name.into(), present_items })
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the cluster's number of items, if they are fixed and are not the declared ones.
+    fn conflicting_item_count(&self, config: &Config) -> Option<usize> {
+        if self.kind == DeclarationKind::Spread {
+            return None;
+        }
+
+        let stored_count = self.system(config).and_then(stored_shard_count);
+        if self.kind == DeclarationKind::Shards
+            && let Some(count) = stored_count
+        {
+            return (count != self.items.len()).then_some(count);
+        }
+
+        let present = item_names(config, self.name);
+        let is_same = present.len() == self.items.len()
+            && self.items.iter().all(|item| present.contains(item.as_str()));
+        if present.is_empty() || is_same {
+            return None;
+        }
+        Some(stored_count.unwrap_or(present.len()))
     }
 
     fn system<'c>(&self, config: &'c Config) -> Option<&'c System> {
@@ -244,14 +273,18 @@ impl Declaration<'_> {
         let me = config.my();
         let mut served: Vec<_> = me.systems.iter().map(|system| &*config.systems[*system].name).collect();
 
-        // An earlier run under this id may have served those, which would keep this system waiting.
+        // An earlier run under this id may have served other versions of the system, which would
+        // keep this one waiting.
         let other_versions = self.other_versions(config);
         served.retain(|system| !other_versions.contains(system));
 
-        if !served.contains(&self.name) {
-            served.push(self.name);
-        } else if served.len() == me.systems.len() && !matches!(scope, EditScope::OwnEntry | EditScope::All) {
+        let is_served = served.contains(&self.name);
+        let is_unchanged = is_served && served.len() == me.systems.len();
+        if is_unchanged && !matches!(scope, EditScope::OwnEntry | EditScope::All) {
             return None;
+        }
+        if !is_served {
+            served.push(self.name);
         }
 
         let change = Map::from_iter([("systems".into(), json!(served))]);
@@ -302,12 +335,13 @@ pub enum EditScope {
 }
 
 impl EditScope {
-    /// Returns the scope that repeats edits which may have reached no majority. Most members only add the
-    /// system to their own entry, and must not rewrite all items of a cluster that is slow to answer.
+    /// Returns the scope that repeats edits which may have reached no majority. Most members only
+    /// add the system to their own entry, and must not rewrite all items of a cluster that is slow
+    /// to answer.
     #[must_use]
     pub fn to_repeat(edits: &[Edit]) -> Self {
-        let is_own_entry = |edit: &Edit| matches!(edit, Edit::ChangeServer { .. });
-        if edits.iter().all(is_own_entry) { Self::OwnEntry } else { Self::All }
+        let only_own_entry = edits.iter().all(|edit| matches!(edit, Edit::ChangeServer { .. }));
+        if only_own_entry { Self::OwnEntry } else { Self::All }
     }
 }
 
@@ -337,7 +371,7 @@ pub fn is_plain_item_name(name: &str) -> bool {
 /// Returns the names of the items of a system; none if the config lacks it.
 #[must_use]
 pub fn item_names<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {
-    let items = config.systems.iter().filter(|it| it.name == system).flat_map(|system| &system.items);
+    let items = config.systems.iter().filter(|known| known.name == system).flat_map(|known| &known.items);
     items.filter(|item| !item.retired).map(|item| &*item.name).collect()
 }
 
@@ -349,7 +383,8 @@ pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
     let position = config.systems.iter().position(|known| known.name == system)?;
     if !config.takes_part(config.me, position) {
         return None;
-    } else if node.waits_for_other_version(position) {
+    }
+    if node.waits_for_other_version(position) {
         // A rolling update has to go on, or the wait would never end.
         return Some(0);
     }
@@ -365,8 +400,9 @@ pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
 #[must_use]
 pub fn item_owner(node: &Node, item: ItemId, is_member: impl Fn(usize) -> bool) -> Option<usize> {
     // Without a quorum, nobody is declared dead, so the reports of the others may be of any age.
-    let is_current = |server: usize| node.has_quorum() || server == node.config().me;
-    let holders = node.active_holders(item).filter(|(server, _)| is_member(*server) && is_current(*server));
+    let holders = node
+        .active_holders(item)
+        .filter(|(server, _)| is_member(*server) && (node.has_quorum() || *server == node.config().me));
 
     // If the news of a release is late, two members seem to hold an item. The newer one does.
     holders.max_by_key(|(server, since)| (*since, *server)).map(|(server, _)| server)

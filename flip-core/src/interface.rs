@@ -1,7 +1,8 @@
-//! The interface between a node and its driver: one [`NodeInput`] goes in, [`NodeOutput`]s come out.
+//! The interface between a node and its driver: one [`NodeInput`] goes in, [`NodeOutput`]s come
+//! out.
 //!
-//! These types are internal and may grow. They are exhaustive on purpose: a driver that matches them
-//! without `_` stops compiling when the node needs something new. [`Input`](crate::Input) and
+//! These types are internal and may grow. They are exhaustive on purpose: a driver that matches
+//! them without `_` stops compiling when the node needs something new. [`Input`](crate::Input) and
 //! [`Output`](crate::Output) are the released subset, and document the variants that both have.
 
 use std::collections::BTreeMap;
@@ -30,10 +31,11 @@ pub enum NodeInput<'a> {
     Leave,
     /// An authorized command. The answer is a [`NodeOutput::Response`].
     Command { request: u64, command: Command },
-    /// Like a [`Command::File`], with or without [`Command::ByForce`], but the running config becomes equal
-    /// to the file. The answer is a [`NodeOutput::Response`].
+    /// Like a [`Command::File`], with or without [`Command::ByForce`], but the running config
+    /// becomes equal to the file. The answer is a [`NodeOutput::Response`].
     ReplaceConfig { request: u64, command: Command },
-    /// The program vouches that the silent voters are gone. The answer is a [`NodeOutput::Response`].
+    /// The program vouches that the silent voters are gone. The answer is a
+    /// [`NodeOutput::Response`].
     ForceQuorum { request: u64 },
     /// Another config of the same cluster, for a node without a catalog.
     Config(Arc<Config>),
@@ -56,8 +58,9 @@ pub enum NodeInput<'a> {
     /// The result of a [`StateWrite::VoterState`].
     VoterStateStored { succeeded: bool },
 
-    /// The result of an [`Effect::Hook`] or [`Effect::Post`]. With a `delay`, an `alive` hook says when it
-    /// wants the next call: of itself after an error (`flip.later`), of `observe` after a success.
+    /// The result of an [`Effect::Hook`] or [`Effect::Post`]. With a `delay`, an `alive` hook says
+    /// when it wants the next call: of itself after an error (`flip.later`), of `observe` after a
+    /// success.
     HookDone { hook: u64, result: Result<(), String>, delay: Option<Duration> },
     /// The result of an [`Effect::Refresh`]. It comes before any other input.
     Refreshed { id: u64, gone: Vec<usize> },
@@ -98,7 +101,8 @@ pub enum NodeInput<'a> {
     Confirmed { item: ItemRef, by: usize, answered: AddressResponder },
     /// The address from which this node sends has appeared or vanished.
     OwnAddress { present: bool },
-    /// The present state of something around the node. It causes no output, so it is cheap to repeat.
+    /// The present state of something around the node. It causes no output, so it is cheap to
+    /// repeat.
     Host(HostState<'a>),
 }
 
@@ -107,7 +111,8 @@ pub enum NodeInput<'a> {
 pub enum HostState<'a> {
     /// Whether a fence cuts off the addresses when their lease expires, even without this process.
     Fenced(bool),
-    /// Whether the disk has the length of this node's promises. Otherwise it promises nothing (rule R4).
+    /// Whether the longest lease that this node may grant is stored on disk. Otherwise it grants
+    /// none (rule R4).
     LeaseStored(bool),
     /// How many commands of each item run here.
     RunningCommands(BTreeMap<ItemId, usize>),
@@ -151,8 +156,8 @@ pub enum StateWrite {
     Flags(StoredFlags),
     /// Replaces the catalog's file if `whole`, or else appends to it. There is one at a time.
     Catalog { id: u64, bytes: Vec<u8>, whole: bool },
-    /// The config file that was merged last; empty if there is none. It is stored after earlier writes of
-    /// the catalog.
+    /// The config file that was merged last; empty if there is none. It is stored after earlier
+    /// writes of the catalog.
     LoadedFile(Vec<u8>),
     /// Replaces the voter's state in one step. There is one at a time.
     VoterState(Vec<u8>),
@@ -212,7 +217,7 @@ impl From<Alert> for NodeOutput {
 pub enum Alert {
     /// Another cluster with the same name and key has a member at this address.
     SplitBrain { other: SocketAddr, prevails: bool },
-    /// These systems of this server's former cluster make no valid config with those of its new one.
+    /// These systems of this server's former cluster conflict with the config of its new one.
     SystemsNotMerged { systems: Vec<String> },
     /// A member of the library has no quorum, because these voters are missing.
     NoQuorum { missing: Vec<String> },
@@ -235,9 +240,10 @@ impl fmt::Display for Alert {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::SplitBrain { other, prevails } => {
-                let outcome = match prevails {
-                    true => "it gives up its leases, and this cluster's holders draw new fencing tokens",
-                    false => "this server gives up its leases, and follows that cluster",
+                let outcome = if *prevails {
+                    "it gives up its leases, and this cluster's holders draw new fencing tokens"
+                } else {
+                    "this server gives up its leases, and follows that cluster"
                 };
                 write!(
                     f,
@@ -254,8 +260,8 @@ impl fmt::Display for Alert {
             Self::NoQuorum { missing } => write!(
                 f,
                 "no quorum, so no leases: waiting for the voters {}; if they run, check that UDP reaches the \
-                 addresses that they `advertise`; if they are gone for good, call `Cluster::force_quorum` on one \
-                 member, or stop all members and start them without state",
+                 addresses that they `advertise`; if they are gone for good, call `Cluster::force_quorum` on \
+                 one member, or stop all members and start them without state",
                 missing.join(", ")
             ),
             Self::Recovered { missing, cause } => {
@@ -286,7 +292,7 @@ pub enum StopReason {
 /// Why a command has not succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandFailure {
-    /// What code looks at.
+    /// The kind of failure, for callers that act on it.
     pub kind: FailureKind,
     /// One line for the operator, with the remedy.
     pub message: String,

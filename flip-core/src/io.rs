@@ -157,7 +157,7 @@ pub enum Input<'a> {
     Checked {
         /// From `CheckCall::id`.
         id: u64,
-        /// What is wrong, if anything is.
+        /// The fault, if the check has not succeeded.
         result: Result<(), CheckFault>,
     },
     /// Another member checked which host answers for an item that is here.
@@ -410,15 +410,7 @@ impl fmt::Display for Command {
             Self::KeyAddOwn => f.write_str("add the key from the config file"),
             Self::KeyUse { id } => write!(f, "use key {id:02x}"),
             Self::KeyRemove { id } => write!(f, "remove key {id:02x}"),
-            Self::Edit { edits, .. } => {
-                for (at, edit) in edits.iter().take(MAX_LOGGED_EDITS).enumerate() {
-                    write!(f, "{}{edit}", if at > 0 { "; " } else { "" })?;
-                }
-                match edits.len().saturating_sub(MAX_LOGGED_EDITS) {
-                    0 => Ok(()),
-                    more => write!(f, "; and {more} more"),
-                }
-            }
+            Self::Edit { edits, .. } => write_edits(f, edits),
             Self::File { .. } => f.write_str("reload the config file"),
             Self::ByForce(command) => write!(f, "by force: {command}"),
         }
@@ -427,6 +419,18 @@ impl fmt::Display for Command {
 
 /// Number of edits of one command that the log names.
 const MAX_LOGGED_EDITS: usize = 5;
+
+fn write_edits(f: &mut fmt::Formatter<'_>, edits: &[Edit]) -> fmt::Result {
+    for (index, edit) in edits.iter().take(MAX_LOGGED_EDITS).enumerate() {
+        let separator = if index > 0 { "; " } else { "" };
+        write!(f, "{separator}{edit}")?;
+    }
+
+    if edits.len() > MAX_LOGGED_EDITS {
+        write!(f, "; and {} more", edits.len() - MAX_LOGGED_EDITS)?;
+    }
+    Ok(())
+}
 
 /// A host on the network that answers for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@
 //! use std::collections::VecDeque;
 //! use std::sync::Arc;
 //!
-//! use flip_core::config::{self, Overrides, Source};
+//! use flip_core::config::{self, ConfigOverrides, ConfigSource};
 //! use flip_core::{HookAction, Input, Node, Output, Start, Time};
 //!
 //! let text = r#"{
@@ -25,11 +25,11 @@
 //!         "alive": "memory_up", "down": "memory_down", "data": ["the-one-thing"],
 //!     }}},
 //! }"#;
-//! let source = Source { file: "example", text };
+//! let source = ConfigSource { file: "example", text };
 //! let now = Time::from_millis(1);
 //! let mut nodes = Vec::new();
 //! for id in ["a", "b"] {
-//!     let overrides = Overrides { id: Some(id), ..Overrides::default() };
+//!     let overrides = ConfigOverrides { id: Some(id), ..ConfigOverrides::default() };
 //!     let loaded = config::load(&source, &overrides).expect("a config without errors");
 //!     let start = Start { generation: 1, seed: [7; 32], keys: None };
 //!     nodes.push(Node::new(Arc::new(loaded.config), start, now));

@@ -1,12 +1,14 @@
 //! Keeps members that start at once from all creating the same large system.
 //!
 //! ```text
-//!  the first member writes the system ─▶ each adds it to its own entry ─▶ no more come ─▶ the first writes the items
+//!  the first member writes the system ─▶ each adds it to its own entry ─▶ no more members come
+//!                                                                                 │
+//!                                      the first member writes the items ◀────────┘
 //! ```
 //!
-//! Each change of the config costs every member a pass through all items, so these come last. Other members
-//! step in if the first one does not write. They do so in groups that double in size, so that few write at
-//! once, and none waits for long.
+//! Each change of the config costs every member a pass through all items, so these come last. Other
+//! members step in if the first one does not write. They do so in groups that double in size, so
+//! that few write at once, and none waits for long.
 
 use std::time::Duration;
 
@@ -22,7 +24,8 @@ const SYSTEM_TURN: Duration = Duration::from_millis(250);
 const ITEM_TURN: Duration = Duration::from_secs(3);
 const PER_ITEM_TURN: Duration = Duration::from_micros(500);
 
-/// No more members are expected after so long without one. A server that could not join tries again sooner.
+/// No more members are expected after this long without a new one. It is longer than the delay
+/// after which a server that could not join tries again.
 const QUIET_PERIOD: Duration = Duration::from_millis(1200);
 /// Members that come later than this do not delay the items.
 const MAX_GATHERING_TIME: Duration = Duration::from_secs(15);
@@ -46,14 +49,16 @@ impl Declaration<'_> {
 /// A member's wait for another one to write the items of a system.
 #[derive(Default)]
 pub struct ItemTurn {
-    /// The number of servers, and of those that have declared the system.
-    members: (usize, usize),
-    /// How long this member had waited when these last changed.
+    server_count: usize,
+    /// The number of servers that have declared the system.
+    declared_count: usize,
+    /// How long this member had waited when one of these numbers last changed.
     changed_after: Duration,
 }
 
 impl ItemTurn {
-    /// Returns whether a member that has `waited` for so long goes on. `is_up` gets the id of a server.
+    /// Returns whether it is this member's turn to write the items, after it has `waited` for this
+    /// long. `is_up` gets the id of a server.
     pub fn is_due(
         &mut self,
         declaration: &Declaration<'_>,
@@ -64,9 +69,11 @@ impl ItemTurn {
         let system = config.systems.iter().position(|system| system.name == declaration.name);
         let has_declared = |server: &usize| system.is_some_and(|system| config.takes_part(*server, system));
 
-        let members = (config.servers.len(), (0..config.servers.len()).filter(has_declared).count());
-        if members != self.members {
-            self.members = members;
+        let server_count = config.servers.len();
+        let declared_count = (0..server_count).filter(has_declared).count();
+        if server_count != self.server_count || declared_count != self.declared_count {
+            self.server_count = server_count;
+            self.declared_count = declared_count;
             self.changed_after = waited.min(MAX_GATHERING_TIME);
         }
 
@@ -78,7 +85,8 @@ impl ItemTurn {
     }
 }
 
-/// Returns the group of a member that has so many before it: 0, 1, 2, 2, 3, 3, 3, 3, 4 and so on.
+/// Returns the group of a member by the number of members before it: 0, 1, 2, 2, 3, 3, 3, 3, 4 and
+/// so on.
 const fn group_of(rank: usize) -> u32 {
     usize::BITS - rank.leading_zeros()
 }

@@ -42,9 +42,13 @@ impl Ledger {
         let previous_token = self.last_tokens.insert(shard, (member, token));
 
         let has_two_owners = previous_owner.is_some_and(|(_, lease)| lease.is_held());
-        let is_stale =
-            previous_token.is_some_and(|previous| previous.1 >= token && previous != (member, token));
-        self.step.violations += u64::from(has_two_owners || is_stale);
+        let is_stale = previous_token.is_some_and(|(last_member, last_token)| {
+            // Only the same member may use a token again.
+            last_token > token || (last_token == token && last_member != member)
+        });
+        if has_two_owners || is_stale {
+            self.step.violations += 1;
+        }
 
         if let Some(since) = self.unserved_since.remove(&shard) {
             self.step.longest_gap = self.step.longest_gap.max(since.elapsed());
@@ -55,7 +59,9 @@ impl Ledger {
     }
 
     fn end_tenure(&mut self, tenure: &Tenure) {
-        self.step.lost += u64::from(!tenure.has_returned && !self.killed.contains(&tenure.member));
+        if !tenure.has_returned && !self.killed.contains(&tenure.member) {
+            self.step.lost += 1;
+        }
 
         if self.owners.get(&tenure.shard).is_some_and(|(owner, _)| *owner == tenure.member) {
             self.owners.remove(&tenure.shard);

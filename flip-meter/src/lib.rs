@@ -1,7 +1,7 @@
 //! Measures what each member of a cluster costs: messages, bytes, heap and processor time.
 //!
-//! The members are those of flip-cluster, on a [`flip::test::Network`] under tokio's paused clock. So counts
-//! repeat by seed, unless a [`CpuLimit`] makes the real processor time part of the run.
+//! The members are those of flip-cluster, on a [`flip::test::Network`] under tokio's paused clock.
+//! So counts repeat by seed, unless a [`CpuLimit`] makes the real processor time part of the run.
 
 mod heap;
 mod ledger;

@@ -28,7 +28,10 @@ async fn main() -> anyhow::Result<ExitCode> {
     let [shards, texts @ ..] = &arguments[..] else { bail!("{USAGE}") };
     let shards = shards.parse().with_context(|| format!("{shards} is not a number of shards"))?;
     let steps: Vec<Step> = texts.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
-    let seed = std::env::var("SEED").map_or(Ok(1), |seed| seed.parse()).context("SEED is not a number")?;
+    let seed = match std::env::var("SEED") {
+        Ok(seed) => seed.parse().context("SEED is not a number")?,
+        Err(_) => 1,
+    };
 
     let mut scenario = Scenario::new(shards, seed);
     for (step, text) in steps.into_iter().zip(texts) {
@@ -42,6 +45,6 @@ async fn main() -> anyhow::Result<ExitCode> {
         }
     }
 
-    // To drop a thousand members takes long.
+    // Exiting skips the destructors, because dropping a thousand members takes long.
     std::process::exit(0);
 }

@@ -1,8 +1,8 @@
 //! Keeps an account for each member, and models a finite number of cores.
 //!
-//! Under a [`CpuLimit`], a member's clock runs ahead of the virtual one by the processor time that it uses.
-//! Its datagrams leave at that clock, and it is not polled again before virtual time has caught up. So
-//! queues build up as on a real host.
+//! Under a [`CpuLimit`], a member's clock runs ahead of the virtual one by the processor time that
+//! it uses. Its datagrams leave at that clock, and it is not polled again before virtual time has
+//! caught up. So queues build up as on a real host.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -90,6 +90,7 @@ impl MeterState {
             let used = thread_cpu_time() - poll.began + SYSCALL_TIME * poll.syscalls;
             let finish = poll.clock + used.mul_f64(slowdown);
 
+            // The work that is left when the limit ends runs at full speed.
             let end = self.limit_end.map_or(finish, |end| end.clamp(poll.clock, finish));
             return end + (finish - end).div_f64(slowdown);
         }

@@ -111,8 +111,8 @@ impl Environment for MeteredEnvironment {
     }
 }
 
-/// Each datagram has a trailer with the time at which it can be received, because its sender's clock may be
-/// ahead of the network's.
+/// Each datagram has a trailer with the time at which it can be received, because its sender's
+/// clock may be ahead of the network's.
 struct MeteredSockets {
     account: AccountHandle,
     inner: Box<dyn Sockets>,

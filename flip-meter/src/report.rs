@@ -118,14 +118,20 @@ impl AccountChanges {
         (cost, count)
     }
 
+    /// Returns the cost of one of the selected members for one second.
+    pub(crate) fn average_cost(&self, elapsed: Duration, is_selected: impl Fn(&Account) -> bool) -> Cost {
+        let (cost, count) = self.cost(is_selected);
+        cost.scaled(1.0 / elapsed.as_secs_f64() / count.max(1) as f64)
+    }
+
     pub(crate) fn longest_turn(&self) -> Duration {
         self.0.iter().map(|(_, after)| after.longest_turn).max().unwrap_or_default()
     }
 
+    /// Returns how many members that were running before have a new generation.
     pub(crate) fn new_generations(&self) -> usize {
-        let is_new =
-            |(before, after): &&(Account, Account)| ![0, after.generation].contains(&before.generation);
-        self.0.iter().filter(is_new).count()
+        let running = self.0.iter().filter(|(before, _)| before.generation != 0);
+        running.filter(|(before, after)| before.generation != after.generation).count()
     }
 
     /// Returns the kinds that make more than 2 % of the messages, with their numbers.

@@ -51,8 +51,10 @@ struct Member {
 /// How far the members have followed an event.
 #[derive(Default)]
 struct Progress {
-    /// The handlers that were started, and the members, at the last look.
-    seen: (u64, usize),
+    /// The number of handlers that had been started at the last poll.
+    seen_starts: u64,
+    /// The number of members at the last poll.
+    seen_members: usize,
     /// How many members have been found to know everything since then.
     informed: usize,
     known_after: Option<Duration>,
@@ -195,9 +197,13 @@ impl Scenario {
     fn collect_calls(&mut self) {
         while let Some(result) = self.calls.try_join_next() {
             match result.expect("no call panics") {
-                Ok(Some(member)) => drop(self.members.insert(member.cluster.me().addr(), member)),
+                Ok(Some(member)) => {
+                    self.members.insert(member.cluster.me().addr(), member);
+                }
                 Ok(None) => {}
-                Err(error) => drop(lock(&self.ledger).step.errors.insert(error.to_string())),
+                Err(error) => {
+                    lock(&self.ledger).step.errors.insert(error.to_string());
+                }
             }
         }
     }
@@ -205,9 +211,11 @@ impl Scenario {
     fn update(&self, progress: &mut Progress, elapsed: Duration) {
         let ledger = lock(&self.ledger);
         let is_served = self.calls.is_empty() && ledger.owners.len() == self.shards as usize;
-        let seen = (ledger.step.starts, self.members.len());
-        if seen != progress.seen || !is_served {
-            progress.seen = seen;
+        let has_changed =
+            ledger.step.starts != progress.seen_starts || self.members.len() != progress.seen_members;
+        if has_changed || !is_served {
+            progress.seen_starts = ledger.step.starts;
+            progress.seen_members = self.members.len();
             progress.informed = 0;
             progress.known_after = None;
         }
@@ -226,14 +234,18 @@ impl Scenario {
         }
     }
 
-    /// Returns whether a member sees all others, and names the right owner of each shard that has moved.
+    /// Returns whether a member sees all others, and names the right owner of each shard that has
+    /// moved.
     fn is_informed(&self, member: &Member, ledger: &Ledger) -> bool {
-        let knows_owner = |shard: &u32| {
+        if member.cluster.members().len() != self.members.len() {
+            return false;
+        }
+
+        ledger.step.moved.iter().all(|shard| {
             let system = &member.systems[(shard / SHARDS_PER_SYSTEM) as usize];
             let owner = system.owner(&Shard(shard % SHARDS_PER_SYSTEM));
             owner.is_some_and(|owner| owner.addr() == ledger.owners[shard].0)
-        };
-        member.cluster.members().len() == self.members.len() && ledger.step.moved.iter().all(knows_owner)
+        })
     }
 
     fn loads(&self) -> BTreeMap<SocketAddr, u64> {
@@ -248,11 +260,9 @@ impl Scenario {
 
     fn rest_report(&mut self, changes: &AccountChanges, elapsed: Duration) -> RestReport {
         let is_member = |account: &Account| account.addr.is_some_and(|addr| self.members.contains_key(&addr));
-        let average =
-            |(cost, count): (Cost, usize)| cost.scaled(1.0 / elapsed.as_secs_f64() / count.max(1) as f64);
-        let voter = average(changes.cost(|account| is_member(account) && account.is_voter));
-        let plain = average(changes.cost(|account| is_member(account) && !account.is_voter));
-        self.cost_at_rest = average(changes.cost(is_member));
+        let voter = changes.average_cost(elapsed, |account| is_member(account) && account.is_voter);
+        let plain = changes.average_cost(elapsed, |account| is_member(account) && !account.is_voter);
+        self.cost_at_rest = changes.average_cost(elapsed, is_member);
 
         let step = &lock(&self.ledger).step;
         RestReport {

@@ -10,8 +10,8 @@
 //! 2. It delays the item's `down` hook until the commands have stopped, so that they never run on
 //!    two servers at once.
 //!
-//! The config key `first` lists prerequisites: commands that start before the item comes up and stop
-//! after it is down. The `flip run` that executes them is the *runner*; see the module [`first`].
+//! The config key `first` lists commands that start before the item comes up and stop after it is
+//! down. The `flip run` that executes them is their runner; see the module [`first`].
 //!
 //! The daemon cannot see the processes, so it goes by their connections:
 //!
@@ -35,8 +35,9 @@ use flip_core::internal::limits::MAX_LEASE_TTL;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use self::first::FirstState;
 pub use self::first::PrerequisiteProgress;
-use self::first::PrerequisiteState;
+use self::tokens::InitialToken;
 use crate::linux::clock;
 use flip_runtime::os::lock;
 
@@ -61,8 +62,8 @@ pub struct CommandRegistration {
 enum CommandKind {
     /// Runs a command of the user, and stops before the `down` hook.
     Ordinary,
-    /// Runs the prerequisites under `first`, and stops after the `down` hook.
-    Runner,
+    /// Runs the commands of `first`, and stops after the `down` hook.
+    FirstRunner,
 }
 
 /// The commands of all items. Clones share the same state.
@@ -79,12 +80,13 @@ struct CommandTable {
     items: BTreeMap<ItemId, Vec<RegisteredCommand>>,
     /// Commands that disconnected without reporting their exit may run until these times.
     disconnected_until: BTreeMap<(ItemId, CommandKind), Time>,
-    /// The state of the prerequisites, for each item that has `first`.
-    first: BTreeMap<ItemId, PrerequisiteState>,
-    /// The commands that have failed right after their start, with the reason, until the node has them.
+    /// The state of each item that has `first`.
+    first: BTreeMap<ItemId, FirstState>,
+    /// The commands that have failed right after their start, with the reason, until the node has
+    /// them.
     failures: Vec<(ItemId, String)>,
-    /// By item of the config: the node's first fencing token, and the one that was issued for it.
-    tokens: BTreeMap<ItemId, (u64, u64)>,
+    /// The fencing token of this daemon's first lease, for each item of the config.
+    tokens: BTreeMap<ItemId, InitialToken>,
 }
 
 /// One connected `flip run`.
@@ -101,21 +103,29 @@ struct RegisteredCommand {
     lease_end: Option<Time>,
     /// The length of that lease.
     lease: Duration,
-    /// The last progress report of a runner; `None` for an ordinary command.
+    /// The last progress report of a runner of `first`; `None` for an ordinary command.
     first_progress: Option<PrerequisiteProgress>,
     /// The node's fencing token for the item.
     token: Option<u64>,
     /// Sends the status and that token to the command's [`CommandHandle`].
-    status_sender: watch::Sender<(LeaseStatus, Option<u64>)>,
+    status_sender: watch::Sender<CommandStatus>,
+}
+
+/// The permission that a command was sent last.
+#[derive(Clone, Copy, Debug)]
+struct CommandStatus {
+    lease: LeaseStatus,
+    /// The node's fencing token, while the command may run.
+    token: Option<u64>,
 }
 
 impl RegisteredCommand {
     const fn kind(&self) -> CommandKind {
-        if self.first_progress.is_some() { CommandKind::Runner } else { CommandKind::Ordinary }
+        if self.first_progress.is_some() { CommandKind::FirstRunner } else { CommandKind::Ordinary }
     }
 
     /// Derives the command's status from the status of its item, and sends it. `first_started` is
-    /// true while the item's prerequisites should run.
+    /// true while the item's commands of `first` should run.
     fn update_status(&mut self, item_status: LeaseStatus, first_started: bool, now: Time) {
         let in_grace_period = self.leaving_since.is_some_and(|since| now < since + self.grace);
         let status = match self.effective_status(item_status, first_started) {
@@ -129,18 +139,24 @@ impl RegisteredCommand {
             LeaseStatus::Coming(_) => LeaseStatus::Away,
             status => status,
         };
+
         if matches!(status, LeaseStatus::Here(_)) {
             self.leaving_since = None;
         }
-        // Remember the lease: the command may run until its end, even if the connection breaks.
+
+        let mut token = None;
         if let LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline) = status {
-            (self.may_run, self.lease_end, self.lease) = (true, deadline.until, deadline.lease);
+            // Remember the lease: the command may run until its end, even if the connection breaks.
+            self.may_run = true;
+            self.lease_end = deadline.until;
+            self.lease = deadline.lease;
+            token = self.token;
         }
-        let token = self.token.filter(|_| matches!(status, LeaseStatus::Here(_) | LeaseStatus::Leaving(_)));
+
         self.status_sender.send_if_modified(|sent| {
-            let is_significant = is_significant_change(sent.0, status) || sent.1 != token;
+            let is_significant = is_significant_change(sent.lease, status) || sent.token != token;
             if is_significant {
-                *sent = (status, token);
+                *sent = CommandStatus { lease: status, token };
             }
             is_significant
         });
@@ -168,22 +184,25 @@ impl CommandRegistry {
 
     /// Adds a command. The returned handle reports whether it may run.
     pub(crate) fn register(&self, item: ItemId, registration: CommandRegistration) -> CommandHandle {
-        let (status_sender, status) = watch::channel((LeaseStatus::Away, None));
+        let (status_sender, status) = watch::channel(CommandStatus { lease: LeaseStatus::Away, token: None });
         let mut table = self.lock();
         table.last_id += 1;
         let id = table.last_id;
+
         table.items.entry(item).or_default().push(RegisteredCommand {
             id,
             grace: registration.grace.min(MAX_GRACE_PERIOD),
             leaving_since: None,
             may_run: registration.runs,
-            // The client reports this time. It is capped, so that a wrong one cannot pin the item here.
+            // The client reports this time. It is capped, so that a wrong one cannot pin the item
+            // here.
             lease_end: registration.until.map(|until| until.min(clock::now() + MAX_LEASE_TTL)),
             lease: Duration::ZERO,
             first_progress: registration.first,
             token: None,
             status_sender,
         });
+
         CommandHandle { commands: self.clone(), item, id, status, token: None }
     }
 
@@ -193,6 +212,7 @@ impl CommandRegistry {
         let CommandTable { items, first, .. } = &mut *self.lock();
         let now = clock::now();
         let mut leased = false;
+
         for (item, commands) in items {
             let (status, token) = status_of(*item);
             let first_started = first.get(item).is_some_and(|first| first.is_started);
@@ -202,6 +222,7 @@ impl CommandRegistry {
                 command.update_status(status, first_started, now);
             }
         }
+
         leased
     }
 
@@ -213,9 +234,14 @@ impl CommandRegistry {
     /// Returns how many commands of each item run.
     pub(crate) fn running_counts(&self) -> BTreeMap<ItemId, usize> {
         let table = self.lock();
-        let count = |all: &[RegisteredCommand]| all.iter().filter(|command| command.may_run).count();
-        let items = table.items.iter().map(|(item, commands)| (*item, count(commands)));
-        items.filter(|(_, count)| *count > 0).collect()
+        let mut counts = BTreeMap::new();
+        for (item, commands) in &table.items {
+            let count = commands.iter().filter(|command| command.may_run).count();
+            if count > 0 {
+                counts.insert(*item, count);
+            }
+        }
+        counts
     }
 
     /// Starts the grace period of an item's commands, because the item leaves this server. The
@@ -228,6 +254,7 @@ impl CommandRegistry {
             command.leaving_since.get_or_insert(now);
         }
         drop(table);
+
         self.wait_until_stopped(item, CommandKind::Ordinary)
     }
 
@@ -241,6 +268,7 @@ impl CommandRegistry {
                 if remaining.is_zero() {
                     return;
                 }
+
                 let _ = timeout(remaining, changes.changed()).await;
             }
         }
@@ -272,13 +300,16 @@ impl CommandRegistry {
         if commands.is_empty() {
             table.items.remove(&item);
         }
+
         table.record_runner_exit(item, &command);
+
         let now = clock::now();
         table.disconnected_until.retain(|_, until| *until > now);
         if may_still_run && let Some(until) = command.lease_end {
             let last = table.disconnected_until.entry((item, command.kind())).or_insert(until);
             *last = until.max(*last);
         }
+
         self.changed.send_replace(());
     }
 }
@@ -290,7 +321,7 @@ pub struct CommandHandle {
     commands: CommandRegistry,
     item: ItemId,
     id: u64,
-    status: watch::Receiver<(LeaseStatus, Option<u64>)>,
+    status: watch::Receiver<CommandStatus>,
     /// The node's token that came with the last status.
     token: Option<u64>,
 }
@@ -298,9 +329,9 @@ pub struct CommandHandle {
 impl CommandHandle {
     /// Returns what the command may do now.
     pub fn now(&mut self) -> LeaseStatus {
-        let (status, token) = *self.status.borrow_and_update();
-        self.token = token;
-        status
+        let status = *self.status.borrow_and_update();
+        self.token = status.token;
+        status.lease
     }
 
     /// Waits until the command's status changes; `None` if the node has ended. Cancel safe.

@@ -12,7 +12,6 @@
 
 use std::fs::{self, File};
 use std::io;
-
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 
@@ -52,9 +51,9 @@ impl BpfAttr {
     /// Stores a 64-bit pointer in the words `at` and `at + 1`.
     fn with_pointer<T: ?Sized>(mut self, at: usize, to: *const T) -> Self {
         let address = to.cast::<u8>() as u64;
-        let halves = if cfg!(target_endian = "little") { [0, 32] } else { [32, 0] };
-        self.0[at] = (address >> halves[0]) as u32;
-        self.0[at + 1] = (address >> halves[1]) as u32;
+        let [first_shift, second_shift] = if cfg!(target_endian = "little") { [0, 32] } else { [32, 0] };
+        self.0[at] = (address >> first_shift) as u32;
+        self.0[at + 1] = (address >> second_shift) as u32;
         self
     }
 
@@ -109,6 +108,21 @@ fn program(map: RawFd) -> [BpfInstruction; 9] {
     ]
 }
 
+/// Loads [`program`] into the kernel.
+fn load_program(map: &OwnedFd) -> io::Result<OwnedFd> {
+    let code = program(map.as_raw_fd());
+    let mut load = BpfAttr::new(&[BPF_PROG_TYPE_CGROUP_SKB, code.len() as u32]);
+
+    // `insns` and `license`, then `prog_name` at word 12 and `expected_attach_type` at word 17.
+    load = load.with_pointer(2, code.as_ptr()).with_pointer(4, c"Apache-2.0".as_ptr());
+    for (word, bytes) in load.0[12..].iter_mut().zip(PROGRAM_NAME.chunks(4)) {
+        *word = u32::from_ne_bytes(bytes.try_into().map_err(io::Error::other)?);
+    }
+    load.0[17] = BPF_CGROUP_INET_EGRESS;
+
+    load.syscall_fd(BPF_PROG_LOAD)
+}
+
 /// The deadline for a command's outgoing traffic. It stays in effect when this is dropped, until
 /// the cgroup is removed.
 #[derive(Debug)]
@@ -127,19 +141,14 @@ impl EgressFence {
     pub fn new() -> io::Result<Option<Self>> {
         let Some(cgroup) = exclusive_cgroup()? else { return Ok(None) };
         let cgroup = File::open(cgroup)?;
+
         // An array with one 64-bit value: key size, value size, entries.
         let map = BpfAttr::new(&[BPF_MAP_TYPE_ARRAY, 4, 8, 1]).syscall_fd(BPF_MAP_CREATE)?;
-        let code = program(map.as_raw_fd());
-        let mut load = BpfAttr::new(&[BPF_PROG_TYPE_CGROUP_SKB, code.len() as u32]);
-        // `insns` and `license`, then `prog_name` at word 12 and `expected_attach_type` at word 17.
-        load = load.with_pointer(2, code.as_ptr()).with_pointer(4, c"Apache-2.0".as_ptr());
-        for (word, bytes) in load.0[12..].iter_mut().zip(PROGRAM_NAME.chunks(4)) {
-            *word = u32::from_ne_bytes(bytes.try_into().map_err(io::Error::other)?);
-        }
-        load.0[17] = BPF_CGROUP_INET_EGRESS;
-        let program = load.syscall_fd(BPF_PROG_LOAD)?;
+        let program = load_program(&map)?;
         let fence = Self { cgroup, map, program };
         fence.set(None)?;
+
+        // The stale programs are listed before this one is attached, because it has the same name.
         let stale = fence.stale_programs()?;
         fence.attach_attr(&fence.program, BPF_F_ALLOW_MULTI).syscall(BPF_PROG_ATTACH)?;
         for program in stale {
@@ -153,7 +162,8 @@ impl EgressFence {
     /// # Errors
     /// Those of bpf(2).
     pub fn set(&self, until: Option<Time>) -> io::Result<()> {
-        let (key, value) = (0_u32, until.map_or(u64::MAX, Time::as_nanos));
+        let key = 0_u32;
+        let value = until.map_or(u64::MAX, Time::as_nanos);
         let mut update = BpfAttr::new(&[self.map.as_raw_fd() as u32]);
         update = update.with_pointer(2, &raw const key).with_pointer(4, &raw const value);
         update.syscall(BPF_MAP_UPDATE_ELEM).map(drop)
@@ -179,6 +189,7 @@ impl EgressFence {
         // `prog_ids` is at word 4, and the kernel updates `prog_cnt` at word 6.
         query = query.with_pointer(4, ids.as_mut_ptr());
         query.syscall(BPF_PROG_QUERY)?;
+
         let mut stale = Vec::new();
         for id in ids.into_iter().take(query.0[6] as usize) {
             let program = BpfAttr::new(&[id]).syscall_fd(BPF_PROG_GET_FD_BY_ID)?;
@@ -186,6 +197,7 @@ impl EgressFence {
             let mut attr = BpfAttr::new(&[program.as_raw_fd() as u32, info.len() as u32]);
             attr = attr.with_pointer(2, info.as_mut_ptr());
             attr.syscall(BPF_OBJ_GET_INFO_BY_FD)?;
+
             // `name` in `struct bpf_prog_info`.
             if info[64..].starts_with(PROGRAM_NAME) {
                 stale.push(program);
@@ -200,8 +212,10 @@ fn exclusive_cgroup() -> io::Result<Option<PathBuf>> {
     let groups = fs::read_to_string("/proc/self/cgroup")?;
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     let Some(folder) = cgroup_dir(&groups, &mounts) else { return Ok(None) };
+
     let processes = fs::read_to_string(folder.join("cgroup.procs"))?;
-    Ok((processes.trim_end() == std::process::id().to_string()).then_some(folder))
+    let is_alone = processes.trim_end() == std::process::id().to_string();
+    Ok(is_alone.then_some(folder))
 }
 
 /// Returns the folder of a cgroup of version 2; none for the root.
@@ -210,7 +224,8 @@ fn cgroup_dir(groups: &str, mounts: &str) -> Option<PathBuf> {
     mounts.lines().find_map(|line| {
         let (place, kind) = line.split_once(" - ")?;
         let mut fields = place.split(' ').skip(3);
-        let (root, mount) = (fields.next()?, fields.next()?);
+        let root = fields.next()?;
+        let mount = fields.next()?;
         let below = Path::new(path).strip_prefix(root).ok()?;
         kind.starts_with("cgroup2 ").then(|| Path::new(mount).join(below))
     })

@@ -1,6 +1,6 @@
-//! Runs an item's prerequisites inside `flip run`. The config key `first` lists them as pairs of
-//! shell commands, such as mounting and unmounting a disk. Each `start` runs in order before the
-//! item comes up, and each `stop` in reverse order after it is down.
+//! Runs the commands of `first` inside `flip run`. That config key lists pairs of shell commands,
+//! such as mounting and unmounting a disk. Each `start` runs in order before the item comes up, and
+//! each `stop` in reverse order after it is down.
 //!
 //! ```text
 //!  starts ──all have succeeded──► ready ──SIGTERM──► stops ──► exits with 0
@@ -21,13 +21,17 @@ use std::time::Duration;
 use flip_core::config::StartStopCommands;
 use serde::{Deserialize, Serialize};
 
-use super::supervisor::{CommandExit, ReceivedSignal, SIGTERM, ShellProcess, SignalFd, print_error, wait};
+use super::supervisor::{
+    CommandExit, EXIT_SETUP_FAILED, ReceivedSignal, SIGTERM, ShellProcess, SignalFd, print_error, wait,
+};
 use crate::linux::clock;
 
 pub use crate::aliases::run_first::*;
 
 /// The pause before a `stop` that has failed runs again.
 pub const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The time limit of a wait that is in practice ended by a signal.
+const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// The commands that have started and not stopped yet, in a file that outlives `flip run`.
@@ -77,6 +81,7 @@ impl UndoLog {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(log),
             text => text?,
         };
+
         // A truncated file was left by a crash of the machine, so it is from an earlier boot.
         if let Ok(started) = serde_json::from_slice::<UndoLogContent>(&text)
             && started.boot == log.content.boot
@@ -93,6 +98,7 @@ impl UndoLog {
                 _ => Ok(()),
             };
         }
+
         let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&self.path)?;
         Ok(serde_json::to_writer(file, &self.content)?)
     }
@@ -112,7 +118,7 @@ impl UndoLog {
         self.content.first.pop();
         self.content.half = false;
         // If the write fails, the stale file only means that this `stop` runs once more.
-        drop(self.write());
+        let _ = self.write();
     }
 
     /// Runs each `stop` that is left, in reverse, each with this time limit, until one fails.
@@ -120,7 +126,7 @@ impl UndoLog {
     /// # Errors
     /// Those of signalfd(2).
     pub fn undo(&mut self, limit: Duration) -> io::Result<UndoOutcome> {
-        let mut runner = PrerequisiteRunner { signals: SignalFd::open()?, got_sigterm: false };
+        let mut runner = FirstRunner { signals: SignalFd::open()?, got_sigterm: false };
         while let Some(command) = self.content.first.last() {
             if let Some(why) = runner.try_to_stop(command, limit) {
                 print_error(&why);
@@ -128,64 +134,90 @@ impl UndoLog {
                     return Ok(if runner.got_sigterm { UndoOutcome::Told } else { UndoOutcome::Fails(why) });
                 }
             }
+
             self.record_stopped();
             if runner.got_sigterm {
                 return Ok(UndoOutcome::Told);
             }
         }
+
         self.write()?;
         Ok(UndoOutcome::All)
     }
 }
 
 /// Runs the commands until SIGTERM comes or one fails. Returns the exit code.
-pub(super) fn run_prerequisites(commands: &[StartStopCommands], report: &File, path: &Path) -> i32 {
+pub(super) fn run_first(commands: &[StartStopCommands], report: &File, path: &Path) -> i32 {
     let opened = SignalFd::open().and_then(|signals| Ok((signals, UndoLog::new(path)?)));
     let (signals, mut log) = match opened {
         Ok(opened) => opened,
         Err(error) => {
             print_error(&format!("cannot run the commands listed in `first`: {error}"));
-            return 125;
+            return EXIT_SETUP_FAILED;
         }
     };
-    let mut runner = PrerequisiteRunner { signals, got_sigterm: false };
+    let mut runner = FirstRunner { signals, got_sigterm: false };
+
     for command in commands {
-        let start = &command.start;
-        report_progress(report, &format!("starts {start}"));
-        let result = log.record_starting(command).and_then(|()| runner.run(start, None));
-        let failed = match result {
-            Ok(Some(CommandExit::Code(0))) => match log.record_started() {
-                Ok(()) => continue,
-                Err(error) => Some(format!("cannot write {}: {error}", path.display())),
-            },
-            Ok(Some(exit)) => Some(format!("`{start}` {exit}")),
-            Ok(None) => None,
-            Err(error) => Some(format!("cannot run `{start}`: {error}")),
-        };
-        if let Some(why) = &failed {
-            print_error(why);
+        report_progress(report, &format!("starts {}", command.start));
+        match runner.start(command, &mut log) {
+            StartOutcome::Started => {}
+            StartOutcome::Interrupted => {
+                runner.stop_all(&mut log, report);
+                return 0;
+            }
+            StartOutcome::Failed(why) => {
+                print_error(&why);
+                runner.stop_all(&mut log, report);
+                report_progress(report, &format!("failed {why}"));
+                return 1;
+            }
         }
-        runner.stop_all(&mut log, report);
-        if let Some(why) = &failed {
-            report_progress(report, &format!("failed {why}"));
-        }
-        return i32::from(failed.is_some());
     }
+
     report_progress(report, "ready");
     while !runner.poll_sigterm() {
         // After an error, the loop simply polls again.
-        drop(wait(&runner.signals, None, Duration::from_secs(3600)));
+        let _ = wait(&runner.signals, None, LONG_TIMEOUT);
     }
+
     runner.stop_all(&mut log, report);
     0
 }
 
-struct PrerequisiteRunner {
+/// The result of one `start`.
+enum StartOutcome {
+    Started,
+    /// It was killed, because SIGTERM came.
+    Interrupted,
+    Failed(String),
+}
+
+/// Runs the shell commands one at a time, and watches for SIGTERM meanwhile.
+struct FirstRunner {
     signals: SignalFd,
     got_sigterm: bool,
 }
 
-impl PrerequisiteRunner {
+impl FirstRunner {
+    /// Runs a `start`. It is in the log before it begins, so that its `stop` runs even if this
+    /// process is killed meanwhile.
+    fn start(&mut self, command: &StartStopCommands, log: &mut UndoLog) -> StartOutcome {
+        let start = &command.start;
+        match log.record_starting(command).and_then(|()| self.run(start, None)) {
+            Ok(Some(CommandExit::Code(0))) => {}
+            Ok(Some(exit)) => return StartOutcome::Failed(format!("`{start}` {exit}")),
+            Ok(None) => return StartOutcome::Interrupted,
+            Err(error) => return StartOutcome::Failed(format!("cannot run `{start}`: {error}")),
+        }
+
+        match log.record_started() {
+            Ok(()) => StartOutcome::Started,
+            Err(error) => StartOutcome::Failed(format!("cannot write {}: {error}", log.path.display())),
+        }
+    }
+
+    /// Reads the pending signals, and returns whether SIGTERM has come at any time.
     fn poll_sigterm(&mut self) -> bool {
         while let Some(signal) = self.signals.next() {
             self.got_sigterm |= signal == ReceivedSignal::ForCommand(SIGTERM);
@@ -203,8 +235,8 @@ impl PrerequisiteRunner {
             if let Some(exit) = shell.try_wait()? {
                 return Ok(Some(exit));
             }
-            let remaining =
-                deadline.map_or(Duration::from_secs(3600), |deadline| deadline.since(clock::now()));
+
+            let remaining = deadline.map_or(LONG_TIMEOUT, |deadline| deadline.since(clock::now()));
             if is_interrupted || remaining.is_zero() {
                 shell.kill();
                 while shell.try_wait()?.is_none() {
@@ -222,7 +254,7 @@ impl PrerequisiteRunner {
     fn stop_all(&mut self, log: &mut UndoLog, report: &File) {
         let mut is_stuck = false;
         while let Some(command) = log.content.first.last() {
-            if let Some(why) = self.try_to_stop(command, Duration::from_secs(3600)) {
+            if let Some(why) = self.try_to_stop(command, LONG_TIMEOUT) {
                 print_error(&why);
                 if !log.content.half {
                     report_progress(report, &format!("stuck {why}"));
@@ -233,6 +265,7 @@ impl PrerequisiteRunner {
             }
             log.record_stopped();
         }
+
         if is_stuck {
             report_progress(report, "clean");
         }

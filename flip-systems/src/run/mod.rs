@@ -39,7 +39,11 @@ impl RunSystem {
         let here = Arc::clone(&self.here);
         Box::pin(async move {
             let mut here = lock(&here);
-            let _ = if present { here.insert(item) } else { here.remove(&item) };
+            if present {
+                here.insert(item);
+            } else {
+                here.remove(&item);
+            }
             Ok(())
         })
     }

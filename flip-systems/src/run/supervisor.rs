@@ -53,6 +53,8 @@ const FORWARDED_SIGNALS: [libc::c_int; 8] = [
 ];
 /// One above the real-time priority of the daemon, which may be the process that hangs.
 const REALTIME_PRIORITY: i32 = 2;
+/// The exit code of `env` for a failure of its own, before the program is run.
+pub(super) const EXIT_SETUP_FAILED: i32 = 125;
 /// The exit codes of `env` and shells for programs that cannot be run, and that do not exist.
 const EXIT_CANNOT_RUN: i32 = 126;
 const EXIT_NOT_FOUND: i32 = 127;
@@ -105,6 +107,7 @@ pub fn detect_containment() -> io::Result<Containment> {
         let result = unsafe { libc::unshare(libc::CLONE_NEWPID | libc::CLONE_NEWNS) };
         if result == 0 { 0 } else { io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO) }
     })?;
+
     match wait_for_child(child, 0)? {
         Some((_, 0)) => Ok(Containment::Namespace),
         Some((_, status)) => Err(io::Error::from_raw_os_error(libc::WEXITSTATUS(status))),
@@ -136,6 +139,7 @@ impl KillTimer {
         let mut event: libc::sigevent = unsafe { zeroed() };
         event.sigev_notify = libc::SIGEV_SIGNAL;
         event.sigev_signo = libc::SIGKILL;
+
         let mut timer: libc::timer_t = null_mut();
         // SAFETY: both pointers are to live locals.
         check(unsafe { libc::timer_create(libc::CLOCK_BOOTTIME, &raw mut event, &raw mut timer) })?;
@@ -155,6 +159,7 @@ impl KillTimer {
             spec.it_value.tv_sec = (nanos / 1_000_000_000) as libc::time_t;
             spec.it_value.tv_nsec = (nanos % 1_000_000_000) as _;
         }
+
         // SAFETY: the timer exists as long as this process, and the pointer is to a live local.
         check(unsafe { libc::timer_settime(self.0, libc::TIMER_ABSTIME, &raw const spec, null_mut()) })
     }
@@ -201,6 +206,7 @@ impl SignalFd {
         if usize::try_from(read) != Ok(size) {
             return None;
         }
+
         Some(match info.ssi_signo as i32 {
             libc::SIGCHLD => ReceivedSignal::Child,
             signal if info.ssi_code == libc::SI_KERNEL => ReceivedSignal::ToAll(signal),
@@ -232,10 +238,11 @@ pub fn wait_for_any(
     files: [Option<BorrowedFd<'_>>; 2],
     limit: Duration,
 ) -> io::Result<()> {
-    let entry = |fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
+    let [one, other] = files.map(|file| file.map(|file| file.as_raw_fd()));
     // poll(2) ignores negative descriptors.
-    let [one, other] = files.map(|file| entry(file.map_or(-1, |file| file.as_raw_fd())));
-    let mut files = [entry(signals.0.as_raw_fd()), one, other];
+    let descriptors = [signals.0.as_raw_fd(), one.unwrap_or(-1), other.unwrap_or(-1)];
+    let mut files = descriptors.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 });
+
     // Rounded up, so that the time has passed afterwards.
     let millis = i32::try_from(limit.as_micros().div_ceil(1000)).unwrap_or(i32::MAX);
     // SAFETY: the pointer is to as many entries as named.
@@ -306,29 +313,22 @@ impl ProcessTree {
         undo_log: &Path,
         containment: Containment,
     ) -> io::Result<Self> {
-        Self::spawn(&|| first::run_prerequisites(commands, report, undo_log), containment)
+        Self::spawn(&|| first::run_first(commands, report, undo_log), containment)
     }
 
     fn spawn(work: &dyn Fn() -> i32, containment: Containment) -> io::Result<Self> {
         // Without real-time priority, a busy machine may kill the command some milliseconds later.
-        drop(set_round_robin(REALTIME_PRIORITY));
+        let _ = set_round_robin(REALTIME_PRIORITY);
+
         let (child, init_socket) = match containment {
             Containment::Container => (fork_and_run(work)?, None),
             Containment::Unit | Containment::Group => (fork_dependent(containment, work)?, None),
             Containment::Namespace => {
-                let (own, theirs) = UnixStream::pair()?;
-                let pid = unused_pid()?;
-                // SAFETY: takes no pointer. Only children are affected.
-                check(unsafe { libc::unshare(libc::CLONE_NEWPID) })?;
-                let child = fork()?;
-                if child == 0 {
-                    drop(own);
-                    run_init(work, theirs, pid);
-                }
-                drop(theirs);
-                (child, Some(own))
+                let (init, socket) = fork_init(work)?;
+                (init, Some(socket))
             }
         };
+
         // After this handshake, init is certain to die with this process.
         let mut handshake = [0];
         if let Some(mut socket) = init_socket.as_ref()
@@ -375,6 +375,7 @@ impl ProcessTree {
                 if wait_for_child(self.child, libc::WNOHANG)?.is_none() {
                     return Ok(None);
                 }
+
                 let mut status = [0; 4];
                 let socket = self.init_socket.take();
                 let has_status = socket.is_some_and(|mut socket| socket.read_exact(&mut status).is_ok());
@@ -398,8 +399,26 @@ impl ProcessTree {
                 }
             },
         }
+
         Ok(Some(self.status.map_or(CommandExit::Signal(libc::SIGKILL), CommandExit::from_wait_status)))
     }
+}
+
+/// Starts the init process of a new PID namespace. Returns its PID, and a socket to it.
+fn fork_init(work: &dyn Fn() -> i32) -> io::Result<(libc::pid_t, UnixStream)> {
+    let (own, theirs) = UnixStream::pair()?;
+    let command_pid = unused_pid()?;
+
+    // SAFETY: takes no pointer. Only children are affected.
+    check(unsafe { libc::unshare(libc::CLONE_NEWPID) })?;
+    let init = fork()?;
+    if init == 0 {
+        drop(own);
+        run_init(work, theirs, command_pid);
+    }
+
+    drop(theirs);
+    Ok((init, own))
 }
 
 /// The init process of the namespace: starts the command, forwards signals, and exits with it.
@@ -409,15 +428,23 @@ fn run_init(work: &dyn Fn() -> i32, mut parent: UnixStream, pid: libc::pid_t) ->
     if !dies_with_parent || parent.write_all(&[0]).and_then(|()| parent.read_exact(&mut [0])).is_err() {
         exit(1);
     }
-    drop(set_round_robin(REALTIME_PRIORITY));
+
+    let _ = set_round_robin(REALTIME_PRIORITY);
     if let Err(error) = mount_proc() {
-        fail_init(&format!("cannot mount /proc for the command: {error}"), 125, &mut parent);
+        fail_init(&format!("cannot mount /proc for the command: {error}"), EXIT_SETUP_FAILED, &mut parent);
     }
+
     let command = match fork_with_pid(pid).or_else(|_| fork()) {
         Ok(0) => exit(work()),
         Ok(command) => command,
-        Err(error) => fail_init(&format!("cannot start a process: {error}"), 125, &mut parent),
+        Err(error) => fail_init(&format!("cannot start a process: {error}"), EXIT_SETUP_FAILED, &mut parent),
     };
+
+    supervise_command(command, &mut parent)
+}
+
+/// The loop of init: reaps orphans, forwards signals, and reports the command's wait status.
+fn supervise_command(command: libc::pid_t, parent: &mut UnixStream) -> ! {
     let set = signal_set();
     loop {
         // SAFETY: all-zero bytes are a valid `siginfo_t`, and both pointers are to live locals.
@@ -425,11 +452,12 @@ fn run_init(work: &dyn Fn() -> i32, mut parent: UnixStream, pid: libc::pid_t) ->
             let mut info: libc::siginfo_t = zeroed();
             (libc::sigwaitinfo(&raw const set, &raw mut info), info.si_code)
         };
+
         if signal == libc::SIGCHLD {
             while let Ok(Some((child, status))) = wait_for_child(ANY_CHILD, libc::WNOHANG) {
                 if child == command {
                     // The parent may be gone, and then this process is too.
-                    drop(parent.write_all(&status.to_ne_bytes()));
+                    let _ = parent.write_all(&status.to_ne_bytes());
                     exit(0);
                 }
             }
@@ -450,7 +478,8 @@ fn run_init(work: &dyn Fn() -> i32, mut parent: UnixStream, pid: libc::pid_t) ->
 /// Reports why a command did not start, in place of its own exit code.
 fn fail_init(why: &str, code: i32, parent: &mut UnixStream) -> ! {
     print_error(why);
-    drop(parent.write_all(&(code << 8).to_ne_bytes()));
+    // A wait status has the exit code in its second byte.
+    let _ = parent.write_all(&(code << 8).to_ne_bytes());
     exit(0);
 }
 
@@ -495,19 +524,24 @@ fn exec_command(spec: &CommandSpec) -> ! {
     let [program, args @ ..] = spec.command.as_slice() else { exit(EXIT_NOT_FOUND) };
     let mut command = Command::new(program);
     command.args(args).env_remove(TOKEN_VARIABLE);
-    command.envs(TOKEN.get().map(|token| (TOKEN_VARIABLE, token.to_string())));
+    if let Some(token) = TOKEN.get() {
+        command.env(TOKEN_VARIABLE, token.to_string());
+    }
     for name in PID_VARIABLES {
         if std::env::var_os(name).is_some() {
             command.env(name, std::process::id().to_string());
         }
     }
+
     if let Some(user) = &spec.user {
         if let Err(error) = privileges::become_user(user) {
             print_error(&format!("cannot switch to user {}: {error}", user.name));
-            exit(125);
+            exit(EXIT_SETUP_FAILED);
         }
         command.envs(privileges::environment(user));
     }
+
+    // The signal mask survives exec, and `SignalFd` has blocked these.
     let set = signal_set();
     // SAFETY: the set is a live local.
     unsafe { libc::sigprocmask(libc::SIG_UNBLOCK, &raw const set, null_mut()) };
@@ -532,6 +566,7 @@ fn fork_with_pid(pid: libc::pid_t) -> io::Result<libc::pid_t> {
     args.exit_signal = libc::SIGCHLD as u64;
     args.set_tid = pids.as_ptr() as u64;
     args.set_tid_size = pids.len() as u64;
+
     // SAFETY: the pointers are to live locals. This process has one thread, so the child may do
     // what the parent may.
     let child = unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of::<libc::clone_args>()) };
@@ -609,5 +644,5 @@ fn check(result: libc::c_int) -> io::Result<()> {
 
 pub(super) fn print_error(why: &str) {
     // In one piece, because others write there too. A closed standard error is no reason to fail.
-    drop(io::stderr().write_all(format!("flip run: {why}\n").as_bytes()));
+    let _ = io::stderr().write_all(format!("flip run: {why}\n").as_bytes());
 }

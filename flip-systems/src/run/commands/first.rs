@@ -1,6 +1,6 @@
 //! The daemon's side of `first`: commands that start before an address is added, and stop after it
-//! is removed. They are run by the *runner*, a `flip run ITEM` without a command, which waits on
-//! each server and outlives the daemon.
+//! is removed. Their runner is a `flip run ITEM` without a command, which waits on each server and
+//! outlives the daemon.
 //!
 //! | the item | the runner |
 //! | --- | --- |
@@ -22,9 +22,8 @@ use flip_core::config::{Config, StartStopCommands};
 use flip_core::event::Reason;
 use flip_core::hint::shell_quote;
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::lease::{Deadline, LeaseStatus, fenced_lifetime, lifetime};
+use flip_core::internal::lease::{self, Deadline, LeaseStatus};
 use flip_core::{HookAction, HookCall, Lifetime, Time};
-
 use tokio::time::timeout;
 
 use super::{CommandHandle, CommandKind, CommandRegistry, CommandTable, RegisteredCommand};
@@ -35,7 +34,7 @@ const RUNNER_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of an item that has `first`.
 #[derive(Debug, Default)]
-pub(super) struct PrerequisiteState {
+pub(super) struct FirstState {
     item: ItemRef,
     system: String,
     name: String,
@@ -55,9 +54,28 @@ pub(super) struct PrerequisiteState {
     runner_lost: bool,
     /// The problem with the item's network links, as its system reported it.
     link_problem: Option<String>,
-    /// The runner problem that was last reported to the node; `None` if it has to be reported
-    /// again.
-    reported_problem: Option<Option<String>>,
+    /// The missing runner, as it was last reported to the node.
+    reported: ReportedRunner,
+}
+
+/// The last report to the node about the runner of an item.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum ReportedRunner {
+    /// Nothing was reported since the config changed, so the next state is news in any case.
+    #[default]
+    Unreported,
+    NoProblem,
+    /// This server is unfit for the item, with this message.
+    Missing(String),
+}
+
+impl ReportedRunner {
+    fn problem(&self) -> Option<&String> {
+        match self {
+            Self::Missing(why) => Some(why),
+            Self::Unreported | Self::NoProblem => None,
+        }
+    }
 }
 
 /// The progress of a `flip run` with the commands of `first`.
@@ -77,13 +95,24 @@ pub enum PrerequisiteProgress {
     Clean,
 }
 
-impl PrerequisiteState {
-    fn problem(&self, status: LeaseStatus, now: Time) -> Option<String> {
+impl FirstState {
+    /// Returns what the node has to be told about the runner now.
+    fn runner_report(&self, status: LeaseStatus, now: Time) -> ReportedRunner {
         // An item that is already here may have got its `first` by a config change. It stays even
         // without a runner.
         let is_here = matches!(status, LeaseStatus::Here(_) | LeaseStatus::Leaving(_));
-        let lacks_runner = self.runner_lost || self.is_runner_overdue(now) && !is_here;
-        (lacks_runner && !self.is_ineligible).then(|| self.missing_runner_message())
+        let lacks_runner = self.runner_lost || (self.is_runner_overdue(now) && !is_here);
+
+        if lacks_runner && !self.is_ineligible {
+            ReportedRunner::Missing(self.missing_runner_message())
+        } else {
+            ReportedRunner::NoProblem
+        }
+    }
+
+    /// Returns why this server is unfit for the item: its links, or else a missing runner.
+    fn problem(&self) -> Option<String> {
+        self.link_problem.as_ref().or(self.reported.problem()).cloned()
     }
 
     /// Returns whether the runner has been absent for too long.
@@ -93,7 +122,8 @@ impl PrerequisiteState {
 
     fn record_runner_presence(&mut self, has_runner: bool, now: Time) {
         if has_runner {
-            (self.runner_absent_since, self.runner_lost) = (None, false);
+            self.runner_absent_since = None;
+            self.runner_lost = false;
         } else {
             self.runner_absent_since.get_or_insert(now);
         }
@@ -104,8 +134,14 @@ impl PrerequisiteState {
         format!("{why}; see `journalctl -u {}`", runner_unit(&self.name))
     }
 
+    fn start_timeout_message(&self, command: &str, limit: Duration) -> String {
+        let fix = format!("flip system set {} timeout={}", self.system, 5 * limit.as_millis());
+        format!("`{command}` timed out after {limit:?}; to allow more time, run `{fix}`")
+    }
+
     fn missing_runner_message(&self) -> String {
-        let (name, unit) = (shell_quote(&self.name), runner_unit(&self.name));
+        let name = shell_quote(&self.name);
+        let unit = runner_unit(&self.name);
         format!(
             "`flip run {name}` is not running on this server; run systemctl enable --now {unit} to fix this"
         )
@@ -115,18 +151,22 @@ impl PrerequisiteState {
 /// Returns the systemd unit of an item's runner, for a command line. The instance is escaped as
 /// by `systemd-escape`.
 fn runner_unit(item: &str) -> String {
-    let escape = |(at, byte): (usize, u8)| match byte {
-        b'/' => "-".to_owned(),
-        b'.' if at > 0 => ".".to_owned(),
-        b':' | b'_' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => char::from(byte).to_string(),
-        _ => format!("\\x{byte:02x}"),
-    };
-    shell_quote(&format!("flip-run@{}", item.bytes().enumerate().map(escape).collect::<String>()))
+    let mut unit = "flip-run@".to_owned();
+    for (at, byte) in item.bytes().enumerate() {
+        match byte {
+            b'/' => unit.push('-'),
+            b'.' if at > 0 => unit.push('.'),
+            b':' | b'_' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => unit.push(char::from(byte)),
+            _ => unit.push_str(&format!("\\x{byte:02x}")),
+        }
+    }
+    shell_quote(&unit)
 }
 
 impl CommandTable {
     fn first_runners(&self, item: ItemId) -> impl Iterator<Item = &RegisteredCommand> {
-        self.items.get(&item).into_iter().flatten().filter(|command| command.first_progress.is_some())
+        let commands = self.items.get(&item).into_iter().flatten();
+        commands.filter(|command| command.kind() == CommandKind::FirstRunner)
     }
 
     /// Returns the result of the `start` commands, once there is one. On success it has the expiry
@@ -135,7 +175,9 @@ impl CommandTable {
         if let Some(command) = self.first_runners(item).find(|command| command.is_ready_runner()) {
             return Some(Ok(command.lease_end));
         }
-        self.first.get(&item).and_then(|first| first.start_error.clone()).map(Err)
+
+        let error = self.first.get(&item)?.start_error.clone()?;
+        Some(Err(error))
     }
 
     /// Records that a `flip run` has exited.
@@ -147,16 +189,21 @@ impl CommandTable {
 }
 
 impl RegisteredCommand {
-    /// Returns whether this runner has started all prerequisites, and was not asked to stop them.
+    /// Returns whether this runner has started all its commands, and was not asked to stop them.
     fn is_ready_runner(&self) -> bool {
         self.first_progress == Some(PrerequisiteProgress::Ready) && self.leaving_since.is_none()
     }
+
     /// Maps the lease status of the item to that of this command. A runner starts before the item
     /// is here, and stops only after it has left.
     pub(super) fn effective_status(&self, status: LeaseStatus, first_started: bool) -> LeaseStatus {
         use LeaseStatus::{Away, Coming, Here, Leaving, Unknown};
+
+        if self.kind() == CommandKind::Ordinary {
+            return status;
+        }
+
         match status {
-            _ if self.kind() == CommandKind::Ordinary => status,
             Coming(lease) | Here(lease) | Leaving(lease) if self.leaving_since.is_some() => Leaving(lease),
             Coming(lease) if first_started || self.may_run => Here(lease),
             // The address is still here.
@@ -171,21 +218,26 @@ impl CommandRegistry {
     /// Switches to the items of another config.
     pub(crate) fn configure(&self, config: &Config) {
         let mut table = self.lock();
-        let ids = config.systems.iter().flat_map(|system| &system.items).map(|item| item.id);
-        table.tokens = ids.filter_map(|id| Some((id, *table.tokens.get(&id)?))).collect();
+        let items = config.systems.iter().flat_map(|system| &system.items);
+        table.tokens = items.filter_map(|item| Some((item.id, *table.tokens.get(&item.id)?))).collect();
+
         let mut before = std::mem::take(&mut table.first);
         for (system, spec) in config.systems.iter().enumerate() {
             let is_for_others = spec.trial || !config.takes_part(config.me, system);
-            for (item, entry) in spec.items.iter().enumerate().filter(|(_, item)| !item.first.is_empty()) {
-                let mut first = before.remove(&entry.id).unwrap_or_else(|| PrerequisiteState {
+            for (item, entry) in spec.items.iter().enumerate() {
+                if entry.first.is_empty() {
+                    continue;
+                }
+
+                let mut first = before.remove(&entry.id).unwrap_or_else(|| FirstState {
                     system: spec.name.clone(),
                     name: entry.name.clone(),
-                    ..PrerequisiteState::default()
+                    ..FirstState::default()
                 });
                 first.item = ItemRef { system, item };
                 first.commands = Arc::clone(&entry.first);
                 first.is_ineligible = is_for_others || !entry.may_be_on(config.me);
-                first.reported_problem = None;
+                first.reported = ReportedRunner::Unreported;
                 table.first.insert(entry.id, first);
             }
         }
@@ -211,24 +263,41 @@ impl CommandRegistry {
     ) -> impl Future<Output = Result<Lifetime, String>> + Send + use<> {
         let call_lifetime = call.lifetime;
         let is_needed = call.action == HookAction::Alive && self.has_first(item);
-        let ready = is_needed.then(|| self.start_first(item, call.timeout));
+        let ready = if is_needed { Some(self.start_first(item, call.timeout)) } else { None };
+
         async move {
             let Some(ready) = ready else { return Ok(call_lifetime) };
-            let until = ready.await?;
-            let (Some(until), Some(_)) = (until, call_lifetime.latest) else { return Ok(call_lifetime) };
-            let lifetime = if call_lifetime.seconds == 0 { fenced_lifetime } else { lifetime };
-            lifetime(until, clock::now())
-                .ok_or_else(|| "cannot add the address because the lease is about to expire".to_owned())
+            let Some(lease_end) = ready.await? else { return Ok(call_lifetime) };
+            if call_lifetime.latest.is_none() {
+                return Ok(call_lifetime);
+            }
+
+            // The commands took time to start, so the lifetime is computed anew from their lease.
+            let lifetime = if call_lifetime.seconds == 0 {
+                lease::fenced_lifetime(lease_end, clock::now())
+            } else {
+                lease::lifetime(lease_end, clock::now())
+            };
+            lifetime.ok_or_else(|| "cannot add the address because the lease is about to expire".to_owned())
         }
     }
 
     /// Returns the step that stops the `first` commands, if the hook is `down` and needs one.
-    pub(crate) fn stop_after_hook(&self, item: ItemId, call: &HookCall) -> Option<PrerequisiteStop> {
+    pub(crate) fn stop_after_hook(&self, item: ItemId, call: &HookCall) -> Option<FirstStop> {
+        if call.action != HookAction::Down {
+            return None;
+        }
         // Commands may still run although the config no longer has their `first`.
-        let runs = || self.lock().first_runners(item).any(|command| command.may_run);
-        let is_needed = call.action == HookAction::Down && (self.has_first(item) || runs());
+        if !self.has_first(item) && !self.is_first_running(item) {
+            return None;
+        }
+
         let is_immediate = call.reason == Reason::LeaseLost;
-        is_needed.then(|| PrerequisiteStop { commands: self.clone(), item, is_immediate })
+        Some(FirstStop { commands: self.clone(), item, is_immediate })
+    }
+
+    fn is_first_running(&self, item: ItemId) -> bool {
+        self.lock().first_runners(item).any(|runner| runner.may_run)
     }
 
     /// Lets the commands of an item start. The future completes when its address may be added, and
@@ -239,9 +308,12 @@ impl CommandRegistry {
         limit: Duration,
     ) -> impl Future<Output = Result<Option<Time>, String>> + Send + use<> {
         if let Some(first) = self.lock().first.get_mut(&item) {
-            (first.is_started, first.start_error, first.stop_error) = (true, None, None);
+            first.is_started = true;
+            first.start_error = None;
+            first.stop_error = None;
         }
-        let guard = PrerequisiteGuard { commands: self.clone(), item, is_ready: false };
+
+        let guard = FirstStartGuard { commands: self.clone(), item, is_ready: false };
         let mut changes = self.changed.subscribe();
         let deadline = clock::now() + limit;
         async move {
@@ -252,8 +324,9 @@ impl CommandRegistry {
                     guard.is_ready = result.is_ok();
                     return result;
                 }
+
                 let now = clock::now();
-                if let Some(why) = guard.commands.start_error(item, deadline, limit, now) {
+                if let Some(why) = guard.commands.check_start_timeout(item, deadline, limit, now) {
                     return Err(why);
                 }
                 let pause = deadline.since(now).min(RUNNER_RESTART_TIMEOUT / 5);
@@ -262,30 +335,39 @@ impl CommandRegistry {
         }
     }
 
-    /// Returns the error if the deadline has passed or the runner is overdue; `None` to keep
-    /// waiting.
-    fn start_error(&self, item: ItemId, deadline: Time, limit: Duration, now: Time) -> Option<String> {
+    /// Records whether a runner is connected. Returns the error if the deadline has passed or the
+    /// runner is overdue; `None` to keep waiting.
+    fn check_start_timeout(
+        &self,
+        item: ItemId,
+        deadline: Time,
+        limit: Duration,
+        now: Time,
+    ) -> Option<String> {
         let mut table = self.lock();
-        let starting = table.first_runners(item).find_map(|command| match &command.first_progress {
+        let starting = table.first_runners(item).find_map(|runner| match &runner.first_progress {
             Some(PrerequisiteProgress::Starts(command)) => Some(command.clone()),
             _ => None,
         });
         let has_runner = table.first_runners(item).next().is_some();
+
         let first = table.first.get_mut(&item)?;
-        let starting = starting.map(|command| {
-            let fix = format!("flip system set {} timeout={}", first.system, 5 * limit.as_millis());
-            format!("`{command}` timed out after {limit:?}; to allow more time, run `{fix}`")
-        });
         first.record_runner_presence(has_runner, now);
-        (deadline <= now || first.is_runner_overdue(now))
-            .then(|| starting.unwrap_or_else(|| first.missing_runner_message()))
+        if now < deadline && !first.is_runner_overdue(now) {
+            return None;
+        }
+
+        Some(match starting {
+            Some(command) => first.start_timeout_message(&command, limit),
+            None => first.missing_runner_message(),
+        })
     }
 
     /// Stops the commands of an item, because its address has left. The future completes when
     /// nothing of them runs any more.
     fn stop_first(&self, item: ItemId) -> impl Future<Output = ()> + Send + use<> {
         self.request_first_stop(item);
-        self.wait_until_stopped(item, CommandKind::Runner)
+        self.wait_until_stopped(item, CommandKind::FirstRunner)
     }
 
     /// Waits until no failed `stop` is outstanding.
@@ -298,6 +380,7 @@ impl CommandRegistry {
         loop {
             let stuck = self.lock().first.get(&item).and_then(|first| first.stop_error.clone());
             let Some(why) = stuck else { return Ok(()) };
+
             let remaining = deadline.since(clock::now());
             if remaining.is_zero() {
                 return Err(why);
@@ -312,12 +395,14 @@ impl CommandRegistry {
         if let Some(first) = table.first.get_mut(&item) {
             first.is_started = false;
         }
+
         let commands = table.items.get_mut(&item).into_iter().flatten();
-        for command in commands.filter(|command| command.first_progress.is_some() && command.may_run) {
-            command.leaving_since.get_or_insert(now);
-            let RegisteredCommand { lease_end: until, lease, .. } = *command;
+        for runner in commands.filter(|command| command.kind() == CommandKind::FirstRunner && command.may_run)
+        {
+            runner.leaving_since.get_or_insert(now);
+            let deadline = Deadline { until: runner.lease_end, lease: runner.lease };
             // Sent now, because the loop would send it only in its next turn.
-            command.update_status(LeaseStatus::Leaving(Deadline { until, lease }), false, now);
+            runner.update_status(LeaseStatus::Leaving(deadline), false, now);
         }
     }
 
@@ -327,8 +412,7 @@ impl CommandRegistry {
         let mut table = self.lock();
         let Some(first) = table.first.values_mut().find(|first| first.item == at) else { return link };
         first.link_problem = link;
-        let own = first.reported_problem.clone().flatten();
-        first.link_problem.clone().or(own)
+        first.problem()
     }
 
     /// Returns the items for which this server has become fit or unfit, and why.
@@ -340,43 +424,48 @@ impl CommandRegistry {
         if table.first.is_empty() {
             return Vec::new();
         }
+
         let now = clock::now();
         let mut changed = Vec::new();
         let ids: Vec<_> = table.first.keys().copied().collect();
         for id in ids {
             let has_runner = table
                 .first_runners(id)
-                .any(|it| !matches!(it.first_progress, Some(PrerequisiteProgress::Failed(_))));
+                .any(|runner| !matches!(runner.first_progress, Some(PrerequisiteProgress::Failed(_))));
             let Some(first) = table.first.get_mut(&id) else { continue };
             first.record_runner_presence(has_runner, now);
-            let problem = first.problem(status_of(id), now);
-            if first.reported_problem.as_ref() != Some(&problem) {
-                if let Some(why) = &problem {
-                    tracing::warn!(item = first.name, "this server cannot hold the item: {why}");
-                }
-                first.reported_problem = Some(problem.clone());
-                changed.push((first.item, first.link_problem.clone().or(problem)));
+
+            let report = first.runner_report(status_of(id), now);
+            if report == first.reported {
+                continue;
             }
+            if let Some(why) = report.problem() {
+                tracing::warn!(item = first.name, "this server cannot hold the item: {why}");
+            }
+            first.reported = report;
+            changed.push((first.item, first.problem()));
         }
         changed
     }
 }
 
 /// Stops the `first` commands of an item after its address is removed.
-pub(crate) struct PrerequisiteStop {
+pub(crate) struct FirstStop {
     commands: CommandRegistry,
     item: ItemId,
     /// True if the lease is expiring: the commands then stop at the same time as the hook runs.
     is_immediate: bool,
 }
 
-impl PrerequisiteStop {
+impl FirstStop {
     /// Runs the hook that takes the address down, then stops the commands.
     pub(crate) async fn after(self, down: impl Future<Output = Result<(), String>>) -> Result<(), String> {
         let Self { commands, item, is_immediate } = self;
         if is_immediate {
-            return tokio::join!(commands.stop_first(item), down).1;
+            let ((), result) = tokio::join!(commands.stop_first(item), down);
+            return result;
         }
+
         down.await?;
         commands.stop_first(item).await;
         commands.wait_until_clean(item).await
@@ -384,13 +473,13 @@ impl PrerequisiteStop {
 }
 
 /// Stops the commands of an item unless they have become ready.
-struct PrerequisiteGuard {
+struct FirstStartGuard {
     commands: CommandRegistry,
     item: ItemId,
     is_ready: bool,
 }
 
-impl Drop for PrerequisiteGuard {
+impl Drop for FirstStartGuard {
     fn drop(&mut self) {
         if !self.is_ready {
             self.commands.request_first_stop(self.item);
@@ -407,15 +496,18 @@ impl CommandHandle {
         Some(Arc::clone(&table.first.get(&self.item)?.commands))
     }
 
-    /// Records the progress of the commands of `first`. Any other command reports only that it has failed
-    /// right after its start.
+    /// Records the progress of the commands of `first`. Any other command reports only that it has
+    /// failed right after its start.
     pub fn report(&self, progress: PrerequisiteProgress) {
         let mut table = self.commands.lock();
         let runner = table.first_runners(self.item).find(|command| command.id == self.id);
         let Some(was_ready) = runner.map(RegisteredCommand::is_ready_runner) else {
-            let PrerequisiteProgress::Failed(why) = progress else { return };
-            return table.failures.push((self.item, why));
+            if let PrerequisiteProgress::Failed(why) = progress {
+                table.failures.push((self.item, why));
+            }
+            return;
         };
+
         if let Some(first) = table.first.get_mut(&self.item) {
             match &progress {
                 // It was told to stop, and waits for the address to leave.
@@ -426,12 +518,14 @@ impl CommandHandle {
                 _ => {}
             }
         }
+
         let mut commands = table.items.get_mut(&self.item).into_iter().flatten();
         if let Some(command) = commands.find(|command| command.id == self.id)
             && !matches!(progress, PrerequisiteProgress::Stuck(_) | PrerequisiteProgress::Clean)
         {
             command.first_progress = Some(progress);
         }
+
         drop(table);
         self.commands.changed.send_replace(());
     }

@@ -18,16 +18,17 @@ const MAX_BODY_LEN: usize = 1 << 20;
 
 pub(super) async fn probe(check: &HttpCheck) -> Result<(), CheckFault> {
     let stream = tcp::connect(&check.to).await?;
+
     let host = host_header(check);
     let mut headers = check.headers.clone();
     if let Some(file) = check.token_file.clone() {
-        let read =
-            move || std::fs::read_to_string(&file).map_err(|error| format!("cannot read {file}: {error}"));
-        let token = run_blocking(read).await?.map_err(CheckFault::NotAsked)?;
+        let token = read_token(file).await?;
         headers.push(("authorization".to_owned(), format!("Bearer {}", token.trim())));
     }
+
     let mut request = http::build_request(&check.method, &check.path, &host, &headers, Vec::new())?;
     request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static("flip health check"));
+
     let response = match &check.tls {
         None => http::exchange(stream, request).await,
         Some(tls) => {
@@ -41,15 +42,21 @@ pub(super) async fn probe(check: &HttpCheck) -> Result<(), CheckFault> {
         }
     };
     let response = response.map_err(http::describe_error)?;
-    // A refused login says nothing about the service. Without one, 403 may mean that its files are gone.
+
+    // A refused login says nothing about the service. Without one, 403 may mean that its files are
+    // gone.
     let has_login = check.identity.is_some()
         || headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization"));
-    let is_refused = response.status() == 401 || response.status() == 403 && has_login;
-    verify_response(check, response).await.map_err(if is_refused {
-        CheckFault::NotAsked
-    } else {
-        CheckFault::Failed
-    })
+    let is_refused = response.status() == 401 || (response.status() == 403 && has_login);
+    let fault = if is_refused { CheckFault::NotAsked } else { CheckFault::Failed };
+    verify_response(check, response).await.map_err(fault)
+}
+
+async fn read_token(file: String) -> Result<String, CheckFault> {
+    let token = run_blocking(move || {
+        std::fs::read_to_string(&file).map_err(|error| format!("cannot read {file}: {error}"))
+    });
+    token.await?.map_err(CheckFault::NotAsked)
 }
 
 fn tls_config(tls: &CheckTls) -> Result<ClientConfig, String> {
@@ -70,29 +77,37 @@ fn host_header(check: &HttpCheck) -> String {
     if *port == default_port { host } else { format!("{host}:{port}") }
 }
 
+fn describe_status_range((from, to): &(u16, u16)) -> String {
+    if from == to { from.to_string() } else { format!("{from} to {to}") }
+}
+
+/// Returns the start of a body, for a message.
+fn body_start(body: &[u8]) -> String {
+    let start: String = String::from_utf8_lossy(body).chars().take(60).collect();
+    one_line(&start)
+}
+
 async fn verify_response(check: &HttpCheck, response: Response<ResponseBody>) -> Result<(), String> {
     let code = response.status().as_u16();
     if !check.status.iter().any(|(from, to)| (*from..=*to).contains(&code)) {
-        let range = |(from, to): &(u16, u16)| {
-            if from == to { from.to_string() } else { format!("{from} to {to}") }
-        };
-        let expected: Vec<_> = check.status.iter().map(range).collect();
+        let expected: Vec<_> = check.status.iter().map(describe_status_range).collect();
         return Err(format!("HTTP status {code}, expected {}", expected.join(" or ")));
     }
+
     if check.body_equals.is_none() && check.body_contains.is_none() {
         return Ok(());
     }
+
     let body = http::read_body(response.into_body(), MAX_BODY_LEN, None).await.map_err(String::from)?;
-    let body_start = || one_line(&String::from_utf8_lossy(&body).chars().take(60).collect::<String>());
     if let Some(expected) = &check.body_equals
         && body != expected.as_bytes()
     {
-        return Err(format!("unexpected response body, starting with \"{}\"", body_start()));
+        return Err(format!("unexpected response body, starting with \"{}\"", body_start(&body)));
     }
     if let Some(part) = &check.body_contains
         && !body.windows(part.len()).any(|window| window == part.as_bytes())
     {
-        let start = body_start();
+        let start = body_start(&body);
         return Err(format!("the response body does not contain \"{part}\"; it starts with \"{start}\""));
     }
     Ok(())

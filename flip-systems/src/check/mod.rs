@@ -52,20 +52,10 @@ impl Checks {
     /// # Errors
     /// One line, if the config has a check that this program cannot run.
     pub fn new(config: Arc<Config>, scripts: Option<Arc<dyn Scripts>>) -> Result<Self, String> {
-        let missing_feature = |kind: &CheckKind| match kind {
-            CheckKind::Lua { .. } if scripts.is_none() => Some(
-                "a check of type \"lua\", but this build does not support Lua scripts: use type \"exec\"",
-            ),
-            CheckKind::Http(_) | CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. }
-                if !cfg!(feature = "checks") =>
-            {
-                Some("a check that requires the `checks` feature: rebuild with that feature enabled")
-            }
-            _ => None,
-        };
+        let has_scripts = scripts.is_some();
         for system in &config.systems {
             let mut checks = system.checks.iter().chain(system.items.iter().flat_map(|item| &item.checks));
-            if let Some(what) = checks.find_map(|check| missing_feature(&check.kind)) {
+            if let Some(what) = checks.find_map(|check| missing_feature(&check.kind, has_scripts)) {
                 return Err(format!("system `{}` has {what}", system.name));
             }
         }
@@ -94,10 +84,13 @@ impl Checks {
             let Some(check) = this.config.check(call.check) else {
                 return Err("no such check in the config".to_owned().into());
             };
+
             let run = this.run_kind(&check.kind, call);
             let timeout_message = format!("no answer within {} ms", call.timeout.as_millis());
-            let result = external::with_timeout(call.timeout, &timeout_message, run).await;
-            result.unwrap_or_else(|why| Err(why.into())).map_err(|fault| fault.map(|error| one_line(&error)))
+            match external::with_timeout(call.timeout, &timeout_message, run).await {
+                Ok(result) => result.map_err(|fault| fault.map(|why| one_line(&why))),
+                Err(why) => Err(one_line(&why).into()),
+            }
         }
     }
 
@@ -146,8 +139,25 @@ impl Checks {
         let system = &self.config.systems[at.system];
         let mut variables =
             vec![("FLIP_NODE", self.config.my().id.clone()), ("FLIP_SYSTEM", system.name.clone())];
-        variables.extend(at.item.map(|item| ("FLIP_ITEM", system.items[item].name.clone())));
+        if let Some(item) = at.item {
+            variables.push(("FLIP_ITEM", system.items[item].name.clone()));
+        }
         variables
+    }
+}
+
+/// Describes a kind of check that this program cannot run; `None` if it can.
+fn missing_feature(kind: &CheckKind, has_scripts: bool) -> Option<&'static str> {
+    match kind {
+        CheckKind::Lua { .. } if !has_scripts => {
+            Some("a check of type \"lua\", but this build does not support Lua scripts: use type \"exec\"")
+        }
+        CheckKind::Http(_) | CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. }
+            if !cfg!(feature = "checks") =>
+        {
+            Some("a check that requires the `checks` feature: rebuild with that feature enabled")
+        }
+        _ => None,
     }
 }
 

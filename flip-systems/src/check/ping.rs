@@ -13,15 +13,19 @@ use flip_runtime::os::describe_os_error;
 const NONCE: u16 = 1;
 
 pub(super) async fn probe(ip: IpAddr) -> Result<(), CheckFault> {
-    let socket = Witness::open(ip).map_err(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied => {
-            "cannot open an ICMP socket: grant flip CAP_NET_RAW, or allow ping sockets for its group \
-             (sysctl net.ipv4.ping_group_range)"
-                .to_owned()
-        }
-        _ => format!("cannot open an ICMP socket: {}", describe_os_error(&error)),
-    });
-    let socket = socket.map_err(CheckFault::NotAsked)?;
+    let socket = Witness::open(ip).map_err(|error| CheckFault::NotAsked(describe_open_error(&error)))?;
+
     socket.ping(NONCE);
-    Ok(socket.answered().await.map(drop).map_err(|error| describe_os_error(&error))?)
+    socket.answered().await.map_err(|error| describe_os_error(&error))?;
+    Ok(())
+}
+
+fn describe_open_error(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        "cannot open an ICMP socket: grant flip CAP_NET_RAW, or allow ping sockets for its group \
+     (sysctl net.ipv4.ping_group_range)"
+            .to_owned()
+    } else {
+        format!("cannot open an ICMP socket: {}", describe_os_error(error))
+    }
 }

@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-
 use std::time::Duration;
 
 use flip_core::CheckFault;
@@ -57,12 +56,14 @@ impl PostgresConnector {
         let (name, ca_file) = match &login.tls {
             DatabaseTlsMode::Off => return Ok(Self { login: login.clone(), source, tls: None }),
             DatabaseTlsMode::Prefer | DatabaseTlsMode::Require => (None, None),
-            DatabaseTlsMode::Verify { name, ca_file } => (name.as_ref(), Some(ca_file.clone())),
+            DatabaseTlsMode::Verify { name, ca_file } => (name.as_ref(), ca_file.clone()),
         };
+        let verifies = matches!(login.tls, DatabaseTlsMode::Verify { .. });
+
         let client = super::run_blocking(move || match &ca_file {
+            Some(file) => tls::client_config(TrustAnchors::File(file)),
+            None if verifies => tls::client_config(TrustAnchors::Host),
             None => tls::client_config(TrustAnchors::AcceptAny),
-            Some(None) => tls::client_config(TrustAnchors::Host),
-            Some(Some(file)) => tls::client_config(TrustAnchors::File(file)),
         });
         let server = tls::server_name(name.unwrap_or(&login.host))?;
         let tls = PostgresTls { client: Arc::new(client.await??), server, started: Arc::default() };
@@ -77,6 +78,7 @@ impl PostgresConnector {
             let stream = connected.map_err(|error| format!("{path}: {}", describe_os_error(&error)))?;
             return Ok(Box::new(stream));
         }
+
         let to = CheckEndpoint { host: host.clone(), port: *port };
         Ok(Box::new(tcp::open(&to, self.source).await?))
     }
@@ -176,43 +178,49 @@ impl Drop for RunningQuery {
 impl PostgresSession {
     async fn open(login: &DatabaseLogin, source: Option<IpAddr>) -> Result<Self, CheckFault> {
         let connector = PostgresConnector::new(login, source).await?;
+
         let mut config = Config::new();
         config.user(&login.user).dbname(&login.database).application_name("flip");
         if let Some(file) = &login.password_file {
             let path = file.clone();
             let content = super::run_blocking(move || std::fs::read(path)).await?;
-            let unreadable =
-                |error| format!("cannot read the password file {file}: {}", why_unreadable(&error));
-            config.password(content.map_err(unreadable)?.trim_ascii());
+            let password = content.map_err(|error| {
+                format!("cannot read the password file {file}: {}", why_unreadable(&error))
+            })?;
+            config.password(password.trim_ascii());
         }
+
         let mut result = Self::log_in(connector.clone(), &mut config).await;
         if let Err(fault) = &result
             && connector.may_fall_back()
         {
-            let first = fault.clone().text();
-            let both =
-                |second| if first == second { first } else { format!("{first}; without TLS: {second}") };
+            let with_tls = fault.clone().text();
+            let retry = Self::log_in(connector.without_tls(), &mut config).await;
             result =
-                Self::log_in(connector.without_tls(), &mut config).await.map_err(|fault| fault.map(both));
+                retry.map_err(|fault| fault.map(|without_tls| join_login_errors(with_tls, &without_tls)));
         }
+
         result.map_err(|fault| fault.map(|why| format!("cannot log in: {why}")))
     }
 
     async fn log_in(connector: PostgresConnector, config: &mut Config) -> Result<Self, CheckFault> {
         config.ssl_mode(connector.ssl_mode());
         let stream = connector.connect().await?;
-        let failed = |error| classify(&error);
+
         // The client also gets the errors of the connection.
         let mut task = JoinSet::new();
         let client = if let Some(tls) = connector.tls.clone() {
-            let (client, connection) = config.connect_raw(stream, tls).await.map_err(failed)?;
+            let (client, connection) =
+                config.connect_raw(stream, tls).await.map_err(|error| classify(&error))?;
             task.spawn(async move { drop(connection.await) });
             client
         } else {
-            let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(failed)?;
+            let (client, connection) =
+                config.connect_raw(stream, NoTls).await.map_err(|error| classify(&error))?;
             task.spawn(async move { drop(connection.await) });
             client
         };
+
         Ok(Self { client, connection: task, running: RunningQuery { connector, cancel_token: None } })
     }
 
@@ -220,6 +228,7 @@ impl PostgresSession {
         self.running.cancel_token = Some(self.client.cancel_token());
         let result = self.client.simple_query(query).await;
         self.running.cancel_token = None;
+
         let messages =
             result.map_err(|error| classify(&error).map(|why| format!("the query failed: {why}")))?;
         let rows = messages.into_iter().filter_map(|message| match message {
@@ -238,15 +247,26 @@ impl PostgresSession {
     }
 }
 
-/// A server that is at its connection limit, or refuses the check's login (SQLSTATE class 28) or rights,
-/// still works for its clients.
+/// Joins the errors of both attempts to log in, unless they are the same.
+fn join_login_errors(with_tls: String, without_tls: &str) -> String {
+    if with_tls == without_tls { with_tls } else { format!("{with_tls}; without TLS: {without_tls}") }
+}
+
+/// Returns the fault for an error of the client. A server that refuses the check still works for
+/// its clients.
 fn classify(error: &tokio_postgres::Error) -> CheckFault {
-    let is_refusal = |state: &SqlState| {
-        state.code().starts_with("28")
-            || [SqlState::TOO_MANY_CONNECTIONS, SqlState::INSUFFICIENT_PRIVILEGE].contains(state)
-    };
-    let fault = if error.code().is_some_and(is_refusal) { CheckFault::NotAsked } else { CheckFault::Failed };
-    fault(describe(error))
+    if error.code().is_some_and(is_refusal) {
+        CheckFault::NotAsked(describe(error))
+    } else {
+        CheckFault::Failed(describe(error))
+    }
+}
+
+/// Returns whether the server is at its connection limit, or refuses the check's login (SQLSTATE
+/// class 28) or rights.
+fn is_refusal(state: &SqlState) -> bool {
+    state.code().starts_with("28")
+        || [SqlState::TOO_MANY_CONNECTIONS, SqlState::INSUFFICIENT_PRIVILEGE].contains(state)
 }
 
 /// Runs a query on a PostgreSQL server.
@@ -274,14 +294,17 @@ async fn check_role_and_query(
             Some("t") => PostgresRole::Standby,
             other => return Err(format!("pg_is_in_recovery() is {other:?}, expected t or f").into()),
         };
-        let name =
-            |role| PostgresRole::NAMES.iter().find(|(_, known)| *known == role).map_or("", |(name, _)| name);
         if found != expected {
-            let why = format!("the database is a {}, expected a {}", name(found), name(expected));
+            let why = format!("the database is a {}, expected a {}", role_name(found), role_name(expected));
             return Err(CheckFault::OtherRole(why));
         }
     }
+
     session.rows(query).await.map(drop)
+}
+
+fn role_name(role: PostgresRole) -> &'static str {
+    PostgresRole::NAMES.iter().find(|(_, known)| *known == role).map_or("", |(name, _)| name)
 }
 
 /// Queries the console of a pgbouncer.
@@ -305,22 +328,18 @@ async fn check_pooler(
     max_waiting: Option<u64>,
 ) -> Result<(), CheckFault> {
     let version = console.rows("SHOW VERSION").await?;
+
     if let Some(pool) = pool {
-        let named = |row: &SimpleQueryRow| value(row, "name") == Some(pool);
         let mut databases = console.rows("SHOW DATABASES").await?;
-        if !databases.iter().any(named) {
+        if find_database(&databases, pool).is_none() {
             // pgbouncer creates a database from its `*` entry when the first client names it, even
             // if that client is refused.
             let login = DatabaseLogin { database: pool.to_owned(), ..login.clone() };
-            let client = async {
-                if let Ok(session) = PostgresSession::open(&login, source).await {
-                    session.close().await;
-                }
-            };
-            let _elapsed = tokio::time::timeout(FIRST_CLIENT_TIMEOUT, client).await;
+            let _elapsed = tokio::time::timeout(FIRST_CLIENT_TIMEOUT, log_in_and_out(&login, source)).await;
             databases = console.rows("SHOW DATABASES").await?;
         }
-        let Some(row) = databases.iter().find(|row| named(row)) else {
+
+        let Some(row) = find_database(&databases, pool) else {
             return Err(format!("pgbouncer has no database \"{pool}\"").into());
         };
         for state in ["paused", "disabled"] {
@@ -332,6 +351,7 @@ async fn check_pooler(
             return Err(format!("pgbouncer is {state} for all databases").into());
         }
     }
+
     if let Some(max_waiting) = max_waiting {
         let pools = console.rows("SHOW POOLS").await?;
         let waiting = sum(&pools, pool, |column| column == "cl_waiting");
@@ -342,6 +362,16 @@ async fn check_pooler(
         }
     }
     Ok(())
+}
+
+fn find_database<'r>(databases: &'r [SimpleQueryRow], name: &str) -> Option<&'r SimpleQueryRow> {
+    databases.iter().find(|row| value(row, "name") == Some(name))
+}
+
+async fn log_in_and_out(login: &DatabaseLogin, source: Option<IpAddr>) {
+    if let Ok(session) = PostgresSession::open(login, source).await {
+        session.close().await;
+    }
 }
 
 /// Returns `paused` or `suspended` if the whole of pgbouncer is, which `SHOW DATABASES` does not
@@ -357,6 +387,7 @@ async fn paused_state(
         let name = state.and_then(|row| value(row, "key")).filter(|name| *name != "active");
         return Ok(name.map(str::to_owned));
     }
+
     // Older versions reveal it only as the reason for refusing a command. They log each refusal, so
     // this is tried only while clients wait and no connection to the server exists or is being
     // opened.
@@ -365,8 +396,9 @@ async fn paused_state(
     if waiting == 0 || sum(&pools, Some(pool), |column| column.starts_with("sv_")) > 0 {
         return Ok(None);
     }
-    // The console's own database cannot be paused: this changes nothing. pgbouncer gives all console
-    // errors the same SQLSTATE (08P01), so only the text tells the reasons apart.
+
+    // The console's own database cannot be paused: this changes nothing. pgbouncer gives all
+    // console errors the same SQLSTATE (08P01), so only the text tells the reasons apart.
     let refused = console.rows("PAUSE pgbouncer").await.err().map(CheckFault::text).unwrap_or_default();
     Ok(refused.contains("already suspended/paused").then(|| "paused".to_owned()))
 }

@@ -21,13 +21,16 @@ pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<T
     let addresses = tokio::net::lookup_host((to.host.as_str(), to.port)).await;
     // A failed lookup says nothing about the service.
     let addresses = addresses.map_err(|error| CheckFault::NotAsked(describe_os_error(&error)))?;
+
     let mut last_fault = None;
     for address in addresses.filter(|address| source.is_none_or(|own| own.is_ipv4() == address.is_ipv4())) {
         let connected = match source {
             None => TcpStream::connect(address).await,
             Some(source) => {
-                let unbound = |error| fault(&error).map(|why| format!("cannot connect from {source}: {why}"));
-                bind_socket(source).map_err(unbound)?.connect(address).await
+                let socket = bind_socket(source).map_err(|error| {
+                    fault(&error).map(|why| format!("cannot connect from {source}: {why}"))
+                })?;
+                socket.connect(address).await
             }
         };
         match connected {
@@ -39,6 +42,7 @@ pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<T
             Err(error) => last_fault = Some(fault(&error)),
         }
     }
+
     Err(match (last_fault, source) {
         (Some(fault), None) => fault,
         (Some(fault), Some(source)) => fault.map(|why| format!("{why} (from {source})")),

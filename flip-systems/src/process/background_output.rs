@@ -26,6 +26,7 @@ where
         );
         return;
     };
+
     let mut pipe = BackgroundPipe(Some(pipe));
     tokio::spawn(async move {
         pipe.drain().await;

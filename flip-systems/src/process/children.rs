@@ -80,16 +80,19 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<ChildProcess> {
     {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     }
+
     for name in SERVICE_MANAGER_VARIABLES {
-        let given = command.as_std().get_envs().any(|(given, _)| given == name);
-        if !given {
+        let is_set_by_caller = command.as_std().get_envs().any(|(given, _)| given == name);
+        if !is_set_by_caller {
             command.env_remove(name);
         }
     }
+
     let starting = SPAWN_LOCK.read().unwrap_or_else(PoisonError::into_inner);
     let child = command.spawn()?;
     let pid = child.id().map(RegisteredPid::new);
     drop(starting);
+
     OWN_PIDS_CHANGED.notify_one();
     Ok(ChildProcess { child: Some(child), pid })
 }
@@ -112,6 +115,7 @@ impl ChildProcess {
 impl Drop for ChildProcess {
     fn drop(&mut self) {
         let (Some(mut child), Some(pid)) = (self.child.take(), self.pid.take()) else { return };
+
         // The process may have ended by itself.
         let _ = child.start_kill();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
@@ -144,7 +148,8 @@ pub async fn reap() -> io::Result<Infallible> {
 /// starter has not waited for it yet, those behind it stay until then.
 fn reap_zombies() {
     // A start in progress notifies `OWN_PIDS_CHANGED` when it is done.
-    let Ok(_nobody_starts) = SPAWN_LOCK.try_write() else { return };
+    let Ok(_no_spawns) = SPAWN_LOCK.try_write() else { return };
+
     while let Ok(Some(raw_pid)) = sys::peek_exited_child() {
         if lock(&OWN_PIDS).contains(&raw_pid) {
             return;

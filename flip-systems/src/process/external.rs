@@ -2,7 +2,7 @@
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -33,11 +33,13 @@ const RUN_KEY_VARIABLES: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"]
 struct OutputTail(Arc<Mutex<Vec<u8>>>);
 
 impl OutputTail {
-    fn append(&self, chunk: &[u8]) {
+    /// Has the signature of an output callback of [`runner::run`], and never aborts the run.
+    fn append(&self, chunk: &[u8]) -> Result<(), String> {
         let mut output = lock(&self.0);
         output.extend_from_slice(chunk);
         let surplus = output.len().saturating_sub(STDERR_TAIL_BYTES);
         output.drain(..surplus);
+        Ok(())
     }
 
     fn last_line(&self) -> Option<String> {
@@ -87,8 +89,8 @@ pub(crate) async fn run(
     run_with(Stdio::null(), command, args, environment, input).await
 }
 
-/// Like [`run`]. If `stdout` is a pipe, its last line is the reason when standard error has none: that is
-/// where monitoring plugins write it.
+/// Like [`run`]. If `stdout` is a pipe, its last line is the reason when standard error has none:
+/// that is where monitoring plugins write it.
 pub(crate) async fn run_with(
     stdout: Stdio,
     command: &str,
@@ -100,24 +102,22 @@ pub(crate) async fn run_with(
     if let Some(group) = stuck_processes::surviving_group(&key) {
         return Err(still_running_fault(command, group).await);
     }
+
     let mut process = Command::new(command);
     process.env_remove(TOKEN_VARIABLE);
     process.args(args).envs(environment.iter().cloned()).current_dir("/").stdout(stdout);
     let options =
         RunOptions { input: input.as_bytes(), drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: Some(key) };
+
     let stderr = STDERR_TAIL.try_with(OutputTail::clone).unwrap_or_default();
     let stdout = OutputTail::default();
-    let append = |tail: &OutputTail, chunk: &[u8]| {
-        tail.append(chunk);
-        Ok(())
-    };
-    let run =
-        runner::run(&mut process, options, |chunk| append(&stdout, chunk), |chunk| append(&stderr, chunk));
+    let run = runner::run(&mut process, options, |chunk| stdout.append(chunk), |chunk| stderr.append(chunk));
     let status = match run.await {
         Ok(status) => status,
         Err(RunError::NotStarted(why)) => return Err(CheckFault::NotAsked(why)),
         Err(RunError::Aborted(why)) => return Err(format!("{command}: {why}").into()),
     };
+
     let last_line = stderr.last_line();
     if status.success() {
         return Ok(last_line);
@@ -128,13 +128,21 @@ pub(crate) async fn run_with(
     {
         return Err(CheckFault::NotAsked(format!("cannot run {command}: {why}")));
     }
-    let how = match (status.code(), status.signal()) {
+
+    let how = describe_exit(status);
+    let why = match last_line.or_else(|| stdout.last_line()) {
+        Some(line) => format!("{command} {how}: {line}"),
+        None => format!("{command} {how}"),
+    };
+    Err(why.into())
+}
+
+fn describe_exit(status: ExitStatus) -> String {
+    match (status.code(), status.signal()) {
         (Some(code), _) => format!("failed with exit code {code}"),
         (None, Some(signal)) => format!("was killed by signal {signal}"),
         (None, None) => "ended".to_owned(),
-    };
-    let detail = last_line.or_else(|| stdout.last_line()).map(|line| format!(": {line}")).unwrap_or_default();
-    Err(format!("{command} {how}{detail}").into())
+    }
 }
 
 /// Returns the key under which a killed run is recorded. It is equal for runs of the same program
@@ -153,6 +161,7 @@ async fn still_running_fault(command: &str, group: Pid) -> CheckFault {
             "cannot run {command}: the previous run is blocked on an unresponsive disk or network file system"
         ));
     }
+
     CheckFault::NotAsked(format!(
         "cannot run {command}: the previous run was killed but has not exited yet, because this server is \
          too busy"

@@ -42,13 +42,18 @@ pub(crate) async fn run(
     on_stderr: impl FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<ExitStatus, RunError> {
     let RunOptions { input, drain_timeout, run_key } = options;
-    command.stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() }).stderr(Stdio::piped());
+    command.stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() });
+    command.stderr(Stdio::piped());
     let mut child = children::spawn(command.process_group(0).kill_on_drop(true)).map_err(|error| {
         RunError::NotStarted(describe_spawn_error(&command.as_std().get_program().to_string_lossy(), &error))
     })?;
-    let pipes = child.child().map(|child| (child.stdin.take(), child.stdout.take(), child.stderr.take()));
-    let (stdin, mut stdout, mut stderr) = pipes.unwrap_or_default();
+    let (stdin, mut stdout, mut stderr) = match child.child() {
+        Some(child) => (child.stdin.take(), child.stdout.take(), child.stderr.take()),
+        None => (None, None, None),
+    };
     let mut group = ProcessGroup::of(&mut child, run_key);
+
+    // All pipes are served while the program runs, because it would block on a full one.
     let mut write = Box::pin(async {
         if let Some(mut pipe) = stdin {
             // The program need not read its input.
@@ -71,16 +76,21 @@ pub(crate) async fn run(
         }
     };
     group.mark_reaped();
+
     if is_reading {
         match tokio::time::timeout(drain_timeout, &mut read).await {
-            Ok(result) => _ = result?,
+            Ok(result) => {
+                result?;
+            }
             Err(_elapsed) => {
+                // A process that the program left in the background still has the pipes.
                 drop(read);
                 drain_in_background(stdout);
                 drain_in_background(stderr);
             }
         }
     }
+
     status.map_err(|error| {
         RunError::Aborted(format!("cannot wait for the process: {}", describe_os_error(&error)))
     })

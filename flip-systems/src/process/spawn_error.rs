@@ -28,9 +28,12 @@ fn check_shebang(head: &[u8], path: &Path, exists: &dyn Fn(&str) -> bool) -> Opt
     let path = path.display();
     let Some(rest) = head.strip_prefix(b"#!") else {
         // A file with a zero byte is not a script, and the kernel supports several binary formats.
-        return (!head.contains(&0))
-            .then(|| "the script has no shebang line; add one, such as #!/bin/sh".to_owned());
+        if head.contains(&0) {
+            return None;
+        }
+        return Some("the script has no shebang line; add one, such as #!/bin/sh".to_owned());
     };
+
     let line = rest.split(|byte| *byte == b'\n').next().unwrap_or_default();
     if line.ends_with(b"\r") {
         let fix = format!("sed -i 's/\\r$//' {path}");
@@ -38,10 +41,14 @@ fn check_shebang(head: &[u8], path: &Path, exists: &dyn Fn(&str) -> bool) -> Opt
             "the script has Windows line endings, so its interpreter is not found; run: {fix}"
         ));
     }
-    let interpreter = String::from_utf8_lossy(line);
-    let interpreter = interpreter.split_whitespace().next().unwrap_or_default();
+
+    let line = String::from_utf8_lossy(line);
+    let interpreter = line.split_whitespace().next().unwrap_or_default();
+    if exists(interpreter) {
+        return None;
+    }
     let help = "install it, or correct the shebang line";
-    (!exists(interpreter)).then(|| format!("the interpreter \"{interpreter}\" is not on this host; {help}"))
+    Some(format!("the interpreter \"{interpreter}\" is not on this host; {help}"))
 }
 
 #[cfg(test)]

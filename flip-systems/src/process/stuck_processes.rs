@@ -36,15 +36,19 @@ pub(crate) fn surviving_group(key: &str) -> Option<Pid> {
 pub(crate) fn is_in_disk_sleep(group: Pid) -> bool {
     let Ok(processes) = std::fs::read_dir("/proc") else { return false };
     let stats = processes.flatten().filter_map(|process| std::fs::read(process.path().join("stat")).ok());
-    let mut found = stats.filter_map(|stat| parse_state_and_pgid(&String::from_utf8_lossy(&stat)));
-    found.any(|found| found == ('D', group.as_raw_nonzero().get()))
+    let mut states = stats.filter_map(|stat| parse_state_and_pgid(&String::from_utf8_lossy(&stat)));
+    states.any(|(state, pgid)| state == 'D' && pgid == group.as_raw_nonzero().get())
 }
 
 /// Reads the state of a process and its group from /proc/PID/stat. The name before them may contain
 /// anything.
 fn parse_state_and_pgid(stat: &str) -> Option<(char, i32)> {
-    let mut rest = stat.rsplit_once(')')?.1.split_whitespace();
-    Some((rest.next()?.chars().next()?, rest.nth(1)?.parse().ok()?))
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let mut fields = after_name.split_whitespace();
+    let state = fields.next()?.chars().next()?;
+    let _parent = fields.next()?;
+    let pgid = fields.next()?.parse().ok()?;
+    Some((state, pgid))
 }
 
 #[cfg(test)]

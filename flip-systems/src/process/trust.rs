@@ -12,8 +12,7 @@ use rustix::process::{getegid, geteuid};
 use rustix::thread::capabilities;
 
 /// The UID of the config's owner, who is trusted because the config decides which programs run.
-/// Before a config was read, this
-/// is a number that no user has.
+/// Before a config was read, this is a number that no user has.
 static CONFIG_OWNER: AtomicU32 = AtomicU32::new(u32::MAX);
 /// The owner that the kernel reports for files whose UID is not mapped in this user namespace.
 const OVERFLOW_UID: u32 = 65_534;
@@ -33,6 +32,17 @@ struct TrustedWriters {
     groups: [u32; 2],
 }
 
+impl TrustedWriters {
+    fn of_this_process() -> Self {
+        let mut owners = vec![0, geteuid().as_raw(), CONFIG_OWNER.load(Ordering::Relaxed)];
+        owners.extend(owners_of_program());
+        if !has_full_uid_map() {
+            owners.push(OVERFLOW_UID);
+        }
+        Self { owners, groups: [0, getegid().as_raw()] }
+    }
+}
+
 /// Allows the owner of the config to change scripts and programs.
 pub(crate) fn trust_owner_of(config: &Path) {
     if let Ok(metadata) = std::fs::metadata(config) {
@@ -44,33 +54,21 @@ pub(crate) fn trust_owner_of(config: &Path) {
 /// run it.
 #[must_use]
 pub fn refusal(file: &Path) -> Option<String> {
-    is_privileged().then(|| others_may_write(file)).flatten()
+    if is_privileged() { others_may_write(file) } else { None }
 }
 
 /// The same check, regardless of this process's privileges.
 fn others_may_write(file: &Path) -> Option<String> {
     // A missing file is reported elsewhere.
-    let folder =
-        std::fs::canonicalize(file.parent().filter(|parent| !parent.as_os_str().is_empty())?).ok()?;
+    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty())?;
+    let folder = std::fs::canonicalize(parent).ok()?;
     let file = std::fs::canonicalize(file).ok()?;
-    let mut owners = vec![0, geteuid().as_raw(), CONFIG_OWNER.load(Ordering::Relaxed)];
-    owners.extend(owners_of_program());
-    if !has_full_uid_map() {
-        owners.push(OVERFLOW_UID);
-    }
-    let trusted = TrustedWriters { owners, groups: [0, getegid().as_raw()] };
+
+    let trusted = TrustedWriters::of_this_process();
     // A link can be replaced as well as its target.
-    let (culprit, command) = file.ancestors().chain(folder.ancestors()).find_map(|path| {
-        let metadata = std::fs::metadata(path).ok()?;
-        let permissions = PathPermissions {
-            owner: metadata.uid(),
-            group: metadata.gid(),
-            mode: metadata.mode(),
-            is_dir: metadata.is_dir(),
-        };
-        let command = check_permissions(path, permissions, &trusted)?;
-        (!is_kubernetes_volume(path)).then_some((path, command))
-    })?;
+    let mut paths = file.ancestors().chain(folder.ancestors());
+    let (culprit, command) = paths.find_map(|path| Some((path, check_path(path, &trusted)?)))?;
+
     let what = if culprit == file { "the file".to_owned() } else { culprit.display().to_string() };
     let file = file.display();
     Some(format!(
@@ -78,12 +76,29 @@ fn others_may_write(file: &Path) -> Option<String> {
     ))
 }
 
-/// Returns whether a directory is a ConfigMap or a Secret. These have mode 0777, but only the kubelet reaches
-/// them for writing. A read-only mount alone proves nothing: systemd makes one of the whole disk.
+/// Returns the command that removes write access of others from one file or directory, if they have
+/// it.
+fn check_path(path: &Path, trusted: &TrustedWriters) -> Option<String> {
+    let metadata = std::fs::metadata(path).ok()?;
+    let permissions = PathPermissions {
+        owner: metadata.uid(),
+        group: metadata.gid(),
+        mode: metadata.mode(),
+        is_dir: metadata.is_dir(),
+    };
+
+    let command = check_permissions(path, permissions, trusted)?;
+    if is_kubernetes_volume(path) { None } else { Some(command) }
+}
+
+/// Returns whether a directory is a ConfigMap or a Secret. These have mode 0777, but only the
+/// kubelet reaches them for writing. A read-only mount alone proves nothing: systemd makes one of
+/// the whole disk.
 fn is_kubernetes_volume(dir: &Path) -> bool {
-    let is_read_only = rustix::fs::statvfs(dir).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::RDONLY));
+    let is_read_only =
+        rustix::fs::statvfs(dir).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY));
     let has_kubelet_link =
-        dir.join("..data").symlink_metadata().is_ok_and(|it| it.is_symlink() && it.uid() == 0);
+        dir.join("..data").symlink_metadata().is_ok_and(|link| link.is_symlink() && link.uid() == 0);
     is_read_only && has_kubelet_link
 }
 
@@ -93,11 +108,13 @@ fn check_permissions(path: &Path, permissions: PathPermissions, trusted: &Truste
     if !trusted.owners.contains(&permissions.owner) {
         return Some(format!("chown root {shown}"));
     }
+
     // In a sticky directory, users can change only their own files.
     let is_sticky = permissions.is_dir && permissions.mode & 0o1000 != 0;
     let by_group = permissions.mode & 0o020 != 0 && !trusted.groups.contains(&permissions.group);
     let by_all = permissions.mode & 0o002 != 0;
-    (!is_sticky && (by_group || by_all)).then(|| format!("chmod go-w {shown}"))
+    let is_writable = !is_sticky && (by_group || by_all);
+    is_writable.then(|| format!("chmod go-w {shown}"))
 }
 
 /// Returns the owners of the running program and of the directories above it. They could replace

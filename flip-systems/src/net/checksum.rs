@@ -7,6 +7,8 @@ pub(crate) fn internet_checksum(parts: &[&[u8]]) -> u16 {
     let words = parts.iter().flat_map(|part| part.chunks(2));
     let words = words.map(|word| u16::from_be_bytes([word[0], word.get(1).copied().unwrap_or(0)]));
     let mut sum: u64 = words.map(u64::from).sum();
+
+    // The sum is in ones' complement, so each carry is added back in.
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }

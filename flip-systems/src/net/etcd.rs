@@ -12,7 +12,9 @@
 //! Newer servers have no version 2, and an API that is missing is not an empty list. So
 //! [`Etcd::align`] copies to version 3 what only version 2 lists, while both are there.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod listing;
+
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +25,8 @@ use flip_core::config::EtcdPool;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use self::listing::SyncStep;
+pub use self::listing::{PoolListing, Revision};
 use crate::net::http::{self, HttpRequest, HttpResponse};
 use crate::net::one_line;
 
@@ -37,43 +41,6 @@ const ECODE_KEY_NOT_FOUND: u64 = 100;
 const ECODE_NOT_DIR: u64 = 104;
 /// The value of an entry of version 3 that was copied from version 2.
 const V2_COPY_MARKER: &str = "from version 2";
-
-/// The content of a pool.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PoolListing {
-    /// The addresses, each with the name of its holder, if one has marked it.
-    pub addresses: BTreeMap<IpAddr, Option<String>>,
-    /// The names of entries that are not addresses.
-    pub strange: Vec<String>,
-    /// The revision at which the pool was read.
-    pub at: Revision,
-    /// True if holders can mark their addresses: the server has version 2 of the API.
-    pub has_marks: bool,
-    /// The addresses that version 3 lists. True if the entry is a copy of one of version 2.
-    pub in_3: BTreeMap<IpAddr, bool>,
-    /// The addresses that version 2 lists.
-    pub in_2: BTreeSet<IpAddr>,
-    /// The folders of version 2 that exist only because a server marked an address whose entry had
-    /// just been removed, each with that server.
-    pub remains: BTreeMap<IpAddr, String>,
-}
-
-/// The revision of an etcd database.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Revision {
-    /// The id of the cluster. A restored backup has a new one.
-    pub cluster: u64,
-    /// The number of its last change.
-    pub revision: u64,
-}
-
-impl Revision {
-    /// Returns whether this is the same database as before, with nothing lost since.
-    #[must_use]
-    pub const fn follows(self, before: Self) -> bool {
-        self.cluster == before.cluster && self.revision >= before.revision
-    }
-}
 
 /// A client of one pool. It uses the etcd member that responded last, and the others if that one
 /// fails.
@@ -163,6 +130,7 @@ impl Etcd {
         let body = body.to_string();
         let done: TxnResponse =
             self.try_members(async |etcd| etcd.request_v3("/v3/kv/txn", &body).await).await?;
+
         if done.succeeded {
             return Ok(value.to_owned());
         }
@@ -187,11 +155,14 @@ impl Etcd {
     pub async fn folder(&mut self, name: &str) -> Result<BTreeMap<String, String>, String> {
         let folder = format!("{}{name}/", self.pool.service);
         let range: RangeResponse = self.try_members(async |etcd| etcd.range(&folder).await).await?;
-        let entry = |entry: EtcdKeyValue| {
+
+        let mut entries = BTreeMap::new();
+        for entry in range.kvs {
             let key = decode(&entry.key)?;
-            Ok((key.strip_prefix(&folder).unwrap_or(&key).to_owned(), decode(&entry.value)?))
-        };
-        range.kvs.into_iter().map(entry).collect()
+            let name = key.strip_prefix(&folder).unwrap_or(&key).to_owned();
+            entries.insert(name, decode(&entry.value)?);
+        }
+        Ok(entries)
     }
 
     /// Returns the full key of an entry in base64, as the JSON gateway of version 3 expects it.
@@ -216,6 +187,7 @@ impl Etcd {
                 Ok(result) => return Ok(result),
                 Err(error) => why = error,
             }
+
             self.member = (self.member + 1) % self.pool.etcd.len();
             self.credentials = None;
         }
@@ -237,33 +209,48 @@ impl Etcd {
 
     async fn list_from_member(&self) -> Result<PoolListing, String> {
         let folder = format!("{}ips/", self.pool.service);
-        let range = self.range(&folder).await?;
-        let number =
-            |text: &str| text.parse().map_err(|_| format!("etcd returned {text}, expected a number"));
-        let EtcdResponseHeader { cluster_id, revision } = &range.header;
-        let at = Revision { cluster: number(cluster_id)?, revision: number(revision)? };
+        let mut listing = self.list_v3(&folder).await?;
+        self.add_v2_entries(&mut listing, &folder).await?;
+        Ok(listing)
+    }
+
+    async fn list_v3(&self, folder: &str) -> Result<PoolListing, String> {
+        let range = self.range(folder).await?;
+        let at = Revision {
+            cluster: parse_number(&range.header.cluster_id)?,
+            revision: parse_number(&range.header.revision)?,
+        };
+
         let mut listing = PoolListing { at, ..PoolListing::default() };
-        for EtcdKeyValue { key, value } in range.kvs {
-            let (key, value) = (decode(&key)?, decode(&value)?);
-            let path = key.strip_prefix(&folder).unwrap_or_default();
+        for entry in range.kvs {
+            let key = decode(&entry.key)?;
+            let value = decode(&entry.value)?;
+
+            let path = key.strip_prefix(folder).unwrap_or_default();
             let is_copy = value == V2_COPY_MARKER;
             if let Some(address) = listing.add(path, Some(value)) {
                 listing.in_3.insert(address, is_copy);
             }
         }
+        Ok(listing)
+    }
+
+    /// Adds the entries of version 2 to a listing, if the server has that version.
+    async fn add_v2_entries(&self, listing: &mut PoolListing, folder: &str) -> Result<(), String> {
         let path = format!("/v2/keys{}ips?recursive=true&quorum=true", self.pool.service);
         let response = self.request("GET", &path, String::new()).await?;
+
         let json: Option<Value> = serde_json::from_slice(&response.body).ok();
         let is_empty = json.as_ref().is_some_and(|json| json["errorCode"] == ECODE_KEY_NOT_FOUND);
         match (response.status, json) {
-            (200, Some(json)) => listing.add_v2_tree(&json["node"], &folder),
+            (200, Some(json)) => listing.add_v2_tree(&json["node"], folder),
             // The server has only version 3.
-            (404, None) => return Ok(listing),
+            (404, None) => return Ok(()),
             (404, Some(_)) if is_empty => {}
             _ => return Err(describe_unexpected(&response)),
         }
         listing.has_marks = true;
-        Ok(listing)
+        Ok(())
     }
 
     /// Synchronises the addresses of the two API versions, where only one of them has changed since
@@ -289,6 +276,7 @@ impl Etcd {
                     continue;
                 }
             };
+
             let body = json!({ "compare": [compare], "success": [change] }).to_string();
             let _: TxnResponse = self.request_v3("/v3/kv/txn", &body).await?;
             if step == SyncStep::Copy {
@@ -337,6 +325,7 @@ impl Etcd {
         for (address, _) in listing.remains.iter().filter(|(_, by)| *by == server) {
             self.delete_v2(*address).await?;
         }
+
         for address in held {
             let Some(condition) = listing.mark_condition(*address, server) else { continue };
             let path = format!("/v2/keys{}ips/{address}/marked?{condition}", self.pool.service);
@@ -362,6 +351,7 @@ impl Etcd {
         struct AuthenticateResponse {
             token: String,
         }
+
         let Some([user, file]) = self.pool.login.clone() else {
             return Err("no etcd user is configured".to_owned());
         };
@@ -370,26 +360,31 @@ impl Etcd {
         let content = content.map_err(|error| error.to_string())?;
         let password = content.map_err(|error| format!("cannot read the password file {file}: {error}"))?;
         let password = password.trim_end_matches(['\r', '\n']);
+
         let body = json!({ "name": user, "password": password });
         let response = self.request("POST", "/v3/auth/authenticate", body.to_string()).await?;
         // Version 2 may need a login even if version 3 has none.
-        let token = match is_authentication_disabled(response.status, &response.body) {
-            true => None,
-            false => Some(parse_response::<AuthenticateResponse>(&response)?.token),
+        let token = if is_authentication_disabled(response.status, &response.body) {
+            None
+        } else {
+            Some(parse_response::<AuthenticateResponse>(&response)?.token)
         };
+
         let basic = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
         Ok(EtcdCredentials { token, basic })
     }
 
     async fn request(&self, method: &str, path: &str, body: String) -> Result<HttpResponse, String> {
-        let version_2 = path.starts_with("/v2/");
-        let kind = if version_2 { "application/x-www-form-urlencoded" } else { "application/json" };
-        let mut headers = vec![("Content-Type".to_owned(), kind.as_bytes().to_vec())];
-        let authorization = self.credentials.as_ref().and_then(|credentials| match version_2 {
-            true => Some(&credentials.basic),
-            false => credentials.token.as_ref(),
-        });
-        headers.extend(authorization.map(|value| ("Authorization".to_owned(), value.as_bytes().to_vec())));
+        let is_v2 = path.starts_with("/v2/");
+        let content_type = if is_v2 { "application/x-www-form-urlencoded" } else { "application/json" };
+        let mut headers = vec![("Content-Type".to_owned(), content_type.as_bytes().to_vec())];
+        if let Some(credentials) = &self.credentials {
+            let authorization = if is_v2 { Some(&credentials.basic) } else { credentials.token.as_ref() };
+            if let Some(value) = authorization {
+                headers.push(("Authorization".to_owned(), value.as_bytes().to_vec()));
+            }
+        }
+
         http::send(HttpRequest {
             method: method.to_owned(),
             url: format!("{}{path}", self.pool.etcd[self.member]),
@@ -406,90 +401,16 @@ impl Etcd {
     }
 }
 
-/// A change that makes the two versions list the same.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SyncStep {
-    /// Copies an entry of version 2 to version 3.
-    Copy,
-    /// Removes such a copy, because somebody removed the entry of version 2.
-    RemoveCopy,
-    /// Removes an entry of version 2, because somebody removed that of version 3.
-    RemoveOriginal,
-}
-
-impl PoolListing {
-    /// Returns how to make the two versions list the same. Only what `before` lists can have been
-    /// removed since: everything else may come from a backup, or from a server that had lost a part
-    /// of its data.
-    fn sync_steps(&self, before: Option<&Self>) -> Vec<(IpAddr, SyncStep)> {
-        if !self.has_marks {
-            return Vec::new();
-        }
-        let before = before.filter(|before| self.at.follows(before.at));
-        let was_in_3 = |address: &IpAddr| before.is_some_and(|before| before.in_3.contains_key(address));
-        let was_in_2 = |address: &IpAddr| before.is_some_and(|before| before.in_2.contains(address));
-        let only_in_2 = self.in_2.iter().filter(|address| !self.in_3.contains_key(*address));
-        let copies = self.in_3.iter().filter(|(_, is_copy)| **is_copy).map(|(address, _)| address);
-        let lost = copies.filter(|address| !self.in_2.contains(*address) && was_in_2(address));
-        let step = |address| if was_in_3(address) { SyncStep::RemoveOriginal } else { SyncStep::Copy };
-        let steps = only_in_2.map(|address| (*address, step(address)));
-        steps.chain(lost.map(|address| (*address, SyncStep::RemoveCopy))).collect()
-    }
-
-    /// Adds an entry of the folder: `10.0.0.9`, or something below it. Returns its address.
-    fn add(&mut self, path: &str, value: Option<String>) -> Option<IpAddr> {
-        let (name, below) = path.split_once('/').unwrap_or((path, ""));
-        match name.parse::<IpAddr>() {
-            Ok(address) => {
-                let holder = self.addresses.entry(address).or_default();
-                if below == "marked" {
-                    *holder = value.filter(|value| !value.is_empty());
-                }
-                return Some(address);
-            }
-            Err(_) if name.is_empty() || self.strange.iter().any(|known| known == name) => {}
-            Err(_) => self.strange.push(name.to_owned()),
-        }
-        None
-    }
-
-    /// Returns the condition under which a server may mark an address. Writing a mark would
-    /// recreate the entry of the address, so an address without one gets no mark.
-    fn mark_condition(&self, address: IpAddr, server: &str) -> Option<String> {
-        if !self.in_2.contains(&address) {
-            return None;
-        }
-        match self.addresses.get(&address)? {
-            None => Some("prevExist=false".to_owned()),
-            Some(holder) => (holder == server).then(|| format!("prevValue={server}")),
-        }
-    }
-
-    /// Adds an entry of version 2, and all below it.
-    fn add_v2_tree(&mut self, node: &Value, folder: &str) {
-        let children = || node["nodes"].as_array().into_iter().flatten();
-        if let Some(path) = node["key"].as_str().and_then(|key| key.strip_prefix(folder)) {
-            // A folder with the same `createdIndex` as the mark in it was created by writing that
-            // mark, and does not count as an entry.
-            let created_index = &node["createdIndex"];
-            let mark =
-                children().find(|mark| created_index.is_u64() && mark["createdIndex"] == *created_index);
-            if let (Some(by), Ok(address)) = (mark.and_then(|mark| mark["value"].as_str()), path.parse()) {
-                self.remains.insert(address, by.to_owned());
-                return;
-            }
-            let address = self.add(path, node["value"].as_str().map(str::to_owned));
-            self.in_2.extend(address);
-        }
-        for child in children() {
-            self.add_v2_tree(child, folder);
-        }
-    }
-}
-
 fn parse_response<T: serde::de::DeserializeOwned>(response: &HttpResponse) -> Result<T, String> {
-    let json = (response.status == 200).then(|| serde_json::from_slice(&response.body).ok());
-    json.flatten().ok_or_else(|| describe_unexpected(response))
+    if response.status != 200 {
+        return Err(describe_unexpected(response));
+    }
+    serde_json::from_slice(&response.body).map_err(|_| describe_unexpected(response))
+}
+
+/// Parses a number of version 3, which the JSON gateway sends as a string.
+fn parse_number(text: &str) -> Result<u64, String> {
+    text.parse().map_err(|_| format!("etcd returned {text}, expected a number"))
 }
 
 /// Returns whether the response to a login says that version 3 has no authentication. The HTTP
@@ -531,90 +452,5 @@ mod tests {
         assert!(is_authentication_disabled(412, br#"{"code": 9}"#));
         assert!(!is_authentication_disabled(400, br#"{"code": 3}"#), "a wrong password");
         assert!(!is_authentication_disabled(200, br#"{"token": "t"}"#));
-    }
-
-    #[test]
-    fn entries_of_both_versions_are_addresses_with_their_holders() {
-        let folder = "/yaim_service/ips/";
-        let mut listing = PoolListing { has_marks: true, ..PoolListing::default() };
-        for (path, value) in
-            [("10.0.0.1", ""), ("10.0.0.2/marked", "db1"), ("web", "x"), ("web/marked", "x"), ("", "")]
-        {
-            listing.add(path, Some(value.to_owned()));
-        }
-        let node = json!({"key": "/yaim_service/ips", "dir": true, "nodes": [
-            {"key": "/yaim_service/ips/10.0.0.3", "dir": true, "nodes": [
-                {"key": "/yaim_service/ips/10.0.0.3/marked", "value": "db2", "ttl": 5},
-            ]},
-            {"key": "/yaim_service/ips/fd00::4", "dir": true},
-        ]});
-        listing.add_v2_tree(&node, folder);
-        let found: Vec<_> = listing
-            .addresses
-            .iter()
-            .map(|(address, holder)| (address.to_string(), holder.as_deref().unwrap_or("-")))
-            .map(|(address, holder)| format!("{address} {holder}"))
-            .collect();
-        assert_eq!(found, ["10.0.0.1 -", "10.0.0.2 db1", "10.0.0.3 db2", "fd00::4 -"]);
-        assert_eq!(listing.strange, ["web"]);
-        let may_mark = |address: &str| listing.mark_condition(address.parse().unwrap(), "db1");
-        assert_eq!(may_mark("10.0.0.1"), None, "version 2 does not list it, and the mark would stay there");
-        assert_eq!(may_mark("fd00::4").as_deref(), Some("prevExist=false"));
-        assert_eq!(may_mark("10.0.0.3"), None, "it is another's");
-        assert_eq!(may_mark("10.0.0.9"), None, "its entry was removed");
-        listing.in_2.insert("10.0.0.2".parse().unwrap());
-        assert_eq!(
-            listing.mark_condition("10.0.0.2".parse().unwrap(), "db1").as_deref(),
-            Some("prevValue=db1")
-        );
-    }
-
-    #[test]
-    fn a_folder_that_a_mark_made_is_not_an_entry() {
-        let folder = |created_index: u64, marked: u64| {
-            let mark = json!({"key": "/s/ips/10.0.0.9/marked", "value": "db1", "createdIndex": marked});
-            let node = json!({"key": "/s/ips/10.0.0.9", "dir": true, "createdIndex": created_index, "nodes": [mark]});
-            let mut listing = PoolListing::default();
-            listing.add_v2_tree(&node, "/s/ips/");
-            (listing.addresses.len(), listing.in_2.len(), listing.remains.len())
-        };
-        assert_eq!(folder(4, 5), (1, 1, 0));
-        assert_eq!(folder(5, 5), (0, 0, 1));
-    }
-
-    #[test]
-    fn what_one_version_lists_or_loses_counts_for_both() {
-        let address = "10.0.0.9".parse().unwrap();
-        // What each version lists: an entry of its own, a copy, or nothing.
-        let listing = |in_3: &str, in_2: &str, revision| PoolListing {
-            at: Revision { cluster: 1, revision },
-            has_marks: in_2 != "missing",
-            in_3: (in_3 != "-").then_some((address, in_3 == "copy")).into_iter().collect(),
-            in_2: (in_2 == "entry").then_some(address).into_iter().collect(),
-            ..PoolListing::default()
-        };
-        for (before, now, step) in [
-            (None, ("-", "entry", 5), Some(SyncStep::Copy)),
-            (None, ("copy", "entry", 5), None),
-            (None, ("copy", "missing", 5), None),
-            (Some(("copy", "entry")), ("copy", "-", 6), Some(SyncStep::RemoveCopy)),
-            (Some(("entry", "entry")), ("entry", "-", 6), None),
-            (Some(("copy", "entry")), ("-", "entry", 6), Some(SyncStep::RemoveOriginal)),
-            (Some(("entry", "entry")), ("-", "entry", 6), Some(SyncStep::RemoveOriginal)),
-            // An old backup, and a server that nobody has seen before.
-            (Some(("copy", "entry")), ("-", "entry", 1), Some(SyncStep::Copy)),
-            (None, ("copy", "-", 5), None),
-        ] {
-            let before = before.map(|(in_3, in_2)| listing(in_3, in_2, 5));
-            let steps = listing(now.0, now.1, now.2).sync_steps(before.as_ref());
-            assert_eq!(steps, step.map(|step| (address, step)).into_iter().collect::<Vec<_>>(), "{now:?}");
-        }
-    }
-
-    #[test]
-    fn a_database_that_was_restored_does_not_follow() {
-        let at = |cluster, revision| Revision { cluster, revision };
-        assert!(at(1, 7).follows(at(1, 7)) && at(1, 8).follows(at(1, 7)));
-        assert!(!at(1, 6).follows(at(1, 7)) && !at(2, 8).follows(at(1, 7)));
     }
 }

@@ -1,7 +1,7 @@
 //! The HTTP/1.1 client of scripts, etcd pools, health checks and the command line.
 //!
-//! Each request gets its own connection. No redirect is followed, and no proxy is used unless the request
-//! names one, so the response comes from the requested server.
+//! Each request gets its own connection. No redirect is followed, and no proxy is used unless the
+//! request names one, so the response comes from the requested server.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -108,6 +108,11 @@ impl HttpError {
     fn context(self, context: &str) -> Self {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
+
+    /// Marks this as an error of the proxy, not of the target.
+    fn of_proxy(self) -> Self {
+        self.context("proxy")
+    }
 }
 
 impl From<HttpError> for String {
@@ -129,9 +134,10 @@ pub(crate) async fn send(request: HttpRequest) -> Result<HttpResponse, HttpError
     let context = format!("http: {}", origin(&request.url));
     let timeout = request.timeout;
 
-    let result = tokio::time::timeout(timeout, fetch(request)).await;
-    let result =
-        result.unwrap_or_else(|_| Err(HttpErrorKind::Timeout.with(format!("no answer within {timeout:?}"))));
+    let result = match tokio::time::timeout(timeout, fetch(request)).await {
+        Ok(result) => result,
+        Err(_elapsed) => Err(HttpErrorKind::Timeout.with(format!("no answer within {timeout:?}"))),
+    };
     result.map_err(|error| error.context(&context))
 }
 
@@ -167,14 +173,17 @@ impl Target {
             Some("https") => true,
             _ => return Err("expected a URL that begins with http:// or https://".to_owned()),
         };
-        let (login, rest) = authority.as_str().rsplit_once('@').unzip();
+
+        let (login, host_and_port) = match authority.as_str().rsplit_once('@') {
+            Some((login, rest)) => (Some(basic_authorization(login)), rest),
+            None => (None, authority.as_str()),
+        };
         Ok(Self {
             is_tls,
             host: authority.host().trim_matches(['[', ']']).to_owned(),
             port: uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
-            authority: rest.unwrap_or(authority.as_str()).to_owned(),
-            login: login
-                .map(|login| format!("Basic {}", STANDARD.encode(Vec::from_iter(percent_decode_str(login))))),
+            authority: host_and_port.to_owned(),
+            login,
             uri,
         })
     }
@@ -200,6 +209,7 @@ impl Target {
         let login = self.login.as_ref().map(|login| format!("Proxy-Authorization: {login}\r\n"));
         let request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", login.unwrap_or_default());
         stream.write_all(request.as_bytes()).await.map_err(connection_error)?;
+
         // Byte by byte, because what follows the head belongs to the tunnel.
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") && head.len() < MAX_PROXY_RESPONSE_LEN {
@@ -216,18 +226,21 @@ impl Target {
     }
 }
 
+/// Returns the value of an `Authorization` header for the `user:password` of a URL.
+fn basic_authorization(login: &str) -> String {
+    let decoded: Vec<u8> = percent_decode_str(login).collect();
+    format!("Basic {}", STANDARD.encode(decoded))
+}
+
 async fn fetch(request: HttpRequest) -> Result<HttpResponse, HttpError> {
     let HttpRequest {
         method, url, mut headers, body, ca_file, identity, max_response_len, lines, proxy, ..
     } = request;
     let target = Target::parse(&url).map_err(local_error)?;
-    let of_proxy = |error: HttpError| error.context("proxy");
-    let proxy = proxy.as_deref().map(Target::parse).transpose().map_err(local_error).map_err(of_proxy)?;
+    let proxy = proxy.as_deref().map(Target::parse).transpose().map_err(|why| local_error(why).of_proxy())?;
     // Before any connection, so that a missing file is reported even if the target is down.
-    let tls_config = match target.is_tls {
-        true => Some(tls_config(ca_file, identity).await.map_err(local_error)?),
-        false => None,
-    };
+    let tls_config =
+        if target.is_tls { Some(tls_config(ca_file, identity).await.map_err(local_error)?) } else { None };
 
     let mut path = target.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
     let mut defaults =
@@ -235,19 +248,23 @@ async fn fetch(request: HttpRequest) -> Result<HttpResponse, HttpError> {
     let stream = match &proxy {
         None => target.connect().await?,
         Some(proxy) if proxy.is_tls => {
-            return Err(of_proxy(local_error("expected a URL that begins with http://")));
+            return Err(local_error("expected a URL that begins with http://").of_proxy());
         }
-        Some(proxy) if target.is_tls => proxy.tunnel(&target).await.map_err(of_proxy)?,
+        Some(proxy) if target.is_tls => proxy.tunnel(&target).await.map_err(HttpError::of_proxy)?,
         Some(proxy) => {
+            // Without a tunnel, the proxy reads the target from the request line.
             path = format!("http://{}{path}", target.authority);
             defaults.push(("proxy-authorization", proxy.login.clone()));
-            proxy.connect().await.map_err(of_proxy)?
+            proxy.connect().await.map_err(HttpError::of_proxy)?
         }
     };
-    defaults.retain(|(name, _)| !headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name)));
-    headers.extend(
-        defaults.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.into_bytes()))),
-    );
+
+    for (name, value) in defaults {
+        let is_given = headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name));
+        if !is_given && let Some(value) = value {
+            headers.push((name.to_owned(), value.into_bytes()));
+        }
+    }
     let request = build_request(&method, &path, &target.authority, &headers, body).map_err(local_error)?;
 
     let response = match tls_config {
@@ -255,13 +272,10 @@ async fn fetch(request: HttpRequest) -> Result<HttpResponse, HttpError> {
         None => exchange(stream, request).await,
     };
     let (head, body) = response.map_err(describe_error).map_err(connection_error)?.into_parts();
-    let headers = head.headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec()));
-    let headers = headers.collect();
-    Ok(HttpResponse {
-        status: head.status.as_u16(),
-        headers,
-        body: read_body(body, max_response_len, lines).await?,
-    })
+    let headers =
+        head.headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect();
+    let body = read_body(body, max_response_len, lines).await?;
+    Ok(HttpResponse { status: head.status.as_u16(), headers, body })
 }
 
 async fn start_tls(
@@ -309,6 +323,7 @@ pub async fn exchange(
     if expects_body && request.body().is_end_stream() {
         request.headers_mut().entry(CONTENT_LENGTH).or_insert(HeaderValue::from_static("0"));
     }
+
     // Accepts the responses that browsers accept.
     let (mut sender, connection) = http1::Builder::new()
         .allow_obsolete_multiline_headers_in_responses(true)
@@ -321,6 +336,7 @@ pub async fn exchange(
         let _ = connection.await;
         std::future::pending().await
     });
+
     let response = tokio::select! {
         biased;
         response = sender.send_request(request) => response?,
@@ -351,13 +367,15 @@ impl Body for BodyWithConnection {
     }
 }
 
-/// Reads a body to its end, or to the end of so many `lines`. More than `max_len` bytes are an error.
+/// Reads a body to its end, or to the end of so many `lines`. More than `max_len` bytes are an
+/// error.
 pub(crate) async fn read_body(
     body: ResponseBody,
     max_len: usize,
     lines: Option<usize>,
 ) -> Result<Vec<u8>, HttpError> {
-    let (mut body, mut bytes) = (Limited::new(body, max_len), Vec::new());
+    let mut body = Limited::new(body, max_len);
+    let mut bytes = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
             let is_too_large = error.is::<LengthLimitError>();
@@ -365,13 +383,20 @@ pub(crate) async fn read_body(
             kind.with(format!("cannot read the body (at most {max_len} bytes): {error}"))
         })?;
         bytes.extend(frame.into_data().unwrap_or_default());
-        let mut line_ends = (1..).zip(&bytes).filter(|(_, byte)| **byte == b'\n');
-        if let Some((end, _)) = lines.and_then(|lines| line_ends.nth(lines.saturating_sub(1))) {
+
+        if let Some(end) = lines.and_then(|lines| end_of_lines(&bytes, lines)) {
             bytes.truncate(end);
             break;
         }
     }
     Ok(bytes)
+}
+
+/// Returns the length of the first `lines` lines, at least one; `None` if they are not complete.
+fn end_of_lines(bytes: &[u8], lines: usize) -> Option<usize> {
+    let mut newlines = bytes.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
+    let (at, _) = newlines.nth(lines.saturating_sub(1))?;
+    Some(at + 1)
 }
 
 /// Describes an error of [`exchange`] with its cause, which is more specific than hyper's text.
@@ -393,6 +418,7 @@ async fn tls_config(
     if is_default && let Some(config) = DEFAULT.get() {
         return Ok(Arc::clone(config));
     }
+
     let config = tokio::task::spawn_blocking(move || {
         let config = tls::client_config(ca_file.as_deref().map_or(TrustAnchors::Host, TrustAnchors::File))?;
         tls::with_identity(config, identity.as_ref())

@@ -18,9 +18,10 @@ const MAX_ERROR_CHARS: usize = 300;
 
 /// Turns external text, such as a server's response, into one line for a log.
 pub(crate) fn one_line(text: &str) -> String {
+    let text = text.trim();
     let mut line: String =
-        text.trim().chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_ERROR_CHARS).collect();
-    if text.trim().chars().nth(MAX_ERROR_CHARS).is_some() {
+        text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_ERROR_CHARS).collect();
+    if text.chars().nth(MAX_ERROR_CHARS).is_some() {
         line.push('…');
     }
     line

@@ -2,34 +2,25 @@
 //! are verified unless the caller asks for no verification.
 
 mod certificate;
+mod verifiers;
 
-use std::fmt;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use rustls::CertificateError::{InvalidPurpose, InvalidPurposeContext, NotValidForNameContext};
+use rustls::CertificateError::NotValidForNameContext;
 use rustls::Error::InvalidCertificate;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
+use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject as _};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{
-    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore,
-    SignatureScheme,
-};
+use rustls::{AlertDescription, CertificateError, ClientConfig, OtherError, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use self::certificate::Certificate;
+use self::verifiers::{AcceptAnyVerifier, CertificateRejection, TrustStoreVerifier};
 use crate::linux::privileges::why_unreadable;
-
-type Der<'a> = CertificateDer<'a>;
-type Signature = DigitallySignedStruct;
-type SignatureResult = Result<HandshakeSignatureValid, rustls::Error>;
 
 /// The certificates to accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +44,7 @@ pub(crate) fn client_config(trust: TrustAnchors<'_>) -> Result<ClientConfig, Str
             "no trusted CA certificates found on this host: install ca-certificates, or set `ca_file`",
         )?,
     };
+
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?;
     Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
@@ -65,14 +57,17 @@ pub(crate) fn with_identity(
     identity: Option<&[String; 2]>,
 ) -> Result<ClientConfig, String> {
     let Some([certificate, key]) = identity else { return Ok(client) };
-    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
-    let unusable =
-        |error| format!("cannot use the certificate {certificate}: {}", describe_pem_error(&error));
-    let chain: Vec<_> = chain.map_err(unusable)?;
-    let wrong = |error: String| format!("cannot use the key {key}: {error}");
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| wrong(describe_pem_error(&error)))?;
-    let identity = CertifiedKey::from_der(chain, private, &provider()).map_err(|e| wrong(e.to_string()))?;
-    client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+
+    let chain: Vec<_> =
+        CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect).map_err(|error| {
+            format!("cannot use the certificate {certificate}: {}", describe_pem_error(&error))
+        })?;
+    let private_key = PrivateKeyDer::from_pem_file(key)
+        .map_err(|error| format!("cannot use the key {key}: {}", describe_pem_error(&error)))?;
+    let certified_key = CertifiedKey::from_der(chain, private_key, &provider())
+        .map_err(|error| format!("cannot use the key {key}: {error}"))?;
+
+    client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified_key));
     Ok(client)
 }
 
@@ -112,6 +107,7 @@ pub fn explain(error: &io::Error) -> String {
     let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else {
         return error.to_string();
     };
+
     let remedy = match cause {
         rustls::Error::AlertReceived(AlertDescription::HandshakeFailure) => {
             return format!(
@@ -145,8 +141,8 @@ fn bare_name(name: &str) -> &str {
 }
 
 fn wrong_name<'a>(names: impl Iterator<Item = &'a str>, expected: &ServerName<'_>) -> String {
-    let names: Vec<_> = names.take(3).collect();
-    let (names, expected) = (names.join(", "), expected.to_str());
+    let names = names.take(3).collect::<Vec<_>>().join(", ");
+    let expected = expected.to_str();
     format!(
         "the certificate is valid for {names}, not for {expected}; connect using one of its names (in a \
          check, set `tls_name`)"
@@ -160,6 +156,7 @@ fn cached_host_verifier() -> Option<Arc<dyn ServerCertVerifier>> {
     if let Some(verifier) = HOST.get() {
         return Some(Arc::clone(verifier));
     }
+
     // Failures are not cached: certificates may be installed later.
     let verifier = host_verifier().ok()?;
     Some(Arc::clone(HOST.get_or_init(|| verifier)))
@@ -210,154 +207,10 @@ pub fn verifier(trusted: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ServerC
     Ok(Arc::new(TrustStoreVerifier::new(roots, trusted)?))
 }
 
-/// Accepts certificates that an authority signed, as rustls does, and those that are trusted
-/// themselves, as OpenSSL does. The latter may belong to an authority, be of X.509 version 1, or
-/// have only a common name.
-#[derive(Debug)]
-struct TrustStoreVerifier {
-    authorities: Arc<WebPkiServerVerifier>,
-    trusted: Vec<CertificateDer<'static>>,
-}
-
-impl TrustStoreVerifier {
-    fn new(roots: RootCertStore, trusted: Vec<CertificateDer<'static>>) -> Result<Self, String> {
-        if roots.is_empty() {
-            return Err("no certificates found".to_owned());
-        }
-        let authorities = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
-        let authorities = authorities.map_err(|error| error.to_string())?;
-        Ok(Self { authorities, trusted })
-    }
-
-    /// Verifies a server whose own certificate is trusted: checks the dates and the name.
-    fn verify_trusted(
-        der: &CertificateDer<'_>,
-        parsed: &Certificate<'_>,
-        name: &ServerName<'_>,
-        now: UnixTime,
-    ) -> Result<(), rustls::Error> {
-        if !parsed.is_valid_at(now) {
-            return Err(rejection("the certificate has expired or is not yet valid"));
-        }
-        if parsed.has_alt_names {
-            return verify_server_name(&ParsedCertificate::try_from(der)?, name);
-        }
-        if parsed.matches_common_name(&name.to_str()) {
-            return Ok(());
-        }
-        Err(rejection(wrong_name(parsed.common_name.into_iter(), name)))
-    }
-}
-
-impl ServerCertVerifier for TrustStoreVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let verified =
-            self.authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
-        let Err(error) = verified else { return verified };
-        let Some(parsed) = Certificate::parse(end_entity) else { return Err(error) };
-        let has_wrong_purpose =
-            matches!(error, InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }));
-        if self.trusted.contains(end_entity) && !has_wrong_purpose {
-            Self::verify_trusted(end_entity, &parsed, server_name, now)?;
-            return Ok(ServerCertVerified::assertion());
-        }
-        // These errors come from webpki, the library below rustls, without a readable message.
-        let InvalidCertificate(CertificateError::Other(_)) = error else { return Err(error) };
-        Err(if parsed.is_pre_v3 {
-            rejection(format!("X.509 version 1 has no subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"))
-        } else if parsed.self_issued {
-            rejection(format!("the certificate is self-signed and not trusted; put it {CA_FILE_HINT}"))
-        } else {
-            error
-        })
-    }
-
-    fn verify_tls12_signature(&self, message: &[u8], cert: &Der<'_>, dss: &Signature) -> SignatureResult {
-        let Some(pre_v3) = Certificate::parse(cert).filter(|parsed| parsed.is_pre_v3) else {
-            return self.authorities.verify_tls12_signature(message, cert, dss);
-        };
-        let (algorithm, key) = pre_v3.key_parts().ok_or(CertificateError::BadEncoding)?;
-        let known = provider().signature_verification_algorithms.mapping.iter();
-        let mut fitting = known.filter(|(scheme, _)| *scheme == dss.scheme).flat_map(|(_, verify)| *verify);
-        let signed = fitting.any(|verify| {
-            verify.public_key_alg_id().as_ref() == algorithm
-                && verify.verify_signature(key, message, dss.signature()).is_ok()
-        });
-        signed.then(HandshakeSignatureValid::assertion).ok_or_else(|| CertificateError::BadSignature.into())
-    }
-
-    fn verify_tls13_signature(&self, message: &[u8], cert: &Der<'_>, dss: &Signature) -> SignatureResult {
-        match Certificate::parse(cert).filter(|parsed| parsed.is_pre_v3) {
-            None => self.authorities.verify_tls13_signature(message, cert, dss),
-            Some(pre_v3) => {
-                let known = provider().signature_verification_algorithms;
-                verify_tls13_signature_with_raw_key(message, &pre_v3.key(), dss, &known)
-            }
-        }
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.authorities.supported_verify_schemes()
-    }
-}
-
-/// The reason for rejecting a certificate, with the remedy.
-#[derive(Debug)]
-struct CertificateRejection(String);
-
-impl fmt::Display for CertificateRejection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for CertificateRejection {}
-
-fn rejection(remedy: impl Into<String>) -> rustls::Error {
-    CertificateError::Other(OtherError(Arc::new(CertificateRejection(remedy.into())))).into()
-}
-
-/// Accepts any certificate. Signatures are not checked either: a man in the middle would sign with
-/// a key of its own, so they prove nothing, and rustls cannot verify some kinds of keys.
-#[derive(Debug)]
-struct AcceptAnyVerifier;
-
-impl ServerCertVerifier for AcceptAnyVerifier {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(&self, _: &[u8], _: &Der<'_>, _: &Signature) -> SignatureResult {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(&self, _: &[u8], _: &Der<'_>, _: &Signature) -> SignatureResult {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let mut schemes = provider().signature_verification_algorithms.supported_schemes();
-        schemes.extend([SignatureScheme::ECDSA_NISTP521_SHA512, SignatureScheme::ED448]);
-        schemes
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use rustls::pki_types::UnixTime;
+
     use super::*;
 
     #[test]

@@ -9,8 +9,9 @@ pub use flip_runtime::net::udp::*;
 /// another reason, the address counts as local.
 #[must_use]
 pub fn is_local_address(ip: IpAddr) -> bool {
-    let tried = std::net::UdpSocket::bind((ip, 0));
-    !tried.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable) && is_on_interface(ip)
+    let bound = std::net::UdpSocket::bind((ip, 0));
+    let is_absent = bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable);
+    !is_absent && is_on_interface(ip)
 }
 
 /// Returns the first address of a server that this host has, or else its first one.
@@ -41,6 +42,7 @@ const fn is_on_interface(_ip: IpAddr) -> bool {
 pub(crate) fn bind_local(addr: SocketAddr) -> Result<UdpPort, BindError> {
     let absent = BindError { addr, source: io::ErrorKind::AddrNotAvailable.into() };
     let bound = if is_on_interface(addr.ip()) { UdpPort::bind(addr) } else { Err(absent) };
+
     #[cfg(feature = "ip")]
     if bound.as_ref().is_err_and(|error| error.source.kind() == io::ErrorKind::AddrNotAvailable)
         && let Some(why) = crate::linux::host::why_unusable(addr.ip())

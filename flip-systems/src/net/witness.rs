@@ -11,9 +11,17 @@ use tokio::net::UdpSocket;
 
 use super::checksum::internet_checksum;
 
-/// Type of an echo request and of its reply (RFC 792, "Echo or Echo Reply Message"; RFC 4443 §4).
-const ICMP_ECHO_TYPES: (u8, u8) = (8, 0);
-const ICMPV6_ECHO_TYPES: (u8, u8) = (128, 129);
+/// The message types of an echo request and of its reply.
+#[derive(Clone, Copy)]
+struct EchoTypes {
+    request: u8,
+    reply: u8,
+}
+
+/// RFC 792, "Echo or Echo Reply Message".
+const ICMP_ECHO_TYPES: EchoTypes = EchoTypes { request: 8, reply: 0 };
+/// RFC 4443 §4.
+const ICMPV6_ECHO_TYPES: EchoTypes = EchoTypes { request: 128, reply: 129 };
 /// Type, code, checksum, identifier and sequence number.
 const HEADER_LEN: usize = 8;
 const COOKIE_LEN: usize = 8;
@@ -45,23 +53,23 @@ impl Witness {
             IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
         };
         let open = |kind: Type| Socket::new(domain, kind.nonblocking().cloexec(), Some(protocol));
-        let (socket, raw) = match open(Type::DGRAM) {
+        let (socket, is_raw) = match open(Type::DGRAM) {
             Ok(socket) => (socket, false),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => (open(Type::RAW)?, true),
             Err(error) => return Err(error),
         };
+
         let mut cookie = [0; COOKIE_LEN];
         rustix::rand::getrandom(&mut cookie[..], rustix::rand::GetRandomFlags::empty())?;
         let socket = UdpSocket::from_std(socket.into())?;
-        Ok(Self { addr, socket, cookie, includes_ip_header: raw && addr.is_ipv4() })
+        Ok(Self { addr, socket, cookie, includes_ip_header: is_raw && addr.is_ipv4() })
     }
 
     /// Sends one echo request, without waiting and without failing. A request that can't be sent
     /// simply gets no answer.
     pub fn ping(&self, nonce: u16) {
-        let (request, _) = self.types();
         let mut message = [0; HEADER_LEN + COOKIE_LEN];
-        message[0] = request;
+        message[0] = self.types().request;
         message[4..6].copy_from_slice(&self.cookie[..2]);
         message[6..8].copy_from_slice(&nonce.to_be_bytes());
         message[HEADER_LEN..].copy_from_slice(&self.cookie);
@@ -71,6 +79,7 @@ impl Witness {
             let sum = internet_checksum(&[&message]);
             message[2..4].copy_from_slice(&sum.to_be_bytes());
         }
+
         let to = SocketAddr::new(self.addr, 0).into();
         let socket = SockRef::from(&self.socket);
         // The first error may be that of an earlier request, and is cleared by reporting it.
@@ -97,7 +106,7 @@ impl Witness {
         }
     }
 
-    const fn types(&self) -> (u8, u8) {
+    const fn types(&self) -> EchoTypes {
         match self.addr {
             IpAddr::V4(_) => ICMP_ECHO_TYPES,
             IpAddr::V6(_) => ICMPV6_ECHO_TYPES,
@@ -106,13 +115,18 @@ impl Witness {
 
     /// Returns the nonce of a packet if it answers this socket.
     fn nonce(&self, packet: &[u8]) -> Option<u16> {
-        let message = match self.includes_ip_header {
+        let message = if self.includes_ip_header {
             // The low half of the first byte is the header's length in words of four bytes (RFC 791
             // §3.1).
-            true => packet.get(usize::from(packet.first()? & 0xf) * 4..)?,
-            false => packet,
+            let header_len = usize::from(packet.first()? & 0xf) * 4;
+            packet.get(header_len..)?
+        } else {
+            packet
         };
-        let is_reply = message.first() == Some(&self.types().1) && message.get(HEADER_LEN..)? == self.cookie;
+
+        let is_reply =
+            message.first() == Some(&self.types().reply) && message.get(HEADER_LEN..)? == self.cookie;
+
         let nonce = message.get(6..HEADER_LEN)?.try_into().ok()?;
         is_reply.then_some(u16::from_be_bytes(nonce))
     }

@@ -46,31 +46,39 @@ impl<'a> Certificate<'a> {
         let mut whole = der;
         let mut outer = DerElement::take(&mut whole, SEQUENCE)?.content;
         let mut body = DerElement::take(&mut outer, SEQUENCE)?.content;
+
+        // The fields of `TBSCertificate`, in the order of RFC 5280 §4.1.
         let version = DerElement::take(&mut body, VERSION).map(|version| version.content);
-        DerElement::take(&mut body, INTEGER)?;
+        let _serial_number = DerElement::take(&mut body, INTEGER)?;
         let _algorithm = DerElement::take(&mut body, SEQUENCE)?;
         let issuer = DerElement::take(&mut body, SEQUENCE)?;
         let mut valid = DerElement::take(&mut body, SEQUENCE)?.content;
         let subject = DerElement::take(&mut body, SEQUENCE)?;
         let key = DerElement::take(&mut body, SEQUENCE)?;
+
         let mut extensions: &[u8] = &[];
         while let Some(element) = DerElement::next(&mut body) {
             if element.tag == EXTENSIONS {
                 extensions = element.content;
             }
         }
+
+        let not_before = DerElement::next(&mut valid)?.time()?;
+        let not_after = DerElement::next(&mut valid)?.time()?;
         Some(Self {
+            // Version 3 is encoded as the number 2.
             is_pre_v3: version != Some(&[INTEGER, 1, 2]),
             self_issued: issuer.encoded == subject.encoded,
             common_name: common_name(subject.content),
             has_alt_names: has_alt_names(extensions),
-            validity: (DerElement::next(&mut valid)?.time()?, DerElement::next(&mut valid)?.time()?),
+            validity: (not_before, not_after),
             key: key.encoded,
         })
     }
 
     pub(super) fn is_valid_at(&self, now: UnixTime) -> bool {
-        i64::try_from(now.as_secs()).is_ok_and(|now| (self.validity.0..=self.validity.1).contains(&now))
+        let (not_before, not_after) = self.validity;
+        i64::try_from(now.as_secs()).is_ok_and(|now| (not_before..=not_after).contains(&now))
     }
 
     /// Returns whether its common name is this one: the same name, or the same address in any
@@ -141,12 +149,14 @@ impl<'a> DerElement<'a> {
         let (&first, rest) = rest.split_first()?;
         let (length, rest) = match first {
             0..=0x7f => (usize::from(first), rest),
+            // The long form: the low bits count the bytes of the length.
             0x81..=0x83 => {
                 let (digits, rest) = rest.split_at_checked(usize::from(first & 0x7f))?;
                 (digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit)), rest)
             }
             _ => return None,
         };
+
         let (content, rest) = rest.split_at_checked(length)?;
         *input = rest;
         Some(Self { tag, content, encoded: &all[..all.len() - rest.len()] })
@@ -166,6 +176,7 @@ impl<'a> DerElement<'a> {
         if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
+
         let (year, rest) = match self.tag {
             UTC_TIME => digits.split_at_checked(2)?,
             GENERALIZED_TIME => digits.split_at_checked(4)?,
@@ -177,9 +188,11 @@ impl<'a> DerElement<'a> {
             UTC_TIME => year + 1900,
             _ => year,
         };
-        let part = |at: usize| rest.get(2 * at..2 * at + 2)?.parse::<i64>().ok();
-        let days = days(year, part(0)?, part(1)?);
-        Some(((days * 24 + part(2)?) * 60 + part(3)?) * 60 + part(4)?)
+
+        let [month, day, hour, minute, second] =
+            [0, 2, 4, 6, 8].map(|at| rest.get(at..at + 2)?.parse::<i64>().ok());
+        let days = days(year, month?, day?);
+        Some(((days * 24 + hour?) * 60 + minute?) * 60 + second?)
     }
 }
 

@@ -1,0 +1,230 @@
+//! The content of an etcd pool as both versions of the API list it, and the steps that make the two
+//! agree. No request is made here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde_json::Value;
+
+/// The content of a pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PoolListing {
+    /// The addresses, each with the name of its holder, if one has marked it.
+    pub addresses: BTreeMap<IpAddr, Option<String>>,
+    /// The names of entries that are not addresses.
+    pub strange: Vec<String>,
+    /// The revision at which the pool was read.
+    pub at: Revision,
+    /// True if holders can mark their addresses: the server has version 2 of the API.
+    pub has_marks: bool,
+    /// The addresses that version 3 lists. True if the entry is a copy of one of version 2.
+    pub in_3: BTreeMap<IpAddr, bool>,
+    /// The addresses that version 2 lists.
+    pub in_2: BTreeSet<IpAddr>,
+    /// The folders of version 2 that exist only because a server marked an address whose entry had
+    /// just been removed, each with that server.
+    pub remains: BTreeMap<IpAddr, String>,
+}
+
+/// The revision of an etcd database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Revision {
+    /// The id of the cluster. A restored backup has a new one.
+    pub cluster: u64,
+    /// The number of its last change.
+    pub revision: u64,
+}
+
+impl Revision {
+    /// Returns whether this is the same database as before, with nothing lost since.
+    #[must_use]
+    pub const fn follows(self, before: Self) -> bool {
+        self.cluster == before.cluster && self.revision >= before.revision
+    }
+}
+
+/// A change that makes the two versions list the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SyncStep {
+    /// Copies an entry of version 2 to version 3.
+    Copy,
+    /// Removes such a copy, because somebody removed the entry of version 2.
+    RemoveCopy,
+    /// Removes an entry of version 2, because somebody removed that of version 3.
+    RemoveOriginal,
+}
+
+impl PoolListing {
+    /// Returns how to make the two versions list the same. Only what `before` lists can have been
+    /// removed since: everything else may come from a backup, or from a server that had lost a part
+    /// of its data.
+    pub(super) fn sync_steps(&self, before: Option<&Self>) -> Vec<(IpAddr, SyncStep)> {
+        if !self.has_marks {
+            return Vec::new();
+        }
+
+        let before = before.filter(|before| self.at.follows(before.at));
+        let mut steps = Vec::new();
+
+        for address in self.in_2.iter().filter(|address| !self.in_3.contains_key(*address)) {
+            let was_in_3 = before.is_some_and(|before| before.in_3.contains_key(address));
+            let step = if was_in_3 { SyncStep::RemoveOriginal } else { SyncStep::Copy };
+            steps.push((*address, step));
+        }
+
+        for (address, &is_copy) in &self.in_3 {
+            let was_in_2 = before.is_some_and(|before| before.in_2.contains(address));
+            if is_copy && was_in_2 && !self.in_2.contains(address) {
+                steps.push((*address, SyncStep::RemoveCopy));
+            }
+        }
+        steps
+    }
+
+    /// Adds an entry of the folder: `10.0.0.9`, or something below it. Returns its address.
+    pub(super) fn add(&mut self, path: &str, value: Option<String>) -> Option<IpAddr> {
+        let (name, below) = path.split_once('/').unwrap_or((path, ""));
+        let Ok(address) = name.parse::<IpAddr>() else {
+            if !name.is_empty() && !self.strange.iter().any(|known| known == name) {
+                self.strange.push(name.to_owned());
+            }
+            return None;
+        };
+
+        let holder = self.addresses.entry(address).or_default();
+        if below == "marked" {
+            *holder = value.filter(|value| !value.is_empty());
+        }
+        Some(address)
+    }
+
+    /// Returns the condition under which a server may mark an address. Writing a mark would
+    /// recreate the entry of the address, so an address without one gets no mark.
+    pub(super) fn mark_condition(&self, address: IpAddr, server: &str) -> Option<String> {
+        if !self.in_2.contains(&address) {
+            return None;
+        }
+        match self.addresses.get(&address)? {
+            None => Some("prevExist=false".to_owned()),
+            Some(holder) => (holder == server).then(|| format!("prevValue={server}")),
+        }
+    }
+
+    /// Adds an entry of version 2, and all below it.
+    pub(super) fn add_v2_tree(&mut self, node: &Value, folder: &str) {
+        let children = node["nodes"].as_array().map_or(&[][..], Vec::as_slice);
+        if let Some(path) = node["key"].as_str().and_then(|key| key.strip_prefix(folder)) {
+            // A folder with the same `createdIndex` as the mark in it was created by writing that
+            // mark, and does not count as an entry.
+            let created_index = &node["createdIndex"];
+            let mark =
+                children.iter().find(|mark| created_index.is_u64() && mark["createdIndex"] == *created_index);
+            if let Some(by) = mark.and_then(|mark| mark["value"].as_str())
+                && let Ok(address) = path.parse()
+            {
+                self.remains.insert(address, by.to_owned());
+                return;
+            }
+
+            if let Some(address) = self.add(path, node["value"].as_str().map(str::to_owned)) {
+                self.in_2.insert(address);
+            }
+        }
+
+        for child in children {
+            self.add_v2_tree(child, folder);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn entries_of_both_versions_are_addresses_with_their_holders() {
+        let folder = "/yaim_service/ips/";
+        let mut listing = PoolListing { has_marks: true, ..PoolListing::default() };
+        for (path, value) in
+            [("10.0.0.1", ""), ("10.0.0.2/marked", "db1"), ("web", "x"), ("web/marked", "x"), ("", "")]
+        {
+            listing.add(path, Some(value.to_owned()));
+        }
+        let node = json!({"key": "/yaim_service/ips", "dir": true, "nodes": [
+            {"key": "/yaim_service/ips/10.0.0.3", "dir": true, "nodes": [
+                {"key": "/yaim_service/ips/10.0.0.3/marked", "value": "db2", "ttl": 5},
+            ]},
+            {"key": "/yaim_service/ips/fd00::4", "dir": true},
+        ]});
+        listing.add_v2_tree(&node, folder);
+        let found: Vec<_> = listing
+            .addresses
+            .iter()
+            .map(|(address, holder)| (address.to_string(), holder.as_deref().unwrap_or("-")))
+            .map(|(address, holder)| format!("{address} {holder}"))
+            .collect();
+        assert_eq!(found, ["10.0.0.1 -", "10.0.0.2 db1", "10.0.0.3 db2", "fd00::4 -"]);
+        assert_eq!(listing.strange, ["web"]);
+        let may_mark = |address: &str| listing.mark_condition(address.parse().unwrap(), "db1");
+        assert_eq!(may_mark("10.0.0.1"), None, "version 2 does not list it, and the mark would stay there");
+        assert_eq!(may_mark("fd00::4").as_deref(), Some("prevExist=false"));
+        assert_eq!(may_mark("10.0.0.3"), None, "it is another's");
+        assert_eq!(may_mark("10.0.0.9"), None, "its entry was removed");
+        listing.in_2.insert("10.0.0.2".parse().unwrap());
+        assert_eq!(
+            listing.mark_condition("10.0.0.2".parse().unwrap(), "db1").as_deref(),
+            Some("prevValue=db1")
+        );
+    }
+
+    #[test]
+    fn a_folder_that_a_mark_made_is_not_an_entry() {
+        let folder = |created_index: u64, marked: u64| {
+            let mark = json!({"key": "/s/ips/10.0.0.9/marked", "value": "db1", "createdIndex": marked});
+            let node = json!({"key": "/s/ips/10.0.0.9", "dir": true, "createdIndex": created_index, "nodes": [mark]});
+            let mut listing = PoolListing::default();
+            listing.add_v2_tree(&node, "/s/ips/");
+            (listing.addresses.len(), listing.in_2.len(), listing.remains.len())
+        };
+        assert_eq!(folder(4, 5), (1, 1, 0));
+        assert_eq!(folder(5, 5), (0, 0, 1));
+    }
+
+    #[test]
+    fn what_one_version_lists_or_loses_counts_for_both() {
+        let address = "10.0.0.9".parse().unwrap();
+        // What each version lists: an entry of its own, a copy, or nothing.
+        let listing = |in_3: &str, in_2: &str, revision| PoolListing {
+            at: Revision { cluster: 1, revision },
+            has_marks: in_2 != "missing",
+            in_3: (in_3 != "-").then_some((address, in_3 == "copy")).into_iter().collect(),
+            in_2: (in_2 == "entry").then_some(address).into_iter().collect(),
+            ..PoolListing::default()
+        };
+        for (before, now, step) in [
+            (None, ("-", "entry", 5), Some(SyncStep::Copy)),
+            (None, ("copy", "entry", 5), None),
+            (None, ("copy", "missing", 5), None),
+            (Some(("copy", "entry")), ("copy", "-", 6), Some(SyncStep::RemoveCopy)),
+            (Some(("entry", "entry")), ("entry", "-", 6), None),
+            (Some(("copy", "entry")), ("-", "entry", 6), Some(SyncStep::RemoveOriginal)),
+            (Some(("entry", "entry")), ("-", "entry", 6), Some(SyncStep::RemoveOriginal)),
+            // An old backup, and a server that nobody has seen before.
+            (Some(("copy", "entry")), ("-", "entry", 1), Some(SyncStep::Copy)),
+            (None, ("copy", "-", 5), None),
+        ] {
+            let before = before.map(|(in_3, in_2)| listing(in_3, in_2, 5));
+            let steps = listing(now.0, now.1, now.2).sync_steps(before.as_ref());
+            assert_eq!(steps, step.map(|step| (address, step)).into_iter().collect::<Vec<_>>(), "{now:?}");
+        }
+    }
+
+    #[test]
+    fn a_database_that_was_restored_does_not_follow() {
+        let at = |cluster, revision| Revision { cluster, revision };
+        assert!(at(1, 7).follows(at(1, 7)) && at(1, 8).follows(at(1, 7)));
+        assert!(!at(1, 6).follows(at(1, 7)) && !at(2, 8).follows(at(1, 7)));
+    }
+}

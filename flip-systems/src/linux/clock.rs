@@ -21,10 +21,12 @@ pub enum Priority {
 /// later inherit it (SCHED_RESET_ON_FORK), so no hook runs in real time. The kernel reserves 5 % of
 /// the time for the rest of the machine whatever a real-time thread does (`sched_rt_runtime_us`).
 pub fn raise_priority() -> Priority {
+    const NICE: i32 = -10;
+
     if crate::linux::sys::set_round_robin(1).is_ok() {
         return Priority::RealTime;
     }
-    const NICE: i32 = -10;
+
     // Without a pid the call affects only the calling thread (setpriority(2), "C library/kernel
     // differences").
     match rustix::process::setpriority_process(None, NICE) {

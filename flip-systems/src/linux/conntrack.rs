@@ -36,19 +36,31 @@ fn parse_entry(entry: &[u8]) -> Option<TcpConnection> {
     {
         return None;
     }
+
     // The connection as the client sees it.
     let original = find_attribute(entry, CTA_TUPLE_ORIG)?;
     let addresses = find_attribute(original, CTA_TUPLE_IP)?;
     let ports = find_attribute(original, CTA_TUPLE_PROTO)?;
-    let address = |v4, v6| match find_attribute(addresses, v4) {
-        Some(ip) => Some(IpAddr::from(Ipv4Addr::from(*ip.first_chunk::<4>()?))),
-        None => Some(IpAddr::from(Ipv6Addr::from(*find_attribute(addresses, v6)?.first_chunk::<16>()?))),
-    };
-    let port = |kind| Some(u16::from_be_bytes(*find_attribute(ports, kind)?.first_chunk()?));
-    let local = (address(CTA_IP_V4_DST, CTA_IP_V6_DST)?, port(CTA_PROTO_DST_PORT)?);
-    let remote = (address(CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, port(CTA_PROTO_SRC_PORT)?);
+    let local =
+        (parse_address(addresses, CTA_IP_V4_DST, CTA_IP_V6_DST)?, parse_port(ports, CTA_PROTO_DST_PORT)?);
+    let remote =
+        (parse_address(addresses, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, parse_port(ports, CTA_PROTO_SRC_PORT)?);
+
     let is_tcp = find_attribute(ports, CTA_PROTO_NUM)? == [IPPROTO_TCP];
     is_tcp.then_some(TcpConnection::without_socket(local, remote))
+}
+
+/// Reads the address in the attribute of type `v4`, or else in that of type `v6`.
+fn parse_address(addresses: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
+    if let Some(octets) = find_attribute(addresses, v4) {
+        return Some(Ipv4Addr::from(*octets.first_chunk::<4>()?).into());
+    }
+    let octets = find_attribute(addresses, v6)?;
+    Some(Ipv6Addr::from(*octets.first_chunk::<16>()?).into())
+}
+
+fn parse_port(ports: &[u8], kind: u16) -> Option<u16> {
+    Some(u16::from_be_bytes(*find_attribute(ports, kind)?.first_chunk()?))
 }
 
 #[cfg(test)]

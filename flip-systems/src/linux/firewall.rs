@@ -37,22 +37,39 @@ pub(crate) fn named_interfaces() -> io::Result<BTreeSet<String>> {
     if dropping_tables.is_empty() {
         return Ok(names);
     }
-    let parse = |family, rule: &[u8]| interface_matches(family, rule, &dropping_tables);
-    let rules = kernel.dump(GET_RULES, 0, |_| {}, parse)?;
-    for found in rules.into_iter().flatten().collect::<BTreeSet<_>>() {
+
+    let rules = kernel.dump(
+        GET_RULES,
+        0,
+        |_| {},
+        |family, rule| interface_matches(family, rule, &dropping_tables),
+    )?;
+    // Each set is read once, however many rules use it.
+    let matches: BTreeSet<_> = rules.into_iter().flatten().collect();
+    for found in matches {
         match found {
-            InterfaceMatch::Name(name) => names.extend([name]),
-            InterfaceMatch::Set((family, table), set) => {
-                let select = |request: &mut Vec<u8>| {
-                    put_attribute(request, NFTA_SET_ELEM_LIST_TABLE, &table);
-                    put_attribute(request, NFTA_SET_ELEM_LIST_SET, &set);
-                };
-                let lists = kernel.dump(GET_SET_ELEMENTS, family, select, |_, list| names_in_set(list))?;
-                names.extend(lists.into_iter().flatten());
+            InterfaceMatch::Name(name) => {
+                names.insert(name);
             }
+            InterfaceMatch::Set(table, set) => names.extend(read_set(&mut kernel, &table, &set)?),
         }
     }
     Ok(names)
+}
+
+/// Returns the interface names in a set.
+fn read_set(kernel: &mut Nftables, table: &NftTableId, set: &[u8]) -> io::Result<Vec<String>> {
+    let (family, table_name) = table;
+    let lists = kernel.dump(
+        GET_SET_ELEMENTS,
+        *family,
+        |request| {
+            put_attribute(request, NFTA_SET_ELEM_LIST_TABLE, table_name);
+            put_attribute(request, NFTA_SET_ELEM_LIST_SET, set);
+        },
+        |_, list| names_in_set(list),
+    )?;
+    Ok(lists.into_iter().flatten().collect())
 }
 
 /// Returns the table of a chain, if it is an input chain with policy drop.
@@ -60,7 +77,8 @@ fn table_if_dropping_input(family: u8, chain: &[u8]) -> Option<NftTableId> {
     let hook = find_attribute(chain, NFTA_CHAIN_HOOK)?;
     let table = find_attribute(chain, NFTA_CHAIN_TABLE)?;
     let is_input = has_int(hook, NFTA_HOOK_HOOKNUM, libc::NF_INET_LOCAL_IN);
-    (is_input && has_int(chain, NFTA_CHAIN_POLICY, libc::NF_DROP)).then(|| (family, table.to_vec()))
+    let drops = has_int(chain, NFTA_CHAIN_POLICY, libc::NF_DROP);
+    (is_input && drops).then(|| (family, table.to_vec()))
 }
 
 /// Returns what a rule compares `iifname` with; `None` if the rule is in none of these tables.
@@ -69,6 +87,8 @@ fn interface_matches(family: u8, rule: &[u8], tables: &[NftTableId]) -> Option<V
     if !tables.contains(&table) {
         return None;
     }
+
+    // A `meta` expression loads a value, and the expressions after it compare that value.
     let mut matches = Vec::new();
     let mut is_iifname = false;
     for (_, expression) in attributes(find_attribute(rule, NFTA_RULE_EXPRESSIONS)?) {
@@ -76,11 +96,14 @@ fn interface_matches(family: u8, rule: &[u8], tables: &[NftTableId]) -> Option<V
         match find_attribute(expression, NFTA_EXPR_NAME) {
             Some(b"meta\0") => is_iifname = has_int(data, NFTA_META_KEY, libc::NFT_META_IIFNAME),
             Some(b"cmp\0") if is_iifname => {
-                matches.extend(interface_name(data, NFTA_CMP_DATA).map(InterfaceMatch::Name))
+                if let Some(name) = interface_name(data, NFTA_CMP_DATA) {
+                    matches.push(InterfaceMatch::Name(name));
+                }
             }
             Some(b"lookup\0") if is_iifname => {
-                let set = find_attribute(data, NFTA_LOOKUP_SET);
-                matches.extend(set.map(|set| InterfaceMatch::Set(table.clone(), set.to_vec())));
+                if let Some(set) = find_attribute(data, NFTA_LOOKUP_SET) {
+                    matches.push(InterfaceMatch::Set(table.clone(), set.to_vec()));
+                }
             }
             _ => {}
         }
@@ -100,7 +123,8 @@ fn has_int(attributes: &[u8], kind: u16, value: c_int) -> bool {
 /// Returns the name in an attribute. One without a terminating zero is a prefix, and gets a `*`.
 fn interface_name(attributes: &[u8], kind: u16) -> Option<String> {
     let value = find_attribute(find_attribute(attributes, kind)?, NFTA_DATA_VALUE)?;
-    let end = value.iter().position(|byte| *byte == 0);
-    let text = String::from_utf8_lossy(&value[..end.unwrap_or(value.len())]).into_owned();
-    Some(if end.is_some() { text } else { text + "*" })
+    Some(match value.iter().position(|byte| *byte == 0) {
+        Some(end) => String::from_utf8_lossy(&value[..end]).into_owned(),
+        None => format!("{}*", String::from_utf8_lossy(value)),
+    })
 }

@@ -1,5 +1,5 @@
-//! Reads the data that [`flip_core::internal::host`] checks: the interfaces of this host, their addresses,
-//! and their ARP and IPv6 sysctls.
+//! Reads the data that [`flip_core::internal::host`] checks: the interfaces of this host, their
+//! addresses, and their ARP and IPv6 sysctls.
 
 use std::io;
 
@@ -20,30 +20,44 @@ pub fn read() -> io::Result<HostNetwork> {
     let mut netlink = Netlink::open()?;
     let links = netlink.links()?;
     let addresses = netlink.addresses()?;
-    // The kernel uses the larger value (ip-sysctl.rst).
-    let effective = |interface: &str, key: &str| ipv4_sysctl("all", key).max(ipv4_sysctl(interface, key));
-    let nic = |link: KernelLink| {
-        let on_link = addresses.iter().filter(|message| message.header.index == link.index);
-        let address = |message| Some(NicAddress { net: address_of(message)?, duplicate: dad_state(message) });
-        Nic {
-            has_neighbours: link.up && link.has_arp(),
-            addresses: on_link.filter_map(address).collect(),
-            arp_ignore: effective(&link.name, "arp_ignore"),
-            arp_announce: effective(&link.name, "arp_announce"),
-            proxy_arp: effective(&link.name, "proxy_arp") > 0,
-            ipv6_off: ipv6_off(&link.name),
-            altnames: link.altnames,
-            name: link.name,
-        }
-    };
+
+    let fixed = read_only_sysctls();
+    let nics = links.into_iter().map(|link| read_nic(link, &addresses)).collect();
+    Ok(HostNetwork { nics, fixed })
+}
+
+/// Combines a link with its sysctls, and with those of `addresses` that are on it.
+fn read_nic(link: KernelLink, addresses: &[AddressMessage]) -> Nic {
+    let on_link = addresses.iter().filter(|message| message.header.index == link.index);
+    Nic {
+        has_neighbours: link.up && link.has_arp(),
+        addresses: on_link.filter_map(nic_address).collect(),
+        arp_ignore: effective_sysctl(&link.name, "arp_ignore"),
+        arp_announce: effective_sysctl(&link.name, "arp_announce"),
+        proxy_arp: effective_sysctl(&link.name, "proxy_arp") > 0,
+        ipv6_off: ipv6_off(&link.name),
+        altnames: link.altnames,
+        name: link.name,
+    }
+}
+
+fn nic_address(message: &AddressMessage) -> Option<NicAddress> {
+    Some(NicAddress { net: address_of(message)?, duplicate: dad_state(message) })
+}
+
+/// Returns the sysctls that a new link gets, if they are mounted read-only.
+fn read_only_sysctls() -> Option<ReadOnlySysctls> {
     let is_read_only = statvfs("/proc/sys/net").is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::RDONLY));
-    let fixed = is_read_only.then(|| ReadOnlySysctls {
-        arp_ignore: effective("default", "arp_ignore"),
-        arp_announce: effective("default", "arp_announce"),
-        rp_filter: effective("default", "rp_filter"),
+    if !is_read_only {
+        return None;
+    }
+
+    Some(ReadOnlySysctls {
+        arp_ignore: effective_sysctl("default", "arp_ignore"),
+        arp_announce: effective_sysctl("default", "arp_announce"),
+        rp_filter: effective_sysctl("default", "rp_filter"),
         ipv6_off: ipv6_off("default"),
-    });
-    Ok(HostNetwork { nics: links.into_iter().map(nic).collect(), fixed })
+    })
 }
 
 /// Returns the problems of this host with the items that may come here, as far as this process has
@@ -57,6 +71,12 @@ pub fn findings(config: &Config) -> Vec<HostFinding> {
     found
 }
 
+/// Returns the IPv4 setting that is in effect on an interface: the larger of its own and that of
+/// `all` (ip-sysctl.rst).
+fn effective_sysctl(interface: &str, key: &str) -> u8 {
+    ipv4_sysctl("all", key).max(ipv4_sysctl(interface, key))
+}
+
 /// Returns an IPv4 setting of an interface; 0 if it cannot be read.
 fn ipv4_sysctl(interface: &str, key: &str) -> u8 {
     read_sysctl("ipv4", interface, key).unwrap_or_default()
@@ -66,17 +86,17 @@ fn ipv6_off(interface: &str) -> bool {
     read_sysctl("ipv6", interface, "disable_ipv6") == Some(1_u8)
 }
 
-/// Returns a sysctl of an interface for `family`, which is `ipv4` or `ipv6`; `None` if it cannot be read.
+/// Returns a sysctl of an interface for `family`, which is `ipv4` or `ipv6`; `None` if it cannot be
+/// read.
 pub(crate) fn read_sysctl<T: std::str::FromStr>(family: &str, interface: &str, key: &str) -> Option<T> {
     let path = format!("/proc/sys/net/{family}/conf/{interface}/{key}");
     std::fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 fn dad_state(message: &AddressMessage) -> DadState {
-    let has = |flag| has_flag(message, flag);
-    if has(AddressFlags::Dadfailed) {
+    if has_flag(message, AddressFlags::Dadfailed) {
         DadState::Failed
-    } else if has(AddressFlags::Tentative) && !has(AddressFlags::Optimistic) {
+    } else if has_flag(message, AddressFlags::Tentative) && !has_flag(message, AddressFlags::Optimistic) {
         DadState::Tentative
     } else {
         DadState::None
@@ -91,6 +111,7 @@ pub(crate) fn why_unusable(ip: std::net::IpAddr) -> Option<String> {
         let address = nic.addresses.iter().find(|address| address.net.addr() == ip)?;
         Some((nic, address))
     })?;
+
     let why = match address.duplicate {
         DadState::None => return None,
         DadState::Tentative => "is still running (the address is tentative); retry in a second",

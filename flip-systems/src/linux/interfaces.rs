@@ -39,12 +39,18 @@ pub fn interfaces() -> io::Result<Vec<InterfaceInfo>> {
     let mut netlink = Netlink::open()?;
     let links = netlink.links()?;
     let addresses = netlink.addresses()?;
-    let info = |link: KernelLink| {
+
+    let interfaces = links.into_iter().map(|link| {
         let on_link = addresses.iter().filter(|message| message.header.index == link.index);
-        let addresses = on_link.filter_map(address_of).collect();
-        InterfaceInfo { up: link.up, has_arp: link.has_arp(), mac: link.mac, addresses, name: link.name }
-    };
-    Ok(links.into_iter().map(info).collect())
+        InterfaceInfo {
+            up: link.up,
+            has_arp: link.has_arp(),
+            mac: link.mac,
+            addresses: on_link.filter_map(address_of).collect(),
+            name: link.name,
+        }
+    });
+    Ok(interfaces.collect())
 }
 
 /// Returns all addresses of the calling thread's network namespace. Needs no privilege.
@@ -113,6 +119,7 @@ impl AddressWatch {
                     _ => continue,
                 };
                 let Some(entry) = Self::entry(&address) else { continue };
+
                 let is_change =
                     if is_added { self.present.insert(entry) } else { self.present.remove(&entry) };
                 if is_change {
@@ -142,13 +149,23 @@ pub(crate) fn has_subnet(net: IpNet) -> bool {
 /// here and count as well.
 #[must_use]
 pub fn with_network_of(interfaces: &[InterfaceInfo], address: IpAddr) -> Vec<&str> {
-    let contains = |net: &&IpNet| net.contains(&address) && net.addr() != address && has_subnet(**net);
-    let prefix_len = |nic: &InterfaceInfo| nic.addresses.iter().filter(contains).map(IpNet::prefix_len).max();
-    let Some(longest) = interfaces.iter().filter_map(prefix_len).max() else { return Vec::new() };
-    let best = interfaces.iter().filter(|nic| prefix_len(nic) == Some(longest));
+    let Some(longest) = interfaces.iter().filter_map(|nic| longest_prefix_for(nic, address)).max() else {
+        return Vec::new();
+    };
+
+    let best = interfaces.iter().filter(|nic| longest_prefix_for(nic, address) == Some(longest));
     let mut names: Vec<_> = best.map(|nic| nic.name.as_str()).collect();
     names.dedup();
     names
+}
+
+/// Returns the longest prefix among the other addresses of an interface whose subnet has `address`.
+fn longest_prefix_for(nic: &InterfaceInfo, address: IpAddr) -> Option<u8> {
+    let subnets = nic
+        .addresses
+        .iter()
+        .filter(|net| net.contains(&address) && net.addr() != address && has_subnet(**net));
+    subnets.map(IpNet::prefix_len).max()
 }
 
 /// The properties of a link that this crate uses.
@@ -182,6 +199,7 @@ impl KernelLink {
         if u8::from(message.header.interface_family) != 0 {
             return None;
         }
+
         let flags = message.header.flags;
         let name = message.attributes.iter().find_map(|attribute| {
             if let LinkAttribute::IfName(name) = attribute { Some(name.clone()) } else { None }
@@ -195,12 +213,15 @@ impl KernelLink {
             no_arp: flags.intersects(LinkFlags::Loopback | LinkFlags::Noarp),
             ..Self::default()
         };
-        let altname =
-            |property: &Prop| if let Prop::AltIfName(name) = property { Some(name.clone()) } else { None };
+
         for attribute in &message.attributes {
             match attribute {
                 LinkAttribute::PropList(properties) => {
-                    link.altnames.extend(properties.iter().filter_map(altname))
+                    for property in properties {
+                        if let Prop::AltIfName(name) = property {
+                            link.altnames.push(name.clone());
+                        }
+                    }
                 }
                 LinkAttribute::Address(mac) => link.mac = mac.as_slice().try_into().ok().map(Mac),
                 LinkAttribute::IfAlias(alias) => link.alias = Some(alias.clone()),

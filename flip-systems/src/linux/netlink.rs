@@ -57,8 +57,8 @@ impl Netlink {
         RequestSocket::open(NETLINK_ROUTE).map(Self)
     }
 
-    /// Adds addresses, or changes existing ones to match `wanted`: at most [`MAX_ADDRESS_BATCH`], in
-    /// one system call. Returns for each how the kernel has it afterwards, or why it was not
+    /// Adds addresses, or changes existing ones to match `wanted`: at most [`MAX_ADDRESS_BATCH`],
+    /// in one system call. Returns for each how the kernel has it afterwards, or why it was not
     /// changed; `Ok(None)` if the kernel does not report it.
     ///
     /// IPv4 echoes the address (NLM_F_ECHO). IPv6 does not (inet6_ifa_notify in
@@ -72,6 +72,7 @@ impl Netlink {
     ) -> io::Result<Vec<io::Result<Option<AddressMessage>>>> {
         debug_assert!(wanted.len() <= MAX_ADDRESS_BATCH);
         let mut results: Vec<_> = wanted.iter().map(|_| Ok(None)).collect();
+
         let mut requests = Vec::with_capacity(wanted.len() * 160 + NLMSG_HDRLEN);
         // For each request, the index of its address.
         let mut address_indexes = Vec::new();
@@ -87,6 +88,7 @@ impl Netlink {
         }
         // The kernel handles a datagram in order, so this is acknowledged last.
         put_message(&mut requests, NLMSG_NOOP, NLM_F_REQUEST | NLM_F_ACK, |_| {});
+
         self.0.exchange(&mut requests, |request, reply| {
             let Some(&index) = address_indexes.get(request) else { return ControlFlow::Break(Ok(())) };
             // An error stays an error, whatever the query after it returns.
@@ -145,6 +147,7 @@ impl Netlink {
             LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::MacVlan), LinkInfo::Data(data)]),
         ];
         self.change(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL)?;
+
         // The kernel ignores an alias in the request that creates a link.
         let mut message = LinkMessage::default();
         message.attributes =
@@ -198,7 +201,8 @@ impl Netlink {
         self.request(RouteNetlinkMessage::GetRoute(RouteMessage::default()), NLM_F_DUMP, as_route)
     }
 
-    /// Looks up the route to `ip`, for a packet that arrives on the link `input`, or that this host sends.
+    /// Looks up the route to `ip`, for a packet that arrives on the link `input`, or that this host
+    /// sends.
     ///
     /// # Errors
     /// The kernel's; ENETUNREACH if there is none.
@@ -207,7 +211,9 @@ impl Netlink {
         message.header.address_family = if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
         message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
         message.attributes = vec![RouteAttribute::Destination(ip.into())];
-        message.attributes.extend(input.map(RouteAttribute::Iif));
+        if let Some(input) = input {
+            message.attributes.push(RouteAttribute::Iif(input));
+        }
         self.request(RouteNetlinkMessage::GetRoute(message), NLM_F_ACK, as_route)
     }
 
@@ -216,10 +222,12 @@ impl Netlink {
     /// # Errors
     /// The kernel's.
     pub(crate) fn is_local(&mut self, ip: IpAddr) -> io::Result<bool> {
-        let no_route = ignore(&[libc::ENETUNREACH, libc::EHOSTUNREACH, libc::EINVAL, libc::EACCES]);
+        const NO_ROUTE: [i32; 4] = [libc::ENETUNREACH, libc::EHOSTUNREACH, libc::EINVAL, libc::EACCES];
+
         match self.route_to(ip, None) {
             Ok(routes) => Ok(routes.iter().any(|route| route.header.kind == RouteType::Local)),
-            Err(error) => no_route(error).map(|()| false),
+            Err(error) if error.raw_os_error().is_some_and(|code| NO_ROUTE.contains(&code)) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
@@ -259,9 +267,10 @@ impl Netlink {
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let mut request = NeighbourMessage::default();
             request.header.family = family;
-            found.extend(self.request(RouteNetlinkMessage::GetNeighbour(request), NLM_F_DUMP, |reply| {
+            let entries = self.request(RouteNetlinkMessage::GetNeighbour(request), NLM_F_DUMP, |reply| {
                 if let RouteNetlinkMessage::NewNeighbour(entry) = reply { neighbour_of(&entry) } else { None }
-            })?);
+            })?;
+            found.extend(entries);
         }
         Ok(found)
     }
@@ -296,6 +305,7 @@ fn put_request(bytes: &mut Vec<u8>, request: RouteNetlinkMessage, flags: u16) {
     header.flags = NLM_F_REQUEST | flags;
     let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(request));
     message.finalize();
+
     let start = bytes.len();
     bytes.resize((start + message.buffer_len()).next_multiple_of(4), 0);
     message.serialize(&mut bytes[start..]);
@@ -309,6 +319,7 @@ fn as_route(reply: RouteNetlinkMessage) -> Option<RouteMessage> {
 fn neighbour_of(message: &NeighbourMessage) -> Option<NeighbourEntry> {
     use NeighbourState::{Delay, Permanent, Probe, Reachable, Stale};
     let is_resolved = matches!(message.header.state, Reachable | Stale | Delay | Probe | Permanent);
+
     let ip = message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::from(*ip)),
         NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::from(*ip)),
@@ -336,11 +347,14 @@ pub(crate) fn messages(datagram: &[u8]) -> impl Iterator<Item = RouteNetlinkMess
 }
 
 fn parse_message(raw: RawMessage<'_>) -> Option<RouteNetlinkMessage> {
-    let message = NetlinkMessage::deserialize(raw.bytes)
-        .inspect_err(|error| tracing::debug!(%error, "cannot parse a netlink message"))
-        .ok()
-        .or_else(|| parse_minimal_link(raw, &[IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK, IFLA_PROP_LIST]))
-        .or_else(|| parse_minimal_link(raw, &[IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK]))?;
+    let message = match NetlinkMessage::deserialize(raw.bytes) {
+        Ok(message) => message,
+        Err(error) => {
+            tracing::debug!(%error, "cannot parse a netlink message");
+            parse_minimal_link(raw, &[IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK, IFLA_PROP_LIST])
+                .or_else(|| parse_minimal_link(raw, &[IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK]))?
+        }
+    };
     if let NetlinkPayload::InnerMessage(inner) = message.payload { Some(inner) } else { None }
 }
 
@@ -352,6 +366,7 @@ fn parse_minimal_link(raw: RawMessage<'_>, wanted: &[u16]) -> Option<NetlinkMess
         return None;
     }
     let (header, rest) = raw.payload().split_at_checked(IFINFOMSG_LEN)?;
+
     let mut bytes = Vec::new();
     put_message(&mut bytes, raw.kind, 0, |payload| {
         payload.extend(header);

@@ -73,9 +73,12 @@ impl RequestSocket {
                 if let Some(status) = reply.status() {
                     return ControlFlow::Break(status);
                 }
-                replies.extend(parse(reply));
+                if let Some(parsed) = parse(reply) {
+                    replies.push(parsed);
+                }
                 ControlFlow::Continue(())
             })?;
+
             if !is_interrupted {
                 return Ok(replies);
             }
@@ -94,14 +97,9 @@ impl RequestSocket {
         mut handle: impl FnMut(usize, RawMessage<'_>) -> ControlFlow<io::Result<()>>,
     ) -> io::Result<()> {
         let first_sequence = self.next_sequence;
-        let lengths: Vec<_> = raw_messages(requests).map(|request| request.bytes.len()).collect();
-        let mut start = 0;
-        for length in &lengths {
-            requests[start + NLMSG_SEQ_OFFSET..][..4].copy_from_slice(&self.next_sequence.to_ne_bytes());
-            self.next_sequence = self.next_sequence.wrapping_add(1);
-            start += length.next_multiple_of(4);
-        }
+        let count = self.assign_sequence_numbers(requests);
         self.socket.send(requests, 0)?;
+
         loop {
             self.buffer.clear();
             match self.socket.recv(&mut self.buffer, 0) {
@@ -112,16 +110,29 @@ impl RequestSocket {
                 }
                 Err(error) => return Err(error),
             }
+
             for reply in raw_messages(&self.buffer) {
                 // Any other index is a leftover of an earlier exchange that failed or timed out.
                 let index = reply.sequence.wrapping_sub(first_sequence) as usize;
-                if index < lengths.len()
+                if index < count
                     && let ControlFlow::Break(result) = handle(index, reply)
                 {
                     return result;
                 }
             }
         }
+    }
+
+    /// Numbers the requests in a datagram consecutively, and returns how many there are.
+    fn assign_sequence_numbers(&mut self, requests: &mut [u8]) -> usize {
+        let lengths: Vec<_> = raw_messages(requests).map(|request| request.bytes.len()).collect();
+        let mut start = 0;
+        for length in &lengths {
+            requests[start + NLMSG_SEQ_OFFSET..][..4].copy_from_slice(&self.next_sequence.to_ne_bytes());
+            self.next_sequence = self.next_sequence.wrapping_add(1);
+            start += length.next_multiple_of(4);
+        }
+        lengths.len()
     }
 }
 
@@ -147,6 +158,7 @@ impl Subscription {
         {
             tracing::debug!(%error, "cannot filter netlink notifications");
         }
+
         let mask = groups.iter().fold(0, |mask, group| mask | 1 << (group - 1));
         socket.socket_mut().bind(&SocketAddr::new(0, mask))?;
         Ok(Self { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
@@ -199,13 +211,29 @@ impl<'a> RawMessage<'a> {
 pub(crate) fn raw_messages(mut datagram: &[u8]) -> impl Iterator<Item = RawMessage<'_>> {
     std::iter::from_fn(move || {
         let header = datagram.first_chunk::<NLMSG_HDRLEN>()?;
-        let u16_at = |at: usize| u16::from_ne_bytes([header[at], header[at + 1]]);
-        let u32_at =
-            |at: usize| u32::from_ne_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-        let bytes = datagram.get(..u32_at(0) as usize).filter(|bytes| bytes.len() >= NLMSG_HDRLEN)?;
-        datagram = datagram.get(bytes.len().next_multiple_of(4)..).unwrap_or_default();
-        Some(RawMessage { kind: u16_at(4), flags: u16_at(6), sequence: u32_at(8), port: u32_at(12), bytes })
+        let length = u32_at(header, 0) as usize;
+        if length < NLMSG_HDRLEN {
+            return None;
+        }
+
+        let bytes = datagram.get(..length)?;
+        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(RawMessage {
+            kind: u16_at(header, 4),
+            flags: u16_at(header, 6),
+            sequence: u32_at(header, NLMSG_SEQ_OFFSET),
+            port: u32_at(header, 12),
+            bytes,
+        })
     })
+}
+
+fn u16_at(header: &[u8], at: usize) -> u16 {
+    u16::from_ne_bytes([header[at], header[at + 1]])
+}
+
+fn u32_at(header: &[u8], at: usize) -> u32 {
+    u32::from_ne_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
 }
 
 /// Returns an error handler for `or_else` that takes these error numbers for success.
@@ -218,11 +246,13 @@ pub(crate) fn ignore(codes: &[i32]) -> impl Fn(io::Error) -> io::Result<()> {
 /// Appends a message, whose payload `fill` appends. Its sequence number and port id are zero.
 pub(crate) fn put_message(bytes: &mut Vec<u8>, kind: u16, flags: u16, fill: impl FnOnce(&mut Vec<u8>)) {
     let start = bytes.len();
+    // The length is written once the payload is known.
     bytes.extend([0; 4]);
     bytes.extend(kind.to_ne_bytes());
     bytes.extend(flags.to_ne_bytes());
     bytes.extend([0; 8]);
     fill(bytes);
+
     let length = u32::try_from(bytes.len() - start).unwrap_or(u32::MAX);
     bytes[start..start + 4].copy_from_slice(&length.to_ne_bytes());
 }
@@ -240,10 +270,12 @@ pub(crate) fn put_attribute(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
 pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let header = bytes.first_chunk::<NLA_HDRLEN>()?;
-        let length = usize::from(u16::from_ne_bytes([header[0], header[1]]));
+        let length = usize::from(u16_at(header, 0));
+        let kind = u16_at(header, 2) & libc::NLA_TYPE_MASK as u16;
+
         let value = bytes.get(NLA_HDRLEN..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((u16::from_ne_bytes([header[2], header[3]]) & libc::NLA_TYPE_MASK as u16, value))
+        Some((kind, value))
     })
 }
 

@@ -1,22 +1,22 @@
 //! nftables over netlink, as far as the fence and connection draining need it.
 //!
-//! An [`NftTransaction`] collects changes to tables, sets, chains and rules, and [`Nftables`] sends it.
-//! A rule is a list of [`NftExpression`]s. The `put_*` and `load_*` functions encode netlink attributes.
+//! An [`NftTransaction`] collects changes to tables, sets, chains and rules, and [`Nftables`] sends
+//! it. A rule is a list of [`NftExpression`]s. The `put_*` functions encode netlink attributes.
 //!
 //! A transaction is one datagram, and is applied completely or not at all (nfnetlink_rcv_batch in
 //! net/netfilter/nfnetlink.c).
+
+mod expression;
 
 use std::io;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use libc::{
-    NFNL_SUBSYS_NFTABLES, NFT_PAYLOAD_LL_HEADER, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER,
-    NFT_REG_1, c_int,
-};
+use libc::{NFNL_SUBSYS_NFTABLES, c_int};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
+pub(crate) use self::expression::{IpVersion, NftExpression};
 use crate::linux::bpf::{accept, jump_if_equal, load_word, reject};
 use crate::linux::netfilter_attributes::*;
 use crate::linux::netlink_socket::{
@@ -54,7 +54,8 @@ pub(crate) struct ChainHook {
 /// The type of one field in the keys of a set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NftType {
-    /// The number by which the program `nft` knows the type (its datatype.h). The kernel only stores it.
+    /// The number by which the program `nft` knows the type (its datatype.h). The kernel only
+    /// stores it.
     number: u32,
     /// In bytes.
     length: u32,
@@ -68,61 +69,6 @@ impl NftType {
     pub(crate) const MAC: Self = Self { number: 9, length: 6 };
     pub(crate) const ARP_OPERATION: Self = Self { number: 11, length: 2 };
     pub(crate) const PORT: Self = Self { number: 13, length: 2 };
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum IpVersion {
-    V4,
-    V6,
-}
-
-/// One match or statement of a rule. If a match fails, the packet continues with the next rule.
-///
-/// The kernel accepts more than the syntax of `nft` can express. Such a rule would break the host's
-/// firewall when somebody saves and reloads it, so each variant has an equivalent in that syntax.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum NftExpression<'a> {
-    /// The packet's protocol family is this one (NFPROTO).
-    IsFamily(u8),
-    /// The bytes at this offset of the network header, with this length, are in a set.
-    NetworkIn(u32, u32, &'a str),
-    /// The same are not in a set.
-    NetworkNotIn(u32, u32, &'a str),
-    /// The destination is an address of this host.
-    HasLocalDestination,
-    /// The packet's protocol family is not in a set.
-    FamilyNotIn(&'a str),
-    Drop,
-    /// The frame carries this version of IP.
-    IsIpVersion(IpVersion),
-    /// The transport protocol is this one (`IPPROTO_*`).
-    IsTransport(u8),
-    /// The ICMP or ICMPv6 message has this type.
-    IsIcmpType(u8),
-    /// The source address is this one, 4 or 16 bytes long.
-    HasSource(IpVersion, &'a [u8]),
-    /// The TTL or hop limit is this one.
-    HasHopLimit(IpVersion, u8),
-    /// Sets the TTL or hop limit.
-    SetHopLimit(IpVersion, u8),
-    /// The TCP segment is a SYN or SYN-ACK.
-    HasSyn,
-    /// The TCP connection is in a set.
-    ConnectionIn(IpVersion, &'a str),
-    /// Adds the TCP connection to a set. If the set is full, the rule ends.
-    AddConnection(IpVersion, &'a str),
-    /// The destination IP address and the source MAC address are in a set.
-    SenderIn(IpVersion, &'a str),
-    Accept,
-    /// Forwards the frame, or a copy of it, to the MAC address that a map has for its destination.
-    Forward {
-        version: IpVersion,
-        map: &'a str,
-        /// The MAC address of the device.
-        own: [u8; 6],
-        /// True to forward a copy, and also deliver the frame locally.
-        copy: bool,
-    },
 }
 
 /// Requests that the kernel applies together.
@@ -181,241 +127,6 @@ fn put_data(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
     put_nested(bytes, kind, |data| put_attribute(data, NFTA_DATA_VALUE, value));
 }
 
-/// Appends an expression of a rule: its name and its attributes.
-fn put_expression(bytes: &mut Vec<u8>, name: &str, fill: impl FnOnce(&mut Vec<u8>)) {
-    put_nested(bytes, NFTA_LIST_ELEM, |element| {
-        put_str(element, NFTA_EXPR_NAME, name);
-        put_nested(element, NFTA_EXPR_DATA, fill);
-    });
-}
-
-/// Returns the consecutive registers for the fields of a connection, as `nft` chooses them.
-const fn connection_registers(version: IpVersion) -> [c_int; 4] {
-    match version {
-        IpVersion::V4 => [NFT_REG_1, libc::NFT_REG32_01, libc::NFT_REG32_02, libc::NFT_REG32_03],
-        IpVersion::V6 => [NFT_REG_1, libc::NFT_REG_2, libc::NFT_REG32_05, libc::NFT_REG32_09],
-    }
-}
-
-/// Offsets in the Ethernet header.
-const ETHER_DESTINATION_OFFSET: u32 = 0;
-const ETHER_SOURCE_OFFSET: u32 = 6;
-const ETHER_TYPE_OFFSET: u32 = 12;
-
-impl IpVersion {
-    /// Returns the offsets of the source and destination address in the header, and their length.
-    const fn address_layout(self) -> (u32, u32, u32) {
-        match self {
-            Self::V4 => (12, 16, 4),
-            Self::V6 => (8, 24, 16),
-        }
-    }
-
-    /// Returns the offset of the destination address in the header, and its length.
-    pub(crate) const fn destination(self) -> (u32, u32) {
-        let (_, to, length) = self.address_layout();
-        (to, length)
-    }
-
-    const fn hop_limit_offset(self) -> u32 {
-        match self {
-            Self::V4 => 8,
-            Self::V6 => 7,
-        }
-    }
-
-    const fn ether_type(self) -> [u8; 2] {
-        match self {
-            Self::V4 => [0x08, 0x00],
-            Self::V6 => [0x86, 0xdd],
-        }
-    }
-}
-
-/// Loads a part of a header into a register.
-fn load_payload(bytes: &mut Vec<u8>, header: c_int, offset: u32, length: u32, register: c_int) {
-    put_expression(bytes, "payload", |data| {
-        put_int(data, NFTA_PAYLOAD_DREG, register);
-        put_int(data, NFTA_PAYLOAD_BASE, header);
-        put_u32(data, NFTA_PAYLOAD_OFFSET, offset);
-        put_u32(data, NFTA_PAYLOAD_LEN, length);
-    });
-}
-
-/// Writes `length` bytes of NFT_REG_1 into a header, and updates its checksum if it has one.
-fn write_payload(bytes: &mut Vec<u8>, header: c_int, offset: u32, length: u32, checksum_offset: Option<u32>) {
-    let checksum = checksum_offset.map_or(libc::NFT_PAYLOAD_CSUM_NONE, |_| libc::NFT_PAYLOAD_CSUM_INET);
-    put_expression(bytes, "payload", |data| {
-        put_int(data, NFTA_PAYLOAD_SREG, NFT_REG_1);
-        put_int(data, NFTA_PAYLOAD_BASE, header);
-        put_u32(data, NFTA_PAYLOAD_OFFSET, offset);
-        put_u32(data, NFTA_PAYLOAD_LEN, length);
-        put_int(data, NFTA_PAYLOAD_CSUM_TYPE, checksum);
-        put_u32(data, NFTA_PAYLOAD_CSUM_OFFSET, checksum_offset.unwrap_or(0));
-        put_u32(data, NFTA_PAYLOAD_CSUM_FLAGS, 0);
-    });
-}
-
-/// Loads a value into NFT_REG_1.
-fn load_immediate(bytes: &mut Vec<u8>, value: &[u8]) {
-    put_expression(bytes, "immediate", |data| {
-        put_int(data, NFTA_IMMEDIATE_DREG, NFT_REG_1);
-        put_data(data, NFTA_IMMEDIATE_DATA, value);
-    });
-}
-
-/// Ends a rule with a verdict (NF_DROP, NF_ACCEPT).
-fn put_verdict(bytes: &mut Vec<u8>, code: c_int) {
-    put_expression(bytes, "immediate", |data| {
-        put_int(data, NFTA_IMMEDIATE_DREG, libc::NFT_REG_VERDICT);
-        put_nested(data, NFTA_IMMEDIATE_DATA, |value| {
-            put_nested(value, NFTA_DATA_VERDICT, |verdict| put_int(verdict, NFTA_VERDICT_CODE, code))
-        });
-    });
-}
-
-fn load_connection(bytes: &mut Vec<u8>, version: IpVersion) {
-    let (from, to, length) = version.address_layout();
-    let [client, client_port, own, own_port] = connection_registers(version);
-    load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, from, length, client);
-    load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, client_port);
-    load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, to, length, own);
-    load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2, own_port);
-}
-
-impl NftExpression<'_> {
-    fn encode(self, bytes: &mut Vec<u8>) {
-        let meta = |bytes: &mut Vec<u8>, key: c_int| {
-            put_expression(bytes, "meta", |data| {
-                put_int(data, NFTA_META_DREG, NFT_REG_1);
-                put_int(data, NFTA_META_KEY, key);
-            });
-        };
-        let equals = |bytes: &mut Vec<u8>, value: &[u8]| {
-            put_expression(bytes, "cmp", |data| {
-                put_int(data, NFTA_CMP_SREG, NFT_REG_1);
-                put_int(data, NFTA_CMP_OP, libc::NFT_CMP_EQ);
-                put_data(data, NFTA_CMP_DATA, value);
-            });
-        };
-        let payload = |bytes: &mut Vec<u8>, offset: u32, length: u32| {
-            load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, offset, length, NFT_REG_1);
-        };
-        let lookup = |bytes: &mut Vec<u8>, set: &str, inverted: bool| {
-            put_expression(bytes, "lookup", |data| {
-                put_str(data, NFTA_LOOKUP_SET, set);
-                put_int(data, NFTA_LOOKUP_SREG, NFT_REG_1);
-                if inverted {
-                    put_int(data, NFTA_LOOKUP_FLAGS, libc::NFT_LOOKUP_F_INV);
-                }
-            });
-        };
-        let meta_equals = |bytes: &mut Vec<u8>, key: c_int, value: &[u8]| {
-            meta(bytes, key);
-            equals(bytes, value);
-        };
-        let ethernet = libc::ARPHRD_ETHER.to_ne_bytes();
-        match self {
-            Self::IsFamily(family) => meta_equals(bytes, libc::NFT_META_NFPROTO, &[family]),
-            Self::NetworkIn(offset, length, set) | Self::NetworkNotIn(offset, length, set) => {
-                payload(bytes, offset, length);
-                lookup(bytes, set, matches!(self, Self::NetworkNotIn(..)));
-            }
-            Self::HasLocalDestination => {
-                const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
-                const NFTA_FIB_F_DADDR: u32 = 2;
-                put_expression(bytes, "fib", |data| {
-                    put_int(data, NFTA_FIB_DREG, NFT_REG_1);
-                    put_u32(data, NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE);
-                    put_u32(data, NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR);
-                });
-                equals(bytes, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
-            }
-            Self::FamilyNotIn(set) => {
-                meta(bytes, libc::NFT_META_NFPROTO);
-                lookup(bytes, set, true);
-            }
-            Self::Drop => put_verdict(bytes, libc::NF_DROP),
-            Self::Accept => put_verdict(bytes, libc::NF_ACCEPT),
-            Self::IsIpVersion(version) => meta_equals(bytes, libc::NFT_META_PROTOCOL, &version.ether_type()),
-            Self::IsTransport(protocol) => meta_equals(bytes, libc::NFT_META_L4PROTO, &[protocol]),
-            Self::IsIcmpType(kind) => {
-                load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, 0, 1, NFT_REG_1);
-                equals(bytes, &[kind]);
-            }
-            Self::HasSource(version, address) => {
-                let (from, _, length) = version.address_layout();
-                payload(bytes, from, length);
-                equals(bytes, address);
-            }
-            Self::HasHopLimit(version, hops) => {
-                payload(bytes, version.hop_limit_offset(), 1);
-                equals(bytes, &[hops]);
-            }
-            Self::SetHopLimit(version, hops) => {
-                const IPV4_CHECKSUM_OFFSET: u32 = 10;
-                load_immediate(bytes, &[hops]);
-                let checksum = matches!(version, IpVersion::V4).then_some(IPV4_CHECKSUM_OFFSET);
-                write_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, version.hop_limit_offset(), 1, checksum);
-            }
-            Self::HasSyn => {
-                const TCP_FLAGS_OFFSET: u32 = 13;
-                const TCP_FLAG_SYN: u8 = 2;
-                load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1, NFT_REG_1);
-                put_expression(bytes, "bitwise", |data| {
-                    put_int(data, NFTA_BITWISE_SREG, NFT_REG_1);
-                    put_int(data, NFTA_BITWISE_DREG, NFT_REG_1);
-                    put_u32(data, NFTA_BITWISE_LEN, 1);
-                    put_data(data, NFTA_BITWISE_MASK, &[TCP_FLAG_SYN]);
-                    put_data(data, NFTA_BITWISE_XOR, &[0]);
-                });
-                equals(bytes, &[TCP_FLAG_SYN]);
-            }
-            Self::ConnectionIn(version, set) => {
-                load_connection(bytes, version);
-                lookup(bytes, set, false);
-            }
-            Self::AddConnection(version, set) => {
-                load_connection(bytes, version);
-                put_expression(bytes, "dynset", |data| {
-                    put_str(data, NFTA_DYNSET_SET_NAME, set);
-                    put_int(data, NFTA_DYNSET_OP, libc::NFT_DYNSET_OP_ADD);
-                    put_int(data, NFTA_DYNSET_SREG_KEY, NFT_REG_1);
-                });
-            }
-            Self::SenderIn(version, set) => {
-                let (to, length) = version.destination();
-                let [first, second, ..] = connection_registers(version);
-                Self::IsIpVersion(version).encode(bytes);
-                meta_equals(bytes, libc::NFT_META_IIFTYPE, &ethernet);
-                load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, to, length, first);
-                load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, second);
-                lookup(bytes, set, false);
-            }
-            Self::Forward { version, map, own, copy } => {
-                meta_equals(bytes, libc::NFT_META_IIFTYPE, &ethernet);
-                load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_TYPE_OFFSET, 2, NFT_REG_1);
-                equals(bytes, &version.ether_type());
-                let (to, length) = version.destination();
-                payload(bytes, to, length);
-                put_expression(bytes, "lookup", |data| {
-                    put_str(data, NFTA_LOOKUP_SET, map);
-                    put_int(data, NFTA_LOOKUP_SREG, NFT_REG_1);
-                    put_int(data, NFTA_LOOKUP_DREG, NFT_REG_1);
-                });
-                write_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_DESTINATION_OFFSET, 6, None);
-                load_immediate(bytes, &own);
-                write_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, None);
-                // A saved ruleset that names a device does not load before that device exists.
-                meta(bytes, libc::NFT_META_IIF);
-                let (name, attribute) =
-                    if copy { ("dup", NFTA_DUP_SREG_DEV) } else { ("fwd", NFTA_FWD_SREG_DEV) };
-                put_expression(bytes, name, |data| put_int(data, attribute, NFT_REG_1));
-            }
-        }
-    }
-}
-
 impl NftTransaction {
     pub(crate) fn new() -> Self {
         let mut bytes = Vec::with_capacity(1024);
@@ -446,7 +157,8 @@ impl NftTransaction {
         self.new_set(set, &[key], 0, |_| {});
     }
 
-    /// Creates a set whose elements each expire after their timeout. `key` lists the fields of a key.
+    /// Creates a set whose elements each expire after their timeout. `key` lists the fields of a
+    /// key.
     pub(crate) fn add_expiring_set(&mut self, set: NftId<'_>, key: &[NftType]) {
         self.new_set(set, key, libc::NFT_SET_TIMEOUT, |_| {});
     }
@@ -475,6 +187,7 @@ impl NftTransaction {
             // Each field is padded to a multiple of four bytes.
             fields => fields.iter().map(|field| field.length.next_multiple_of(4)).sum(),
         };
+
         let id = self.count;
         self.request(libc::NFT_MSG_NEWSET, NLM_F_CREATE, set.family, |data| {
             put_str(data, NFTA_SET_TABLE, set.table);
@@ -572,6 +285,7 @@ impl NftTransaction {
     ) {
         // An attribute holds at most 64 KiB.
         const MAX_ELEMENTS_PER_MESSAGE: usize = 1024;
+
         let flags = if kind == libc::NFT_MSG_NEWSETELEM { NLM_F_CREATE } else { 0 };
         for keys in keys.chunks(MAX_ELEMENTS_PER_MESSAGE) {
             self.request(kind, flags, set.family, |data| {
@@ -616,10 +330,13 @@ impl Nftables {
         if last == 0 {
             return Ok(());
         }
+
         let mut first_error = None;
         self.0.exchange(&mut transaction.finish(), |index, reply| {
             let Some(status) = reply.status() else { return ControlFlow::Continue(()) };
-            first_error = first_error.take().or(status.err());
+            if first_error.is_none() {
+                first_error = status.err();
+            }
             // An error of the whole batch is reported for its first message.
             if index == last || index == 0 { ControlFlow::Break(Ok(())) } else { ControlFlow::Continue(()) }
         })?;
@@ -634,9 +351,11 @@ impl Nftables {
         let mut request = Vec::new();
         let kind = message_type(NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_GETTABLE);
         put_request(&mut request, kind, NLM_F_ACK, family as u8, |data| put_str(data, NFTA_TABLE_NAME, name));
+
         match self.0.request(request, |_| Some(())) {
+            Ok(_) => Ok(true),
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
-            result => result.map(|_| true),
+            Err(error) => Err(error),
         }
     }
 
@@ -689,6 +408,7 @@ fn is_deletion_in_table(kind: u16, payload: &[u8], table: &str) -> bool {
     use libc::{NFT_MSG_DELCHAIN, NFT_MSG_DELRULE, NFT_MSG_DELSET, NFT_MSG_DELSETELEM, NFT_MSG_DELTABLE};
     let deletions = [NFT_MSG_DELTABLE, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE, NFT_MSG_DELSET, NFT_MSG_DELSETELEM];
     let is_deletion = deletions.iter().any(|deletion| kind == message_type(NFNL_SUBSYS_NFTABLES, *deletion));
+
     // The table's name is the first attribute of all these notifications.
     let name = payload.get(NFGENMSG_LEN..).and_then(|rest| attributes(rest).next()?.1.strip_suffix(&[0]));
     is_deletion && name == Some(table.as_bytes())

@@ -30,6 +30,7 @@ async fn follow(own: IpAddr, changes: &UnboundedSender<bool>) -> io::Result<()> 
     if !has_address(&mut netlink, own)? {
         return Ok(());
     }
+
     let octets = octets(own);
     let mut present = true;
     loop {
@@ -38,12 +39,15 @@ async fn follow(own: IpAddr, changes: &UnboundedSender<bool>) -> io::Result<()> 
             received = subscription.receive() => received,
         };
         let may_have_changed = match received {
+            // A notification that does not contain the address is not about its removal.
             Ok(notifications) => !present || notifications.windows(octets.len()).any(|bytes| bytes == octets),
             Err(_) => {
+                // Notifications were lost.
                 subscription = Subscription::open(NETLINK_ROUTE, &groups, &[])?;
                 true
             }
         };
+
         if may_have_changed && has_address(&mut netlink, own)? != present {
             present = !present;
             if changes.send(present).is_err() {

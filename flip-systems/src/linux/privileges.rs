@@ -110,11 +110,15 @@ fn kernel<E: Into<io::Error>>(doing: &'static str) -> impl Fn(E) -> Error {
 /// When no user has this name, or the list of users cannot be read.
 pub fn find_user(user: &str) -> Result<Identity, Error> {
     let number = user.parse::<u32>().ok();
-    let found = number.map_or_else(|| User::from_name(user), |uid| User::from_uid(Uid::from_raw(uid)));
+    let found = match number {
+        Some(uid) => User::from_uid(Uid::from_raw(uid)),
+        None => User::from_name(user),
+    };
     let Some(found) = found.map_err(kernel("read the user database"))? else {
         let uid = number.ok_or_else(|| Error::NoUser(user.to_owned()))?;
         return Ok(Identity { name: user.to_owned(), uid, gid: uid, groups: Vec::new() });
     };
+
     let name = CString::new(found.name.clone()).map_err(|_| Error::NoUser(user.to_owned()))?;
     let groups = getgrouplist(&name, found.gid).map_err(kernel("read the user database"))?;
     let groups = groups.into_iter().map(Gid::as_raw).collect();
@@ -127,6 +131,7 @@ pub fn find_user(user: &str) -> Result<Identity, Error> {
 /// # Errors
 /// When this process may not do that.
 pub fn become_user(identity: &Identity) -> std::io::Result<()> {
+    // The user is changed last, because that ends the right to change the groups.
     let groups: Vec<_> = identity.groups.iter().map(|gid| rustix::fs::Gid::from_raw(*gid)).collect();
     set_thread_groups(&groups)?;
     let gid = rustix::fs::Gid::from_raw(identity.gid);
@@ -152,11 +157,12 @@ pub fn environment(identity: &Identity) -> Vec<(&'static str, OsString)> {
 /// # Errors
 /// When the process may not switch to that user, or the kernel refuses something.
 pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Result<(), Error> {
-    let Some(keep) = &plan.keep else { return Ok(()) };
+    let Some(wanted) = &plan.keep else { return Ok(()) };
     let threads = std::fs::read_dir("/proc/self/task").map_or(1, Iterator::count);
     if threads > 1 {
         return Err(Error::Threads(threads));
     }
+
     let current = capabilities(None).map_err(kernel("read the capabilities of this process"))?;
     let other = identity.filter(|identity| identity.uid != geteuid().as_raw());
     if let Some(identity) = other
@@ -164,23 +170,21 @@ pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Res
     {
         return Err(Error::NotAllowed(identity.name.clone()));
     }
-    let keep = capability_set(keep) & current.permitted;
+
+    let keep = capability_set(wanted) & current.permitted;
     // This limits programs that run as root later, too. It needs CAP_SETPCAP; a process without it
     // leaves the set as it is.
     if current.effective.contains(CapabilitySet::SETPCAP) {
-        for capability in CapabilitySet::all().difference(keep) {
-            if capability_is_in_bounding_set(capability).unwrap_or(false) {
-                remove_capability_from_bounding_set(capability)
-                    .map_err(kernel("reduce the capability bounding set"))?;
-            }
-        }
+        reduce_bounding_set(keep)?;
     }
+
     if let Some(identity) = other {
         let doing = "become another user";
         set_keep_capabilities(true).map_err(kernel(doing))?;
         become_user(identity).map_err(kernel(doing))?;
         set_keep_capabilities(false).map_err(kernel(doing))?;
     }
+
     let pass_on = capability_set(&plan.pass_on) & keep;
     let sets = CapabilitySets { effective: keep, permitted: keep, inheritable: pass_on };
     set_capabilities(None, sets).map_err(kernel("drop capabilities"))?;
@@ -189,8 +193,19 @@ pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Res
         configure_capability_in_ambient_set(capability, true)
             .map_err(kernel("set ambient capabilities for hooks"))?;
     }
+
     if plan.no_new_privileges {
         set_no_new_privs(true).map_err(kernel("set no_new_privs"))?;
+    }
+    Ok(())
+}
+
+fn reduce_bounding_set(keep: CapabilitySet) -> Result<(), Error> {
+    for capability in CapabilitySet::all().difference(keep) {
+        if capability_is_in_bounding_set(capability).unwrap_or(false) {
+            remove_capability_from_bounding_set(capability)
+                .map_err(kernel("reduce the capability bounding set"))?;
+        }
     }
     Ok(())
 }
@@ -216,17 +231,19 @@ pub fn current_privileges() -> Result<ProcessPrivileges, Error> {
 #[must_use]
 pub fn why_unreadable(error: &io::Error) -> String {
     let why = describe_os_error(error);
-    let reads_all = |current: CapabilitySets| {
-        current.effective.intersects(CapabilitySet::DAC_READ_SEARCH | CapabilitySet::DAC_OVERRIDE)
-    };
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
-    if is_denied && geteuid().is_root() && !capabilities(None).is_ok_and(reads_all) {
+    if is_denied && geteuid().is_root() && !may_read_all_files() {
         return format!(
             "{why}: flip cannot read other users' files because it dropped the required capability at \
              startup; restart flip, or make root the owner of the file"
         );
     }
     why
+}
+
+fn may_read_all_files() -> bool {
+    let either = CapabilitySet::DAC_READ_SEARCH | CapabilitySet::DAC_OVERRIDE;
+    capabilities(None).is_ok_and(|current| current.effective.intersects(either))
 }
 
 fn capability_set(capabilities: &[Capability]) -> CapabilitySet {

@@ -101,20 +101,21 @@ impl SockDiag {
         if addresses.is_empty() {
             return Ok(found);
         }
+
         // An IPv6 socket may have IPv4 connections, and is listed under its own family.
-        let families: &[i32] = match addresses.iter().any(IpAddr::is_ipv4) {
-            true => &[libc::AF_INET, libc::AF_INET6],
-            false => &[libc::AF_INET6],
-        };
+        let has_ipv4 = addresses.iter().any(IpAddr::is_ipv4);
+        let families: &[i32] = if has_ipv4 { &[libc::AF_INET, libc::AF_INET6] } else { &[libc::AF_INET6] };
         let filter = filter_bytecode(addresses, end);
         for family in families {
             // Connections come and go during a dump, but all that stay are in it.
             let mut count = found.len();
-            found.extend(self.0.request(dump_request(*family as u8, states, &filter), |reply| {
+            let connections = self.0.request(dump_request(*family as u8, states, &filter), |reply| {
                 count += 1;
                 if count <= MAX_CONNECTIONS { parse_connection(reply.payload()) } else { None }
-            })?);
+            })?;
+            found.extend(connections);
         }
+
         found.retain(|TcpConnection { local, remote, .. }| {
             addresses.contains(&local.0) || (end == SocketEnd::Any && addresses.contains(&remote.0))
         });
@@ -156,29 +157,21 @@ fn dump_request(family: u8, states: u32, filter: &[u8]) -> Vec<u8> {
 
 /// Builds a filter that accepts connections with one of these addresses at that end.
 ///
-/// A condition that matches is followed by a jump to the end of the program, which accepts. One that
-/// fails skips this jump. If the last one fails, it jumps four bytes past the end, which rejects
-/// (`inet_diag_bc_run` in net/ipv4/inet_diag.c). The program is built from its end.
+/// A condition that matches is followed by a jump to the end of the program, which accepts. One
+/// that fails skips this jump. If the last one fails, it jumps four bytes past the end, which
+/// rejects (`inet_diag_bc_run` in net/ipv4/inet_diag.c). The program is built from its end.
 fn filter_bytecode(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
     let ends: &[u8] = match end {
         SocketEnd::Local => &[INET_DIAG_BC_S_COND],
         SocketEnd::Any => &[INET_DIAG_BC_S_COND, INET_DIAG_BC_D_COND],
     };
     let conditions = ends.iter().flat_map(|code| addresses.iter().map(move |address| (code, address)));
+
     let mut bytes = Vec::new();
     for (code, address) in conditions.rev() {
-        let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-        let octets = octets(*address);
-        let length = 12 + octets.len();
+        let mut condition = address_condition(*code, *address);
         let is_last = bytes.is_empty();
-        // Past the jump, or past the end.
-        let on_failure = u16::try_from(length + 4).unwrap_or(u16::MAX);
-        let mut condition = vec![*code, u8::try_from(length).unwrap_or(u8::MAX)];
-        condition.extend(on_failure.to_ne_bytes());
-        condition.extend([family as u8, (octets.len() * 8) as u8, 0, 0]);
-        // Any port.
-        condition.extend((-1i32).to_ne_bytes());
-        condition.extend(octets);
+
         if !is_last {
             let to_end = u16::try_from(4 + bytes.len()).unwrap_or(u16::MAX);
             condition.extend([INET_DIAG_BC_JMP, 4]);
@@ -189,20 +182,42 @@ fn filter_bytecode(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
     bytes
 }
 
+/// Encodes an `inet_diag_bc_op` with its `inet_diag_hostcond`, for one address and any port.
+fn address_condition(code: u8, address: IpAddr) -> Vec<u8> {
+    const ANY_PORT: i32 = -1;
+
+    let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+    let octets = octets(address);
+    let length = 12 + octets.len();
+    // A mismatch continues past the following jump, or past the end.
+    let on_failure = u16::try_from(length + 4).unwrap_or(u16::MAX);
+
+    let mut condition = vec![code, u8::try_from(length).unwrap_or(u8::MAX)];
+    condition.extend(on_failure.to_ne_bytes());
+    condition.extend([family as u8, (octets.len() * 8) as u8, 0, 0]);
+    condition.extend(ANY_PORT.to_ne_bytes());
+    condition.extend(octets);
+    condition
+}
+
 /// Parses one `inet_diag_msg`.
 fn parse_connection(body: &[u8]) -> Option<TcpConnection> {
     let body = body.get(..RESPONSE_LEN)?;
     let family = body[0];
     let id: [u8; SOCKID_LEN] = body[4..4 + SOCKID_LEN].try_into().ok()?;
-    let port = |at: usize| u16::from_be_bytes([id[at], id[at + 1]]);
-    let address = |at: usize| -> Option<IpAddr> {
-        match i32::from(family) {
-            libc::AF_INET => Some(Ipv4Addr::from(*id[at..].first_chunk::<4>()?).into()),
-            libc::AF_INET6 => Some(Ipv6Addr::from(*id[at..].first_chunk::<16>()?).to_canonical()),
-            _ => None,
-        }
-    };
-    Some(TcpConnection { local: (address(4)?, port(0)), remote: (address(20)?, port(2)), family, id })
+
+    // The id begins with the local and the remote port, followed by their addresses.
+    let local = (parse_address(family, &id[4..])?, u16::from_be_bytes([id[0], id[1]]));
+    let remote = (parse_address(family, &id[20..])?, u16::from_be_bytes([id[2], id[3]]));
+    Some(TcpConnection { local, remote, family, id })
+}
+
+fn parse_address(family: u8, bytes: &[u8]) -> Option<IpAddr> {
+    match i32::from(family) {
+        libc::AF_INET => Some(Ipv4Addr::from(*bytes.first_chunk::<4>()?).into()),
+        libc::AF_INET6 => Some(Ipv6Addr::from(*bytes.first_chunk::<16>()?).to_canonical()),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

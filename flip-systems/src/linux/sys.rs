@@ -46,6 +46,7 @@ pub(crate) fn peek_exited_child() -> io::Result<Option<u32>> {
         let result = libc::waitid(libc::P_ALL, 0, &raw mut info, options);
         (result, info.si_pid())
     };
+
     if result == 0 {
         return Ok(u32::try_from(pid).ok().filter(|pid| *pid > 0));
     }
@@ -83,6 +84,7 @@ pub(crate) fn receive_frame(socket: &Socket, buffer: &mut [u8]) -> io::Result<(u
             &raw mut length,
         )
     };
+
     let received = usize::try_from(received).map_err(|_| io::Error::last_os_error())?;
     Ok((u32::try_from(from.sll_ifindex).unwrap_or(0), received))
 }
@@ -96,6 +98,7 @@ pub(crate) fn set_round_robin(priority: i32) -> io::Result<()> {
     let mut parameters: libc::sched_param = unsafe { zeroed() };
     parameters.sched_priority = priority;
     let policy = libc::SCHED_RR | SCHED_RESET_ON_FORK;
+
     // The function of musl, which the packages have, only returns an error.
     // SAFETY: pid 0 is the calling thread; the pointer is to a live local.
     let result = unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const parameters) };

@@ -1,7 +1,7 @@
 //! The items that the config assigns to this server, and the addresses that make up each of them.
 //!
-//! [`ManagedItem`] and [`ItemAddress`] combine the config of an item and of one address with their last
-//! known state in the kernel. [`AssignedItems`] collects them while the config is read.
+//! [`ManagedItem`] and [`ItemAddress`] combine the config of an item and of one address with their
+//! last known state in the kernel. [`AssignedItems`] collects them while the config is read.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -43,12 +43,14 @@ impl AssignedItems {
         self.peer_ips = peer_ips(assigned.config);
         let system = assigned.system;
         let notify = Arc::new(NotifySettings::read(&system.config));
+
         for (position, item) in system.items.iter().enumerate() {
             let conflict = ConflictSettings::read(system, item)?;
             let Some(ip) = &item.ip else {
                 let what = "addresses (`Item::ip`)";
                 return Err(OpenError::Item { system: system.name.clone(), item: item.name.clone(), what });
             };
+
             let first = self.addresses.len();
             for part in &ip.parts {
                 // All addresses of the item on one interface share a macvlan.
@@ -56,10 +58,15 @@ impl AssignedItems {
                 let macvlan = part.mac.map(|mac| MacvlanLink::new(item.id, nth, mark, mac));
                 self.addresses.push(ItemAddress { macvlan, ..ItemAddress::new(part) });
             }
-            let item_ref = ItemRef { system: assigned.position, item: position };
-            let (name, addresses) = (item.name.clone(), first..self.addresses.len());
-            let mut managed = ManagedItem { item_ref, name, addresses, conflict, ..ManagedItem::default() };
-            managed.trial = system.trial;
+
+            let mut managed = ManagedItem {
+                item_ref: ItemRef { system: assigned.position, item: position },
+                name: item.name.clone(),
+                addresses: first..self.addresses.len(),
+                conflict,
+                trial: system.trial,
+                ..ManagedItem::default()
+            };
             managed.configure(system, item, &notify);
             self.items.push(managed);
         }
@@ -109,12 +116,15 @@ pub(crate) struct ManagedItem {
 }
 
 impl ManagedItem {
-    /// Applies the settings that can change while the item is up. Its own announcement schedule takes
-    /// precedence over that of its system. All items of a system share `notify`.
+    /// Applies the settings that can change while the item is up. Its own announcement schedule
+    /// takes precedence over that of its system. All items of a system share `notify`.
     pub(crate) fn configure(&mut self, system: &System, item: &Item, notify: &Arc<NotifySettings>) {
-        let schedule = AnnounceSchedule::read(&system.config, &AnnounceSchedule::default());
-        self.announce =
-            item.own.as_ref().map(|own| AnnounceSchedule::read(own, &schedule)).unwrap_or(schedule);
+        let of_system = AnnounceSchedule::read(&system.config, &AnnounceSchedule::default());
+        self.announce = match &item.own {
+            Some(own) => AnnounceSchedule::read(own, &of_system),
+            None => of_system,
+        };
+
         self.notify = Arc::clone(notify);
         self.single_holder = system.kind == SystemKind::Shard && system.hooks.via.is_none();
         self.shared_with_tool = system.both;

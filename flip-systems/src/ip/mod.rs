@@ -121,12 +121,19 @@ impl Drop for BackgroundTask {
 #[derive(Default)]
 struct IpManagerTasks {
     background: Vec<BackgroundTask>,
-    /// The task that reads the kernel's notifications, and whether these include routes.
-    monitor: Option<(BackgroundTask, bool)>,
+    /// The task that reads the kernel's notifications.
+    monitor: Option<BackgroundTask>,
+    /// True if these notifications include routes and rules.
+    monitors_routes: bool,
     /// The tasks that listen for conflicts about the current addresses.
     listeners: Vec<BackgroundTask>,
     /// True if connections are reported to other servers.
     shares_connections: bool,
+}
+
+/// Returns the conversion of a system call's error, for `map_err`. `doing` is read after "cannot".
+fn kernel(doing: &'static str) -> impl FnOnce(io::Error) -> OpenError {
+    move |source| OpenError::Kernel { doing, source }
 }
 
 impl IpManager {
@@ -139,31 +146,34 @@ impl IpManager {
         bus: &Arc<Bus>,
         peers: Vec<(usize, Vec<IpAddr>)>,
     ) -> Result<(Arc<Self>, Vec<Leftover>), OpenError> {
-        let kernel = |doing| move |source| OpenError::Kernel { doing, source };
         let packet_socket = open_packet_socket()?;
         // Opened before the first list is read, so that no change in between is missed.
         let watch_routes = assigned_items.has_routes();
         let monitor =
             RtnetlinkMonitor::open(mark, watch_routes).map_err(kernel("subscribe to address changes"))?;
         let netlink = Netlink::open().map_err(kernel("open a netlink socket"))?;
+
         let mut state = AddressState::new(netlink, mark, assigned_items, announcer, Arc::clone(&bus.fenced));
         state.set_peers(peers);
         state.load_links().map_err(kernel("list the interfaces"))?;
         let leftovers = state.reconcile_leftovers(remove_leftovers).map_err(kernel("list the addresses"))?;
         state.start_fence();
         state.enable_nonlocal_bind();
+
         let listeners = FrameListener::for_conflicts(state.conflicts.addresses())
             .map_err(kernel("listen for conflicts"))?;
         let manager = Arc::new(Self::new(state, drift, packet_socket, Some(Arc::clone(bus))));
         manager.check_links(&mut manager.lock());
         manager.check_addresses(&mut manager.lock());
-        let weak = || Arc::downgrade(&manager);
+
         *lock(&manager.tasks) = IpManagerTasks {
-            background: vec![BackgroundTask::spawn(conflicts::run_mac_exchange(weak()))],
-            monitor: Some((BackgroundTask::spawn(monitor.run(weak())), watch_routes)),
+            background: vec![BackgroundTask::spawn(conflicts::run_mac_exchange(Arc::downgrade(&manager)))],
+            monitor: Some(BackgroundTask::spawn(monitor.run(Arc::downgrade(&manager)))),
+            monitors_routes: watch_routes,
             listeners: manager.spawn_conflict_listeners(listeners),
             shares_connections: false,
         };
+
         manager.start_announcer();
         manager.recover_draining();
         Ok((manager, leftovers))
@@ -210,14 +220,17 @@ impl IpManager {
         state.remove_dad_failed(item)?;
         // The hook has spent part of the lease waiting for probes and for other tasks.
         state.install(item, lease::adjust_for_delay(lifetime, clock::now()))?;
+
         if state.fence.take_watch_request() {
             lock(&self.tasks).background.push(BackgroundTask::spawn(fence::watch(Arc::downgrade(self))));
         }
+
         // An item that was adopted from the previous run is announced when the node decides so. One
         // that another tool also has here is announced by that tool.
         if reason == Reason::Adopted || state.items[item].host_copy.is_some() {
             return Ok(Vec::new());
         }
+
         let unready = state.unready_addresses(item);
         if unready.is_empty() {
             self.start_serving(&mut state, item);
@@ -317,18 +330,23 @@ impl IpManager {
         let mut state = self.lock();
         let actual = state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
         let found = state.match_addresses(&actual);
+
         for item in items.iter().copied() {
             for part in state.items[item].addresses.clone() {
                 // The core learns of this address through the result.
-                let installed = found[part].ours.as_ref().map(InstalledAddress::from);
                 let address = &mut state.addresses[part];
-                let known = address.installed.filter(|i| found[part].ours.is_some_and(|b| i.is_same_as(&b)));
-                address.present = installed.is_some();
-                address.installed = known.or(installed);
+                address.present = found[part].ours.is_some();
+                address.installed = match (address.installed, found[part].ours) {
+                    // The known entry also has the end of its lifetime.
+                    (Some(known), Some(actual)) if known.is_same_as(&actual) => Some(known),
+                    (_, Some(actual)) => Some(InstalledAddress::from(&actual)),
+                    (_, None) => None,
+                };
             }
             state.update_present(item);
             state.sync_loopback_copy(item);
         }
+
         state.unfence_absent_items();
         state.restore_address_order();
         Ok(items.iter().map(|item| state.items[*item].present).collect())
@@ -337,11 +355,13 @@ impl IpManager {
 
 /// Opens the packet socket, after checking that this process has the capabilities that it needs.
 fn open_packet_socket() -> Result<Socket, OpenError> {
-    let unreadable = |source| OpenError::Kernel { doing: "read the capabilities of this process", source };
-    let allowed = rustix::thread::capabilities(None).map_err(io::Error::from).map_err(unreadable)?;
+    let allowed = rustix::thread::capabilities(None)
+        .map_err(io::Error::from)
+        .map_err(kernel("read the capabilities of this process"))?;
     if !allowed.effective.contains(CapabilitySet::NET_ADMIN) {
         return Err(OpenError::Capability { missing: "CAP_NET_ADMIN" });
     }
+
     let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), None);
     socket.map_err(|source| match source.kind() {
         io::ErrorKind::PermissionDenied => OpenError::Capability { missing: "CAP_NET_RAW" },

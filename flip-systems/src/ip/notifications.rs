@@ -1,5 +1,6 @@
-//! Handles rtnetlink notifications about links, addresses, routes and rules: updates the cached state,
-//! and reports to the core when an item was lost or a link changed. The module `monitor` receives them.
+//! Handles rtnetlink notifications about links, addresses, routes and rules: updates the cached
+//! state, and reports to the core when an item was lost or a link changed. The module `monitor`
+//! receives them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,77 +16,55 @@ use crate::linux::netlink_socket::raw_messages;
 /// The type of notifications about changed sysctls of an interface.
 const RTM_NEWNETCONF: u16 = 80;
 
+/// The work that a datagram of notifications has made necessary. It is done once for all of them.
+#[derive(Default)]
+struct PendingWork {
+    /// The known addresses may differ from the kernel's.
+    needs_address_check: bool,
+    links_changed: bool,
+    /// An address that flip did not add came or went.
+    networks_changed: bool,
+    /// An address of the host was added on the link of an item.
+    needs_reordering: bool,
+    /// The links whose neighbours may have missed announcements.
+    recovered_links: Vec<u32>,
+    /// The items that have lost a route or a rule.
+    lost_routes: BTreeSet<usize>,
+}
+
 impl IpManager {
     /// Handles a datagram of notifications. Returns false if the addresses had to be read again and
     /// could not be.
     pub(crate) fn handle_notifications(self: &Arc<Self>, datagram: &[u8]) -> bool {
         let mut state = self.lock();
-        let mark = state.mark;
-        let mut needs_address_check = false;
-        let mut links_changed = false;
-        let mut networks_changed = false;
-        let mut needs_reordering = false;
-        let mut recovered_links = Vec::new();
-        let mut lost_routes = BTreeSet::new();
+        let mut work = PendingWork::default();
         for message in messages(datagram) {
-            match message {
-                RouteNetlinkMessage::NewLink(message) => {
-                    let Some(link) = KernelLink::from_message(&message) else { continue };
-                    let old = state.links.insert(link.index, link.clone());
-                    let has_same_names =
-                        |old: &KernelLink| old.name == link.name && old.altnames == link.altnames;
-                    needs_address_check |= !old.as_ref().is_some_and(has_same_names);
-                    links_changed = true;
-                    if old.is_some_and(|old| state.on_link_change(&old, &link)) {
-                        recovered_links.push(link.index);
-                    }
-                }
-                RouteNetlinkMessage::DelLink(message) => {
-                    if let Some(link) = KernelLink::from_message(&message) {
-                        state.links.remove(&link.index);
-                        needs_address_check = true;
-                        links_changed = true;
-                    }
-                }
-                RouteNetlinkMessage::NewAddress(message) => {
-                    let Some(actual) = InterfaceAddress::from_message(&message, mark) else { continue };
-                    state.announcer.on_address_change(actual.net);
-                    needs_address_check |= actual.dad_failed || state.is_unexpected_change(&actual, true);
-                    networks_changed |= actual.owner == AddressOwner::Host;
-                    needs_reordering |= state.shares_link_with_item(&actual);
-                    state.note_sibling_takeover(&actual);
-                }
-                RouteNetlinkMessage::DelAddress(message) => {
-                    let Some(actual) = InterfaceAddress::from_message(&message, mark) else { continue };
-                    state.announcer.on_address_change(actual.net);
-                    needs_address_check |= state.is_unexpected_change(&actual, false);
-                    networks_changed |= actual.owner == AddressOwner::Host;
-                }
-                RouteNetlinkMessage::DelRoute(message) => {
-                    lost_routes.extend(state.on_route_deleted(&message))
-                }
-                RouteNetlinkMessage::DelRule(message) => lost_routes.extend(state.on_rule_deleted(&message)),
-                _ => {}
-            }
+            state.apply_notification(message, &mut work);
         }
-        self.report_lost_routes(&state, lost_routes);
-        if needs_reordering {
+
+        self.report_lost_routes(&state, work.lost_routes);
+        if work.needs_reordering {
             state.restore_address_order();
         }
         if raw_messages(datagram).any(|message| message.kind == RTM_NEWNETCONF) {
             state.restore_sysctls();
         }
         // The host's own networks decide where `auto` puts an address.
-        if links_changed || (networks_changed && state.has_auto_interface()) {
+        if work.links_changed || (work.networks_changed && state.has_auto_interface()) {
             self.report_macs_if_changed(&mut state);
             self.check_links(&mut state);
         }
-        let read = !needs_address_check || self.check_addresses(&mut state);
-        if networks_changed && !needs_address_check {
+
+        let mut is_in_sync = true;
+        if work.needs_address_check {
+            // This updates the prefix routes too.
+            is_in_sync = self.check_addresses(&mut state);
+        } else if work.networks_changed {
             state.recheck_prefix_routes();
         }
-        self.reannounce_on_links(&mut state, &recovered_links);
-        read
+
+        self.reannounce_on_links(&mut state, &work.recovered_links);
+        is_in_sync
     }
 
     /// Announces the items on these links again, and restores their routes.
@@ -93,13 +72,16 @@ impl IpManager {
         if recovered_links.is_empty() {
             return;
         }
+
         state.announcer.lan_watches.restart(recovered_links);
         self.wake_announcer(state, crate::linux::clock::now());
+
         for item in 0..state.items.len() {
             let mut links = state.addresses_of(item).iter().filter_map(|part| state.link_of(part));
             if !state.items[item].present || !links.any(|link| recovered_links.contains(&link.index)) {
                 continue;
             }
+
             let announcing = state.is_announcing(item);
             // The routes were removed together with the link.
             if let Err(error) = state.add_routes(item) {
@@ -116,8 +98,11 @@ impl IpManager {
     pub(crate) fn resync(self: &Arc<Self>) -> bool {
         let mut state = self.lock();
         let old_links = state.links.clone();
-        let links =
-            state.load_links().inspect_err(|error| tracing::warn!(%error, "cannot list the interfaces"));
+        let loaded_links = state.load_links();
+        if let Err(error) = &loaded_links {
+            tracing::warn!(%error, "cannot list the interfaces");
+        }
+
         let mut recovered_links = Vec::new();
         for (index, old) in old_links {
             if let Some(link) = state.links.get(&index).cloned()
@@ -126,14 +111,15 @@ impl IpManager {
                 recovered_links.push(index);
             }
         }
+
         self.report_macs_if_changed(&mut state);
         self.check_links(&mut state);
-        let read = self.check_addresses(&mut state);
+        let has_read_addresses = self.check_addresses(&mut state);
         state.restore_address_order();
         let lost_routes = state.restore_all_routes();
         self.report_lost_routes(&state, lost_routes);
         self.reannounce_on_links(&mut state, &recovered_links);
-        links.is_ok() && read
+        loaded_links.is_ok() && has_read_addresses
     }
 
     /// Reports items that lost a route or a rule. They are repaired like those that lost an
@@ -147,20 +133,26 @@ impl IpManager {
     /// Compares the known state with the kernel's, and reports the differences. Returns false if
     /// the latter could not be read.
     pub(crate) fn check_addresses(&self, state: &mut AddressState) -> bool {
-        let listed =
-            state.load_addresses().inspect_err(|error| tracing::warn!(%error, "cannot list the addresses"));
-        let Ok(actual) = listed else { return false };
+        let actual = match state.load_addresses() {
+            Ok(actual) => actual,
+            Err(error) => {
+                tracing::warn!(%error, "cannot list the addresses");
+                return false;
+            }
+        };
         let found = state.match_addresses(&actual);
         self.check_host_items(state, &found);
-        for (part, found) in found.into_iter().enumerate() {
-            let part = &mut state.addresses[part];
-            part.present = found.ours.is_some();
-            if !part.present {
-                part.installed = None;
+
+        for (address, entries) in state.addresses.iter_mut().zip(found) {
+            address.present = entries.ours.is_some();
+            if !address.present {
+                address.installed = None;
             }
         }
+
         state.unfence_absent_items();
         state.sync_prefix_routes(0..state.addresses.len());
+
         for item in 0..state.items.len() {
             state.sync_loopback_copy(item);
             let present = state.has_all_addresses(item);
@@ -174,6 +166,51 @@ impl IpManager {
 }
 
 impl AddressState {
+    /// Updates the cached state by one notification, and adds to `work` what has to follow.
+    fn apply_notification(&mut self, message: RouteNetlinkMessage, work: &mut PendingWork) {
+        match message {
+            RouteNetlinkMessage::NewLink(message) => {
+                let Some(link) = KernelLink::from_message(&message) else { return };
+                let old = self.links.insert(link.index, link.clone());
+
+                let has_same_names =
+                    old.as_ref().is_some_and(|old| old.name == link.name && old.altnames == link.altnames);
+                work.needs_address_check |= !has_same_names;
+                work.links_changed = true;
+                if let Some(old) = old
+                    && self.on_link_change(&old, &link)
+                {
+                    work.recovered_links.push(link.index);
+                }
+            }
+            RouteNetlinkMessage::DelLink(message) => {
+                let Some(link) = KernelLink::from_message(&message) else { return };
+                self.links.remove(&link.index);
+                work.needs_address_check = true;
+                work.links_changed = true;
+            }
+            RouteNetlinkMessage::NewAddress(message) => {
+                let Some(actual) = InterfaceAddress::from_message(&message, self.mark) else { return };
+                self.announcer.on_address_change(actual.net);
+                work.needs_address_check |= actual.dad_failed || self.is_unexpected_change(&actual, true);
+                work.networks_changed |= actual.owner == AddressOwner::Host;
+                work.needs_reordering |= self.shares_link_with_item(&actual);
+                self.note_sibling_takeover(&actual);
+            }
+            RouteNetlinkMessage::DelAddress(message) => {
+                let Some(actual) = InterfaceAddress::from_message(&message, self.mark) else { return };
+                self.announcer.on_address_change(actual.net);
+                work.needs_address_check |= self.is_unexpected_change(&actual, false);
+                work.networks_changed |= actual.owner == AddressOwner::Host;
+            }
+            RouteNetlinkMessage::DelRoute(message) => {
+                work.lost_routes.extend(self.on_route_deleted(&message))
+            }
+            RouteNetlinkMessage::DelRule(message) => work.lost_routes.extend(self.on_rule_deleted(&message)),
+            _ => {}
+        }
+    }
+
     /// Handles a change of a link. Returns true if the neighbours, or the switch in between, may
     /// have missed announcements because it was down or had another MAC address.
     fn on_link_change(&mut self, old: &KernelLink, link: &KernelLink) -> bool {

@@ -18,7 +18,7 @@ use super::monitor::RtnetlinkMonitor;
 use super::state::AddressState;
 use super::system::peers;
 use super::tcp::reset::{ConnectionPolicy, ConnectionResetter, connection_policy};
-use super::{BackgroundTask, IpManager};
+use super::{BackgroundTask, IpManager, kernel};
 use crate::system::{OpenError, SystemAssignment};
 use flip_runtime::os::lock;
 
@@ -50,6 +50,7 @@ impl IpManager {
         let notify = systems.settings.values().map(|(_, notify)| notify.clone());
         let notify = notify.reduce(|all, one| all.together(&one)).unwrap_or_default();
         drop(systems);
+
         self.set_connection_policy(policy);
         self.lock().announcer.configure(notify);
     }
@@ -58,40 +59,47 @@ impl IpManager {
         lock(&self.systems).settings.keys().next() == Some(&id)
     }
 
-    fn set_connection_policy(self: &Arc<Self>, all: ConnectionPolicy) {
-        match self.connections.get() {
-            Some(connections) => connections.set_policy(all),
-            None => {
-                let Some(bus) = self.bus.clone() else { return };
-                let opened = ConnectionResetter::open(all, bus);
-                // The previous run may have lost addresses without killing their connections.
-                opened.schedule_sweep(
-                    self.lock().addresses.iter().filter(|part| !part.present).map(|part| part.net.addr()),
-                );
-                // No other code sets it.
-                drop(self.connections.set(opened));
-            }
+    fn set_connection_policy(self: &Arc<Self>, policy: ConnectionPolicy) {
+        if let Some(connections) = self.connections.get() {
+            connections.set_policy(policy);
+        } else {
+            let Some(bus) = self.bus.clone() else { return };
+            let opened = ConnectionResetter::open(policy, bus);
+            // The previous run may have lost addresses without killing their connections.
+            opened.schedule_sweep(
+                self.lock().addresses.iter().filter(|part| !part.present).map(|part| part.net.addr()),
+            );
+            // No other code sets it.
+            let _ = self.connections.set(opened);
         }
+
         self.start_sharing_connections();
     }
 
     /// Starts to report connections to other servers, once a system asks for that.
     fn start_sharing_connections(self: &Arc<Self>) {
-        let Some(connections) = self.connections.get().filter(|all| all.shares_clients()) else { return };
-        let mut tasks = lock(&self.tasks);
-        if std::mem::replace(&mut tasks.shares_connections, true) {
+        let Some(connections) = self.connections.get() else { return };
+        if !connections.shares_clients() {
             return;
         }
+        let mut tasks = lock(&self.tasks);
+        if tasks.shares_connections {
+            return;
+        }
+        tasks.shares_connections = true;
+
         let mut generation = [0; 4];
         if let Err(error) = flip_runtime::os::entropy(&mut generation) {
             tracing::warn!(%error, "cannot get random bytes: the list of connected clients will not be \
                  shared with other servers");
             return;
         }
-        let weak = Arc::downgrade(self);
-        let here = move || weak.upgrade().map(|manager| manager.addresses_with_shared_connections());
-        let share = connections.clone().publish_clients(u32::from_ne_bytes(generation), here);
-        tasks.background.push(BackgroundTask::spawn(share));
+
+        let manager = Arc::downgrade(self);
+        let publisher = connections.clone().publish_clients(u32::from_ne_bytes(generation), move || {
+            manager.upgrade().map(|manager| manager.addresses_with_shared_connections())
+        });
+        tasks.background.push(BackgroundTask::spawn(publisher));
     }
 
     /// Adds items, and returns their indexes.
@@ -101,24 +109,28 @@ impl IpManager {
     /// then.
     pub(crate) fn add_items(self: &Arc<Self>, assigned: AssignedItems) -> Result<Vec<usize>, OpenError> {
         let mut state = self.lock();
-        let watches_routes = lock(&self.tasks).monitor.as_ref().is_some_and(|(_, routes)| *routes);
-        let monitor = (assigned.has_routes() && !watches_routes)
-            .then(|| RtnetlinkMonitor::open(state.mark, true))
-            .transpose()
-            .map_err(|source| OpenError::Kernel { doing: "subscribe to route changes", source })?;
-        let more = assigned.addresses.iter().map(|part| part.net.addr());
-        let listeners = FrameListener::for_conflicts(state.conflicts.addresses().chain(more))
-            .map_err(|source| OpenError::Kernel { doing: "listen for conflicts", source })?;
+        let monitors_routes = lock(&self.tasks).monitors_routes;
+        let monitor = if assigned.has_routes() && !monitors_routes {
+            Some(RtnetlinkMonitor::open(state.mark, true).map_err(kernel("subscribe to route changes"))?)
+        } else {
+            None
+        };
+        let added = assigned.addresses.iter().map(|part| part.net.addr());
+        let listeners = FrameListener::for_conflicts(state.conflicts.addresses().chain(added))
+            .map_err(kernel("listen for conflicts"))?;
+
         let slots = state.add_items(assigned);
         state.check_fence_support();
         state.enable_nonlocal_bind();
         self.check_links(&mut state);
         self.check_addresses(&mut state);
         drop(state);
+
         let mut tasks = lock(&self.tasks);
         if let Some(monitor) = monitor {
             // The new monitor is already listening.
-            tasks.monitor = Some((BackgroundTask::spawn(monitor.run(Arc::downgrade(self))), true));
+            tasks.monitor = Some(BackgroundTask::spawn(monitor.run(Arc::downgrade(self))));
+            tasks.monitors_routes = true;
         }
         // The new sockets are already receiving, so no frame is missed.
         tasks.listeners = self.spawn_conflict_listeners(listeners);
@@ -142,6 +154,7 @@ impl IpManager {
         if let Some(bus) = &self.bus {
             self.lock().set_peers(peers(assigned.config, bus));
         }
+
         let notify = Arc::new(NotifySettings::read(&assigned.system.config));
         let servers = peer_ips(assigned.config);
         let mut state = self.lock();
@@ -149,6 +162,7 @@ impl IpManager {
             state.peer_ips = servers;
             state.recheck_prefix_routes();
         }
+
         for (slot, item) in items {
             state.items[slot].configure(assigned.system, item, &notify);
             // Errors were reported when the config was read.
@@ -174,10 +188,12 @@ impl AddressState {
                 Some(slot) => self.items[slot].addresses.clone(),
                 None => self.addresses.len()..self.addresses.len() + len,
             };
+
             // Replaces the placeholders of a vacant slot, or appends.
             let replaced = range.start..range.end.min(self.addresses.len());
             self.addresses.splice(replaced, parts.by_ref().take(len));
             self.conflicts.insert_addresses(range.clone(), &self.addresses);
+
             let managed = ManagedItem { addresses: range, needs_host_copy_report: true, ..managed };
             if slot < self.items.len() {
                 self.items[slot] = managed;
@@ -197,6 +213,7 @@ impl AddressState {
         for part in self.items[item].addresses.clone() {
             self.addresses[part] = ItemAddress::placeholder();
         }
+
         let managed = &mut self.items[item];
         managed.item_ref = ItemRef { system: usize::MAX, item };
         managed.present = false;

@@ -1,7 +1,7 @@
 //! The known state of this server's links and addresses, and the queries that update it.
 //!
-//! It is a cache of the kernel's lists, next to the items that this server may hold. A *leftover* is an
-//! address that a previous run of this daemon left in the kernel.
+//! It is a cache of the kernel's lists, next to the items that this server may hold. A *leftover*
+//! is an address that a previous run of this daemon left in the kernel.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,8 +27,8 @@ use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::Netlink;
 use crate::system::Leftover;
 
-/// The state behind the lock of [`super::IpManager`]. `item` is an index into `items`, and `part` an
-/// index into `addresses`.
+/// The state behind the lock of [`super::IpManager`]. `item` is an index into `items`, and `part`
+/// an index into `addresses`.
 pub(crate) struct AddressState {
     pub(crate) netlink: Netlink,
     /// The IFA_PROTO of the addresses that this daemon adds.
@@ -41,8 +41,8 @@ pub(crate) struct AddressState {
     pub(crate) addresses: Vec<ItemAddress>,
     /// The addresses at which this server reaches the others.
     pub(crate) peer_ips: Vec<IpAddr>,
-    /// The other servers that can resolve an address for this one, in order of preference: the number
-    /// of each, and its own addresses.
+    /// The other servers that can resolve an address for this one, in order of preference: the
+    /// number of each, and its own addresses.
     pub(crate) peers: Vec<(usize, Vec<IpAddr>)>,
     /// All addresses of this host, from the last reading.
     pub(crate) kernel_addresses: Vec<InterfaceAddress>,
@@ -112,10 +112,11 @@ impl AddressState {
 
     /// Returns the addresses of an item in the form that they have on their links.
     pub(crate) fn link_addresses_of(&self, item: usize) -> Vec<LinkAddress> {
-        let place = |part: &ItemAddress| {
-            (address::installed_form(part.net), self.link_of(part).map_or(0, |link| link.index))
-        };
-        self.addresses_of(item).iter().map(place).collect()
+        let addresses = self.addresses_of(item).iter().map(|part| {
+            let ifindex = self.link_of(part).map_or(0, |link| link.index);
+            (address::installed_form(part.net), ifindex)
+        });
+        addresses.collect()
     }
 
     fn needs_fence(&self) -> bool {
@@ -132,17 +133,21 @@ impl AddressState {
 
     /// Fences leftover addresses that need a lease, until the core has decided on them.
     pub(crate) fn start_fence(&mut self) {
-        let leftovers = (0..self.items.len())
-            .filter(|item| self.items[*item].present && self.items[*item].conflict.is_exclusive);
-        let leftovers = leftovers.map(|item| (item, self.link_addresses_of(item))).collect();
+        let mut leftovers = Vec::new();
+        for (item, managed) in self.items.iter().enumerate() {
+            if managed.present && managed.conflict.is_exclusive {
+                leftovers.push((item, self.link_addresses_of(item)));
+            }
+        }
         self.fence.start(leftovers, self.needs_fence(), self.mark);
     }
 
-    /// Takes the items out of the fence whose addresses are all gone. No hook runs for a leftover that
-    /// the kernel has removed, and its expired lease would block all other addresses for good.
+    /// Takes the items out of the fence whose addresses are all gone. No hook runs for a leftover
+    /// that the kernel has removed, and its expired lease would block all other addresses for good.
     pub(crate) fn unfence_absent_items(&mut self) {
-        let is_absent = |item: &usize| self.addresses_of(*item).iter().all(|part| !part.present);
-        let absent: Vec<_> = self.fence.protected_items().filter(is_absent).collect();
+        let protected = self.fence.protected_items();
+        let absent: Vec<_> =
+            protected.filter(|item| self.addresses_of(*item).iter().all(|part| !part.present)).collect();
         self.fence.unprotect(&absent);
     }
 
@@ -237,8 +242,9 @@ impl AddressState {
         let actual =
             addresses.iter().filter_map(|message| InterfaceAddress::from_message(message, self.mark));
         self.kernel_addresses = actual.collect();
-        self.host_addresses =
-            self.kernel_addresses.iter().filter(|b| b.owner == AddressOwner::Host).map(|b| b.net).collect();
+
+        let of_host = self.kernel_addresses.iter().filter(|entry| entry.owner == AddressOwner::Host);
+        self.host_addresses = of_host.map(|entry| entry.net).collect();
         Ok(self.kernel_addresses.clone())
     }
 
@@ -265,10 +271,11 @@ impl AddressState {
         // In trial mode, flip must not hold any address.
         let items =
             self.items.iter().filter(|managed| !managed.trial).map(|managed| managed.addresses.clone());
-        let sorted = plan::classify_leftovers(&wanted, items, &self.links, &actual);
+        let classified = plan::classify_leftovers(&wanted, items, &self.links, &actual);
+
         let mut leftovers = Vec::new();
-        for (b, adopted) in sorted {
-            let what = format!("{} on {}", b.net, self.link_name(b.ifindex));
+        for (entry, adopted) in classified {
+            let what = format!("{} on {}", entry.net, self.link_name(entry.ifindex));
             if adopted {
                 tracing::info!("adopted {what} from a previous run");
             } else if !remove {
@@ -276,7 +283,7 @@ impl AddressState {
                     "ignoring {what} from a previous run: not in the config, and cleanup is disabled"
                 );
                 continue;
-            } else if let Err(error) = self.delete_address(b.net, b.ifindex) {
+            } else if let Err(error) = self.delete_address(entry.net, entry.ifindex) {
                 tracing::warn!(%error, "cannot remove {what}, left by a previous run and not in the config");
                 continue;
             } else {
@@ -284,6 +291,7 @@ impl AddressState {
             }
             leftovers.push(Leftover { what, adopted });
         }
+
         let actual = self.load_addresses()?;
         for (part, found) in self.match_addresses(&actual).into_iter().enumerate() {
             self.addresses[part].present = found.ours.is_some();
@@ -291,6 +299,8 @@ impl AddressState {
         for item in 0..self.items.len() {
             self.items[item].present = self.has_all_addresses(item);
         }
+
+        // Links and routes are kept only for the items that are present now.
         if remove {
             self.remove_leftover_macvlans();
             self.remove_leftover_routes()?;

@@ -1,9 +1,10 @@
 //! The interface of the ip system to the rest of flip: its handler and its hooks.
 //!
-//! A *system* is a group of items in the config. The handler [`Ip`] opens one `IpSystem` for each system
-//! of addresses, and all of them share one [`IpManager`], which does the work. The node calls the hooks:
-//! `alive` adds an item's addresses, `down` removes them, `hush` stops their announcements, `look` probes
-//! for their current holder, and `heard` delivers a message from another server.
+//! A *system* is a group of items in the config. The handler [`Ip`] opens one `IpSystem` for each
+//! system of addresses, and all of them share one [`IpManager`], which does the work. The node
+//! calls the hooks: `alive` adds an item's addresses, `down` removes them, `hush` stops their
+//! announcements, `look` probes for their current holder, and `heard` delivers a message from
+//! another server.
 
 use std::future::ready;
 use std::net::IpAddr;
@@ -20,7 +21,7 @@ use super::item::AssignedItems;
 use super::{IpManager, address};
 use crate::system::bus::topic;
 use crate::system::{
-    Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System,
+    Bus, Context, Drift, Handler, HookFuture, Leftover, ObserveFuture, OpenError, OpenedSystems, System,
     SystemAssignment,
 };
 use flip_runtime::os::lock;
@@ -28,8 +29,8 @@ use flip_runtime::os::lock;
 /// How long killing connections may delay the removal of an address.
 const CONNECTION_KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long an item waits for another tool's link with its MAC address. keepalived deletes it a second
-/// after the address.
+/// How long an item waits for another tool's link with its MAC address. keepalived deletes it a
+/// second after the address.
 const FOREIGN_MACVLAN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The handler of `ip_up` and `ip_down`.
@@ -56,6 +57,7 @@ impl Handler for Ip {
         for assigned in systems {
             assigned_items.push_system(assigned, mark)?;
         }
+
         let (manager, leftovers, indexes) = match IpManager::on_bus(bus) {
             // The node is running, and these items were added to its config.
             Some(manager) => {
@@ -63,20 +65,12 @@ impl Handler for Ip {
                 (manager, Vec::new(), indexes)
             }
             None => {
-                // Leftovers that are not in the config belong to no system, so one system with this
-                // setting is enough.
-                let remove = systems.iter().any(|assigned| assigned.system.hooks.remove_on_start);
-                let peers = systems.first().map_or_else(Vec::new, |one| peers(one.config, bus));
-                let notify = systems.iter().map(|assigned| NotifySettings::read(&assigned.system.config));
-                let notify = notify.reduce(|all, one| all.together(&one));
-                let announcer = AnnouncerState::new(notify.unwrap_or_default());
-                let indexes = 0..assigned_items.items.len();
-                let (manager, leftovers) =
-                    IpManager::open(assigned_items, mark, announcer, remove, Arc::clone(drift), bus, peers)?;
-                *lock(&bus.ip_state) = Some(Arc::<IpManager>::downgrade(&manager));
-                (manager, leftovers, indexes.collect())
+                let indexes = (0..assigned_items.items.len()).collect();
+                let (manager, leftovers) = open_manager(systems, assigned_items, mark, drift, bus)?;
+                (manager, leftovers, indexes)
             }
         };
+
         let mut indexes = indexes.into_iter();
         let mut opened: Vec<Arc<dyn System>> = Vec::new();
         for assigned in systems {
@@ -87,17 +81,49 @@ impl Handler for Ip {
     }
 }
 
+/// Opens the manager that all ip systems on a bus share, with the combined settings of `systems`.
+fn open_manager(
+    systems: &[SystemAssignment<'_>],
+    assigned_items: AssignedItems,
+    mark: u8,
+    drift: &Arc<Drift>,
+    bus: &Arc<Bus>,
+) -> Result<(Arc<IpManager>, Vec<Leftover>), OpenError> {
+    // Leftovers that are not in the config belong to no system, so one system with this setting is
+    // enough.
+    let remove = systems.iter().any(|assigned| assigned.system.hooks.remove_on_start);
+    let peers = systems.first().map_or_else(Vec::new, |assigned| peers(assigned.config, bus));
+    let settings = systems.iter().map(|assigned| NotifySettings::read(&assigned.system.config));
+    let notify = settings.reduce(|all, one| all.together(&one));
+    let announcer = AnnouncerState::new(notify.unwrap_or_default());
+
+    let (manager, leftovers) =
+        IpManager::open(assigned_items, mark, announcer, remove, Arc::clone(drift), bus, peers)?;
+    *lock(&bus.ip_state) = Some(Arc::<IpManager>::downgrade(&manager));
+    Ok((manager, leftovers))
+}
+
 /// Returns the other servers that share an ip system with this one: the number and the addresses of
 /// each. The list starts after this server's own position, so that requests are spread over all
 /// servers.
 pub(super) fn peers(config: &Config, bus: &Bus) -> Vec<(usize, Vec<IpAddr>)> {
-    let shared = |system: &usize| {
-        let is_ip = config.systems.get(*system).is_some_and(|spec| spec.alive == HANDLERS[0].0);
-        is_ip && config.my().systems.contains(system)
-    };
-    let others = (config.me + 1..config.servers.len()).chain(0..config.me.min(config.servers.len()));
-    let own = |server: &usize| config.servers[*server].systems.iter().any(shared);
-    others.filter(own).map(|server| (bus.number(server), config.servers[server].ips().collect())).collect()
+    let later = config.me + 1..config.servers.len();
+    let earlier = 0..config.me.min(config.servers.len());
+
+    let mut peers = Vec::new();
+    for at in later.chain(earlier) {
+        let server = &config.servers[at];
+        if server.systems.iter().any(|system| is_own_ip_system(config, *system)) {
+            peers.push((bus.number(at), server.ips().collect()));
+        }
+    }
+    peers
+}
+
+/// Returns whether this is an ip system in which this server takes part.
+fn is_own_ip_system(config: &Config, system: usize) -> bool {
+    let is_ip = config.systems.get(system).is_some_and(|spec| spec.alive == HANDLERS[0].0);
+    is_ip && config.my().systems.contains(&system)
 }
 
 struct IpSystem {
@@ -140,16 +166,20 @@ impl System for IpSystem {
             // The item may be coming back while its macvlan is still being deleted.
             manager.wait_for_macvlan_deletion(item).await;
             manager.wait_for_free_mac(item, FOREIGN_MACVLAN_TIMEOUT.min(timeout / 2)).await;
+
             let probe = manager.probe_before_taking(item, reason);
             let (probed, ()) = tokio::join!(probe, manager.query_former_holder(item, reason));
             probed?;
+
             manager.start_item_forwarding(item, reason).await;
             let result = match manager.bring_up(item, lifetime, reason) {
                 Ok(Some(deferred)) => {
                     manager.announce_when_ready(deferred, LOCAL_ROUTE_TIMEOUT.min(timeout / 2)).await
                 }
-                brought => brought.map(drop),
+                Ok(None) => Ok(()),
+                Err(error) => Err(error),
             };
+
             if result.is_err() {
                 manager.cancel_forwarding(item);
                 manager.wait_for_macvlan_deletion(item).await;
@@ -164,32 +194,42 @@ impl System for IpSystem {
     fn refresh(&self, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
         let indexes: Vec<_> = items.iter().filter_map(|item| self.items.get(*item).copied()).collect();
         let gone = self.manager.refresh(&indexes, lifetime);
-        let is_gone = |item: &usize| self.items.get(*item).is_none_or(|at| gone.contains(at));
-        items.iter().copied().filter(is_gone).collect()
+
+        // An item that this system does not have counts as gone.
+        items
+            .iter()
+            .copied()
+            .filter(|item| self.items.get(*item).is_none_or(|at| gone.contains(at)))
+            .collect()
     }
 
     fn down(&self, item: usize, context: &Context) -> HookFuture {
         let Some((manager, item)) = self.find(item) else { return no_item(item) };
-        let kill = manager.connections.get().cloned().map(|connections| {
-            let addresses = connections.to_kill(manager.lock().ips_of(item));
-            (connections, addresses)
-        });
-        // When a lease has expired, nothing may delay the release.
-        let kill_timeout =
-            (context.reason != Reason::LeaseLost).then(|| CONNECTION_KILL_TIMEOUT.min(context.timeout / 2));
         let reason = context.reason;
+        let to_kill = manager.connections.get().map(|connections| {
+            let addresses = connections.to_kill(manager.lock().ips_of(item));
+            (connections.clone(), addresses)
+        });
+        let kill_timeout = CONNECTION_KILL_TIMEOUT.min(context.timeout / 2);
+
         Box::pin(async move {
             if reason == Reason::Redefined {
                 manager.hand_back(item).await;
             }
+
             let kept = manager.request_forwarding(item, reason).await;
-            if let (Some((connections, mut addresses)), Some(limit)) = (kill, kill_timeout) {
-                addresses.retain(|address| kept.iter().all(|(one, _)| one != address));
-                connections.kill(addresses, limit).await;
+            // When a lease has expired, nothing may delay the release.
+            if reason != Reason::LeaseLost
+                && let Some((connections, mut addresses)) = to_kill
+            {
+                addresses.retain(|address| kept.iter().all(|(drained, _)| drained != address));
+                connections.kill(addresses, kill_timeout).await;
             }
+
             let result = manager.take_down(item, kept);
             manager.report_draining(item);
             manager.wait_for_macvlan_deletion(item).await;
+
             if result.is_ok()
                 && let Some(connections) = manager.connections.get()
             {
@@ -265,20 +305,21 @@ impl IpManager {
     /// Waits until no link of another tool has the virtual MAC address of an item on the same
     /// interface.
     async fn wait_for_free_mac(&self, item: usize, timeout: Duration) {
-        let is_taken = || {
-            let state = self.lock();
-            state.addresses_of(item).iter().any(|part| {
-                let Some((own, parent)) = part.macvlan.as_ref().zip(state.arp_link_of(part)) else {
-                    return false;
-                };
-                let mut siblings = state.links.values().filter(|link| link.parent == Some(parent.index));
-                siblings.any(|link| link.up && link.mac == Some(own.mac) && link.name != own.name)
-            })
-        };
         let deadline = tokio::time::Instant::now() + timeout;
-        while is_taken() && tokio::time::Instant::now() < deadline {
+        while self.is_mac_taken(item) && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+    }
+
+    fn is_mac_taken(&self, item: usize) -> bool {
+        let state = self.lock();
+        state.addresses_of(item).iter().any(|part| {
+            let Some(own) = &part.macvlan else { return false };
+            let Some(parent) = state.arp_link_of(part) else { return false };
+
+            let mut on_parent = state.links.values().filter(|link| link.parent == Some(parent.index));
+            on_parent.any(|link| link.up && link.mac == Some(own.mac) && link.name != own.name)
+        })
     }
 
     /// Returns the state of the ip systems on a bus, if one of them is open.

@@ -1,5 +1,5 @@
-//! Encoding helpers for the messages that the ip systems of different servers exchange over the bus:
-//! IP addresses, fixed-size fields, and packing entries into messages of limited size.
+//! Encoding helpers for the messages that the ip systems of different servers exchange over the
+//! bus: IP addresses, fixed-size fields, and packing entries into messages of limited size.
 
 use std::net::IpAddr;
 

@@ -1,9 +1,9 @@
 //! Finds items whose addresses are configured on the host outside of flip. flip leaves such
 //! addresses alone.
 //!
-//! The kernel's entry for such an address is called the *host copy*. It comes from the host's network
-//! configuration or from another tool, such as keepalived. [`host_items`] looks for them once, without a
-//! daemon; a running daemon reports each change to the core.
+//! The kernel's entry for such an address is called the *host copy*. It comes from the host's
+//! network configuration or from another tool, such as keepalived. [`host_items`] looks for them
+//! once, without a daemon; a running daemon reports each change to the core.
 //!
 //! If the daemon of such a host ends, the others probe before they take the item, and leave it
 //! alone while the host answers. When a host copy next to flip's own disappears, flip probes, and
@@ -38,20 +38,24 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
     let mut netlink = Netlink::open()?;
     let links: LinkTable = netlink.links()?.into_iter().map(|link| (link.index, link)).collect();
     let mark = address::mark(0);
-    let actual: Vec<_> =
-        netlink.addresses()?.iter().filter_map(|m| InterfaceAddress::from_message(m, mark)).collect();
+    let actual: Vec<_> = netlink
+        .addresses()?
+        .iter()
+        .filter_map(|message| InterfaceAddress::from_message(message, mark))
+        .collect();
+
     let mut found = Vec::new();
     for system in config.my().systems.iter().copied() {
         for (item, spec) in config.systems[system].items.iter().enumerate() {
             let parts = spec.ip.iter().flat_map(|ip| &ip.parts).filter(|part| part.mac.is_none());
             let addresses: Vec<_> = parts.map(ItemAddress::new).collect();
             let wanted = addresses.iter().map(ItemAddress::wanted);
-            let of_host =
-                plan::match_addresses(wanted, &links, &actual).into_iter().find_map(|there| there.host_copy);
-            found.extend(of_host.map(|b| {
-                let name = links.get(&b.ifindex).map_or("?", |link| link.name.as_str());
-                HostItem { system, item, found: format!("{} on {name}", b.net) }
-            }));
+            let matches = plan::match_addresses(wanted, &links, &actual);
+
+            if let Some(copy) = matches.into_iter().find_map(|entries| entries.host_copy) {
+                let link = links.get(&copy.ifindex).map_or("?", |link| link.name.as_str());
+                found.push(HostItem { system, item, found: format!("{} on {link}", copy.net) });
+            }
         }
     }
     Ok(found)
@@ -63,30 +67,41 @@ impl IpManager {
     pub(crate) fn check_host_items(&self, state: &mut AddressState, found: &[AddressMatch]) {
         for item in 0..state.items.len() {
             let managed = &state.items[item];
-            let of_host = managed.addresses.clone().find_map(|part| found.get(part)?.host_copy);
-            let of_host = of_host.filter(|_| !managed.vacant);
-            let text = of_host.map(|actual| format!("{} on {}", actual.net, state.link_name(actual.ifindex)));
+            let host_copy = if managed.vacant {
+                None
+            } else {
+                managed.addresses.clone().find_map(|part| found.get(part)?.host_copy)
+            };
+            let text = host_copy.map(|copy| format!("{} on {}", copy.net, state.link_name(copy.ifindex)));
+
+            let managed = &mut state.items[item];
             if text == managed.host_copy {
-                if std::mem::take(&mut state.items[item].needs_host_copy_report) {
-                    self.drift.report(state.items[item].item_ref, SystemReport::HostHas(text));
+                if std::mem::take(&mut managed.needs_host_copy_report) {
+                    self.drift.report(managed.item_ref, SystemReport::HostHas(text));
                 }
                 continue;
             }
-            match &text {
-                _ if state.items[item].trial => {}
-                Some(text) => tracing::warn!(
-                    item = managed.name,
-                    "{text} is configured on this host outside of flip; remove the address so that flip can \
-                     assign the item"
-                ),
-                None => tracing::info!(
-                    item = managed.name,
-                    "the address that was configured outside of flip has been removed from this host"
-                ),
+
+            if !managed.trial {
+                log_host_copy_change(&managed.name, text.as_deref());
             }
             self.drift.report(managed.item_ref, SystemReport::HostHas(text.clone()));
-            state.items[item].host_copy = text;
+            managed.host_copy = text;
             self.host_items_changed.notify_waiters();
         }
+    }
+}
+
+fn log_host_copy_change(item: &str, host_copy: Option<&str>) {
+    match host_copy {
+        Some(text) => tracing::warn!(
+            item,
+            "{text} is configured on this host outside of flip; remove the address so that flip can \
+                 assign the item"
+        ),
+        None => tracing::info!(
+            item,
+            "the address that was configured outside of flip has been removed from this host"
+        ),
     }
 }

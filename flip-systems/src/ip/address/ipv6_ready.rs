@@ -49,18 +49,40 @@ impl IpManager {
         lifetime: Lifetime,
         reason: Reason,
     ) -> Result<Option<DeferredAnnouncement>, String> {
-        let ipv6 = |address| if let IpAddr::V6(ip) = address { Some(ip) } else { None };
-        let ipv6: Vec<_> = self.lock().ips_of(item).filter_map(ipv6).collect();
         // Opened before the addresses are added, so that no notification is missed.
-        let log =
-            |error: &io::Error| tracing::debug!(%error, "cannot subscribe to local route notifications");
-        let route_monitor =
-            if ipv6.is_empty() { None } else { LocalRouteMonitor::open(&ipv6).inspect_err(log).ok() };
+        let route_monitor = self.monitor_local_routes(item);
         let unready = self.install_and_announce(item, lifetime, reason)?;
-        match route_monitor {
-            _ if unready.is_empty() => Ok(None),
-            Some(route_monitor) => Ok(Some(DeferredAnnouncement { item, unready, route_monitor })),
-            None => self.start_serving_if_present(item).map(|()| None),
+        if unready.is_empty() {
+            return Ok(None);
+        }
+
+        let Some(route_monitor) = route_monitor else {
+            // Without notifications there is nothing to wait for.
+            self.start_serving_if_present(item)?;
+            return Ok(None);
+        };
+        Ok(Some(DeferredAnnouncement { item, unready, route_monitor }))
+    }
+
+    /// Subscribes to the local routes of an item's IPv6 addresses; `None` if it has none, or the
+    /// kernel refuses.
+    fn monitor_local_routes(&self, item: usize) -> Option<LocalRouteMonitor> {
+        let mut ipv6 = Vec::new();
+        for ip in self.lock().ips_of(item) {
+            if let IpAddr::V6(ip) = ip {
+                ipv6.push(ip);
+            }
+        }
+        if ipv6.is_empty() {
+            return None;
+        }
+
+        match LocalRouteMonitor::open(&ipv6) {
+            Ok(monitor) => Some(monitor),
+            Err(error) => {
+                tracing::debug!(%error, "cannot subscribe to local route notifications");
+                None
+            }
         }
     }
 
@@ -92,7 +114,10 @@ impl IpManager {
                     let mut state = self.lock();
                     unready.retain(|(ip, index)| !state.has_local_route(*ip, *index));
                 }
-                Err(error) => return tracing::debug!(%error, "cannot receive local route notifications"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot receive local route notifications");
+                    return;
+                }
             }
         }
     }
@@ -105,9 +130,14 @@ impl AddressState {
         let mut unready = Vec::new();
         for part in self.addresses_of(item) {
             let IpAddr::V6(ip) = part.net.addr() else { continue };
-            let works = self.link_of(part).filter(|link| link.has_arp() && link.is_operational());
-            unready.extend(works.map(|link| (ip, link.index)));
+            if let Some(link) = self.link_of(part)
+                && link.has_arp()
+                && link.is_operational()
+            {
+                unready.push((ip, link.index));
+            }
         }
+
         unready.retain(|(ip, index)| !self.has_local_route(*ip, *index));
         unready
     }
@@ -152,21 +182,30 @@ impl LocalRouteMonitor {
 /// Returns a filter that accepts only new local routes to addresses with the same last bytes as
 /// these. Many routes may be added at a time, and must not all wake the waiting task.
 fn local_route_filter(to: &[Ipv6Addr]) -> Vec<SockFilter> {
-    // The offsets of a route's rtm_type and first attribute (after nlmsghdr and rtmsg), and of the last
-    // four bytes of an attribute's value (after nlattr).
+    // The offsets of a route's rtm_type and first attribute (after nlmsghdr and rtmsg), and of the
+    // last four bytes of an attribute's value (after nlattr).
     const RTM_TYPE_OFFSET: u32 = 23;
     const ATTRIBUTES_OFFSET: u32 = 28;
     const ADDRESS_TAIL_OFFSET: u32 = 4 + 12;
-    let require = |load, value| [load, bpf::jump_if_equal(value, 1, 0), bpf::reject()];
-    let mut filter = Vec::from(require(bpf::load_message_type(), libc::RTM_NEWROUTE.to_be().into()));
+
+    let mut filter = Vec::new();
+    filter.extend(require(bpf::load_message_type(), libc::RTM_NEWROUTE.to_be().into()));
     filter.extend(require(bpf::load_byte(RTM_TYPE_OFFSET), libc::RTN_LOCAL.into()));
+
+    // The offset of the destination attribute goes into the index register, for the load after it.
     filter.extend(bpf::find_attribute(libc::RTA_DST.into(), ATTRIBUTES_OFFSET));
     filter.push(bpf::instruction(libc::BPF_MISC | libc::BPF_TAX, 0, 0, 0));
     filter.push(bpf::instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_IND, 0, 0, ADDRESS_TAIL_OFFSET));
+
     for ip in to {
         let [.., a, b, c, d] = ip.octets();
         filter.extend([bpf::jump_if_equal(u32::from_be_bytes([a, b, c, d]), 0, 1), bpf::accept()]);
     }
     filter.push(bpf::reject());
     filter
+}
+
+/// Returns the instructions that reject a message unless `load` yields this value.
+fn require(load: SockFilter, value: u32) -> [SockFilter; 3] {
+    [load, bpf::jump_if_equal(value, 1, 0), bpf::reject()]
 }

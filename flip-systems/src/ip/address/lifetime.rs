@@ -24,6 +24,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use flip_core::internal::host::MACVLAN_NAME_PREFIX;
@@ -32,7 +33,7 @@ use ipnet::IpNet;
 use netlink_packet_route::address::AddressMessage;
 use rustix::io::Errno;
 
-use super::plan::{self, LOOPBACK_IFINDEX, PlanStep};
+use super::plan::{self, InterfaceError, LOOPBACK_IFINDEX, PlanStep};
 use super::{AddressOptions, AddressOwner, InterfaceAddress};
 use crate::ip::{AddressState, ItemAddress, address};
 use crate::linux::clock;
@@ -90,6 +91,30 @@ impl From<&InterfaceAddress> for InstalledAddress {
     }
 }
 
+/// One of the configured addresses, in the form in which it is or will be on a link.
+#[derive(Clone, Copy)]
+struct AddressOnLink {
+    /// The index into `AddressState::addresses`.
+    part: usize,
+    net: IpNet,
+    ifindex: u32,
+}
+
+/// An address whose lifetime has to be extended.
+#[derive(Clone, Copy)]
+struct DueRefresh {
+    item: usize,
+    address: AddressOnLink,
+}
+
+/// The problems that one round of refreshes has found.
+#[derive(Default)]
+struct RefreshFailures {
+    /// The items that must not stay.
+    lost: BTreeSet<usize>,
+    errors: Vec<String>,
+}
+
 /// Returns when a lifetime that starts now expires.
 fn expiry_of(lifetime: Lifetime, now: Time) -> Option<Time> {
     let seconds = lifetime.kernel_seconds();
@@ -104,6 +129,7 @@ impl AddressState {
         if lifetime.is_late(clock::now()) {
             return Err(self.remove_after_lease_expiry(item));
         }
+
         // If flip already has the address beside the host's copy, only the lifetime of flip's
         // changes.
         let managed = &self.items[item];
@@ -111,9 +137,11 @@ impl AddressState {
             && !managed.shared_with_tool
             && let Some(found) = &managed.host_copy
         {
-            let why = format!("{found} is configured on this host outside of flip and will not be modified");
-            return Err(why);
+            return Err(format!(
+                "{found} is configured on this host outside of flip and will not be modified"
+            ));
         }
+
         self.update_fence(&[item], lifetime);
         let mut result = self.try_install(item, lifetime);
         // Another program may be deleting the addresses, routes and rules of the link one after the
@@ -124,26 +152,35 @@ impl AddressState {
             }
             result = self.try_install(item, lifetime);
         }
+
         if !lifetime.may_stay(true, clock::now()) {
             return Err(self.remove_after_lease_expiry(item));
         }
-        let Err(error) = result else {
-            self.items[item].present = true;
-            self.sync_loopback_copy(item);
-            return Ok(());
-        };
+        if let Err(error) = result {
+            return Err(self.roll_back(item, error));
+        }
+
+        self.items[item].present = true;
+        self.sync_loopback_copy(item);
+        Ok(())
+    }
+
+    /// Removes what a failed [`Self::install`] has left of an item, and returns the error with the
+    /// outcome of that.
+    fn roll_back(&mut self, item: usize, error: String) -> String {
         let parts = self.items[item].addresses.clone();
         if parts.len() < 2 && self.addresses[parts.start].is_plain() {
             self.items[item].present = self.has_all_addresses(item);
-            return Err(error);
+            return error;
         }
+
         let was_partly_present = parts.len() > 1 && self.addresses[parts].iter().any(|part| part.present);
         match self.remove_item(item) {
             Ok(()) if was_partly_present => {
-                Err(format!("{error}; the other addresses of the group were removed too"))
+                format!("{error}; the other addresses of the group were removed too")
             }
-            Ok(()) => Err(error),
-            Err(more) => Err(format!("{error}; rollback also failed: {more}")),
+            Ok(()) => error,
+            Err(more) => format!("{error}; rollback also failed: {more}"),
         }
     }
 
@@ -152,15 +189,20 @@ impl AddressState {
     fn reload_and_detect_change(&mut self, item: usize) -> bool {
         let before = self.kernel_addresses.clone();
         let Ok(entries) = self.load_addresses() else { return false };
-        let is_gone = |part: &ItemAddress| {
-            part.installed.is_some_and(|installed| !entries.iter().any(|actual| installed.is_same_as(actual)))
-        };
-        entries != before || self.addresses_of(item).iter().any(is_gone)
+        if entries != before {
+            return true;
+        }
+
+        let mut installed = self.addresses_of(item).iter().filter_map(|part| part.installed);
+        installed.any(|installed| !entries.iter().any(|actual| installed.is_same_as(actual)))
     }
 
     /// Makes the fence block the addresses of these items when their lease expires.
     fn update_fence(&mut self, items: &[usize], lifetime: Lifetime) {
-        let Some(expiry) = lifetime.deadline() else { return self.fence.unprotect(items) };
+        let Some(expiry) = lifetime.deadline() else {
+            self.fence.unprotect(items);
+            return;
+        };
         let covered = items.iter().map(|item| (*item, self.link_addresses_of(*item))).collect();
         self.fence.protect(covered, expiry);
     }
@@ -176,31 +218,38 @@ impl AddressState {
     /// Returns the steps that bring an item up, without changing anything. If planning fails with
     /// the cached links and addresses, it is repeated with fresh ones.
     fn plan_install(&mut self, item: usize) -> Result<Vec<PlanStep>, String> {
-        let range = self.items[item].addresses.clone();
-        let plan = |state: &Self| {
-            let wanted: Vec<_> = state.addresses[range.clone()].iter().map(ItemAddress::wanted).collect();
-            plan::install_steps(&wanted, &state.links, &state.kernel_addresses)
-        };
-        plan(self).or_else(|_| {
-            self.reload()?;
-            plan(self).map_err(|error| error.to_string())
-        })
+        if let Ok(steps) = self.install_steps(item) {
+            return Ok(steps);
+        }
+
+        self.reload()?;
+        self.install_steps(item).map_err(|error| error.to_string())
+    }
+
+    fn install_steps(&self, item: usize) -> Result<Vec<PlanStep>, InterfaceError> {
+        let wanted: Vec<_> = self.addresses_of(item).iter().map(ItemAddress::wanted).collect();
+        plan::install_steps(&wanted, &self.links, &self.kernel_addresses)
     }
 
     fn apply_plan(&mut self, item: usize, steps: &[PlanStep], lifetime: Lifetime) -> Result<(), String> {
         let first = self.items[item].addresses.start;
         // A link has each IPv6 address only once. An entry with another prefix must be deleted
         // first, or the addition would update it and the deletion would then remove it.
-        self.apply_deletions(first, steps, true)?;
+        self.apply_deletions(first, steps, IpAddr::is_ipv6)?;
         self.apply_additions(first, steps, lifetime)?;
-        self.apply_deletions(first, steps, false)
+        self.apply_deletions(first, steps, IpAddr::is_ipv4)
     }
 
     /// Carries out the deletions of a plan for one family.
-    fn apply_deletions(&mut self, first: usize, steps: &[PlanStep], v6: bool) -> Result<(), String> {
+    fn apply_deletions(
+        &mut self,
+        first: usize,
+        steps: &[PlanStep],
+        is_of_family: fn(&IpAddr) -> bool,
+    ) -> Result<(), String> {
         for step in steps {
             if let PlanStep::Delete { part, net, index } = *step
-                && net.addr().is_ipv6() == v6
+                && is_of_family(&net.addr())
             {
                 self.delete_entry(first + part, net, index)?;
             }
@@ -212,12 +261,13 @@ impl AddressState {
     /// route of its network with the host's own address, and the kernel would expire that route
     /// together with the address (`modify_prefix_route` in net/ipv6/addrconf.c). So the address
     /// gives up the route first, and gets it again with the next request.
-    fn detach_prefix_routes(&mut self, places: &[(usize, IpNet, u32)], lifetime: Lifetime) {
+    fn detach_prefix_routes(&mut self, places: &[AddressOnLink], lifetime: Lifetime) {
         if lifetime.seconds == Lifetime::FOREVER {
             return;
         }
+
         let mut requests = Vec::new();
-        for &(at, net, index) in places {
+        for &AddressOnLink { part: at, net, ifindex } in places {
             let part = &self.addresses[at];
             let shares_route = net.addr().is_ipv6() && has_subnet(net) && !part.options.noprefixroute;
             let is_permanent =
@@ -225,12 +275,13 @@ impl AddressState {
             if shares_route && is_permanent && !self.effective_options(at).noprefixroute {
                 let options = AddressOptions { noprefixroute: true, ..part.options };
                 let seconds = lifetime.kernel_seconds();
-                requests.push(address::add_request(net, index, "", self.mark, seconds, options));
+                requests.push(address::add_request(net, ifindex, "", self.mark, seconds, options));
             }
         }
+
         if !requests.is_empty() {
             // If this fails, the next request fails as well.
-            drop(self.netlink.set_addresses(requests));
+            let _ = self.netlink.set_addresses(requests);
         }
     }
 
@@ -241,49 +292,64 @@ impl AddressState {
         steps: &[PlanStep],
         lifetime: Lifetime,
     ) -> Result<(), String> {
-        let mut sets = Vec::new();
+        let mut places = Vec::new();
         for step in steps {
             if let PlanStep::Set { part, net, index } = *step {
-                sets.push((first + part, net, index));
+                places.push(AddressOnLink { part: first + part, net, ifindex: index });
             }
         }
-        let requests =
-            sets.iter().map(|&(part, net, index)| self.add_request(part, net, index, lifetime)).collect();
-        self.detach_prefix_routes(&sets, lifetime);
+        let requests = places.iter().map(|place| self.add_request(*place, lifetime)).collect();
+
+        self.detach_prefix_routes(&places, lifetime);
         let requested_at = clock::now();
-        let answers = match (self.netlink.set_addresses(requests), sets.first()) {
-            (Ok(answers), _) => answers,
-            (Err(error), Some(&(_, net, index))) => return Err(self.explain_add(net, index, &error)),
-            (Err(_), None) => return Ok(()),
+        let answers = match self.netlink.set_addresses(requests) {
+            Ok(answers) => answers,
+            Err(error) => {
+                let Some(place) = places.first() else { return Ok(()) };
+                return Err(self.explain_add(place.net, place.ifindex, &error));
+            }
         };
+
+        // All answers are recorded, and the first error is reported.
         let mut result = Ok(());
-        for ((part, net, index), answer) in sets.into_iter().zip(answers) {
-            let answer = answer.map(|message| InterfaceAddress::from_message(&message?, self.mark));
-            let error = match answer {
-                Ok(Some(actual)) => {
-                    let expires_at = expiry_of(lifetime, requested_at);
-                    self.addresses[part].present = true;
-                    self.addresses[part].installed =
-                        Some(InstalledAddress { expires_at, ..InstalledAddress::from(&actual) });
-                    continue;
-                }
-                Ok(None) => {
-                    let failed = self.remove_addresses(&[part]).remove(&part);
-                    let suffix = failed.map(|error| format!("; {error}")).unwrap_or_default();
-                    let interface = self.interface_name_of(part);
-                    format!("the kernel did not confirm that {net} was added to {interface}{suffix}")
-                }
-                Err(error) => self.explain_add(net, index, &error),
-            };
-            // The first error is reported.
-            result = result.and(Err(error));
+        for (place, answer) in places.into_iter().zip(answers) {
+            let recorded = self.record_addition(place, answer, expiry_of(lifetime, requested_at));
+            result = result.and(recorded);
         }
         result
+    }
+
+    /// Records the kernel's answer to an addition. An address that it does not confirm is removed.
+    fn record_addition(
+        &mut self,
+        place: AddressOnLink,
+        answer: io::Result<Option<AddressMessage>>,
+        expires_at: Option<Time>,
+    ) -> Result<(), String> {
+        let AddressOnLink { part, net, ifindex } = place;
+        let message = match answer {
+            Ok(message) => message,
+            Err(error) => return Err(self.explain_add(net, ifindex, &error)),
+        };
+
+        let Some(actual) = message.and_then(|message| InterfaceAddress::from_message(&message, self.mark))
+        else {
+            let failed = self.remove_addresses(&[part]).remove(&part);
+            let suffix = failed.map(|error| format!("; {error}")).unwrap_or_default();
+            let interface = self.interface_name_of(part);
+            return Err(format!("the kernel did not confirm that {net} was added to {interface}{suffix}"));
+        };
+
+        self.addresses[part].present = true;
+        self.addresses[part].installed =
+            Some(InstalledAddress { expires_at, ..InstalledAddress::from(&actual) });
+        Ok(())
     }
 
     /// Removes an item whose lease has expired meanwhile, and returns the message for the operator.
     fn remove_after_lease_expiry(&mut self, item: usize) -> String {
         let removed = self.remove_item(item);
+
         let part = self.items[item].addresses.start;
         let net = self.addresses[part].net;
         let interface = self.interface_name_of(part);
@@ -297,104 +363,121 @@ impl AddressState {
     /// Extends the lifetime of items that are here, and returns those that are gone. If an item has
     /// lost an address, its others are removed.
     pub(crate) fn refresh(&mut self, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
-        let mut lost = BTreeSet::new();
-        let mut errors = Vec::new();
+        let mut failures = RefreshFailures::default();
         let mut parts = Vec::new();
         for &item in items {
             let range = self.items[item].addresses.clone();
             if range.clone().all(|part| self.is_refreshable(part)) {
                 parts.extend(range.map(|part| (part, item)));
             } else {
-                lost.insert(item);
+                failures.lost.insert(item);
             }
         }
-        // While the fence enforces the lease, the kernel's lifetime need not follow every renewal.
+
         let soon = clock::now() + LIFETIME_REFRESH_MARGIN;
-        let has_time_left = |installed: InstalledAddress| {
-            lifetime.seconds == 0 && installed.expires_at.is_some_and(|expiry| expiry > soon)
-        };
-        let is_due = |installed: InstalledAddress| !installed.taken_by_sibling && !has_time_left(installed);
-        parts.retain(|(part, _)| self.addresses[*part].installed.is_some_and(is_due));
-        for parts in parts.chunks(MAX_ADDRESS_BATCH) {
-            self.refresh_batch(parts, lifetime, &mut lost, &mut errors);
+        let mut due = Vec::new();
+        for (part, item) in parts {
+            let Some(installed) = self.addresses[part].installed else { continue };
+            // While the fence enforces the lease, the kernel's lifetime need not follow every
+            // renewal.
+            let has_time_left =
+                lifetime.seconds == 0 && installed.expires_at.is_some_and(|expiry| expiry > soon);
+            if !installed.taken_by_sibling && !has_time_left {
+                let address = AddressOnLink { part, net: installed.net, ifindex: installed.ifindex };
+                due.push(DueRefresh { item, address });
+            }
         }
-        let (lost, kept): (Vec<_>, Vec<_>) = items.iter().copied().partition(|item| lost.contains(item));
+        for batch in due.chunks(MAX_ADDRESS_BATCH) {
+            self.refresh_batch(batch, lifetime, &mut failures);
+        }
+
+        let (lost, kept): (Vec<_>, Vec<_>) =
+            items.iter().copied().partition(|item| failures.lost.contains(item));
         self.update_fence(&kept, lifetime);
+
         let mut gone = Vec::new();
         for (item, result) in self.remove_items(&lost) {
             match result {
                 Ok(()) => gone.push(item),
-                Err(error) => errors.push(error),
+                Err(error) => failures.errors.push(error),
             }
         }
-        self.log_refresh_errors(errors);
+        self.log_refresh_errors(failures.errors);
         gone
     }
 
     /// Returns whether the address is here as far as is known, and may be refreshed.
     fn is_refreshable(&self, part: usize) -> bool {
         let part = &self.addresses[part];
-        let index = self.link_of(part).map(|link| link.index);
-        let is_right = |at| Some(at) == index || at == LOOPBACK_IFINDEX;
-        part.present && part.installed.is_some_and(|installed| is_right(installed.ifindex))
+        let Some(installed) = part.installed else { return false };
+        let is_on_its_link = self.link_of(part).is_some_and(|link| link.index == installed.ifindex);
+        part.present && (is_on_its_link || installed.ifindex == LOOPBACK_IFINDEX)
     }
 
-    /// Refreshes at most [`MAX_ADDRESS_BATCH`] addresses, each given with its item; all must have
-    /// an `InstalledAddress`. Items that must not stay are added to `lost`.
-    fn refresh_batch(
-        &mut self,
-        parts: &[(usize, usize)],
-        lifetime: Lifetime,
-        lost: &mut BTreeSet<usize>,
-        errors: &mut Vec<String>,
-    ) {
+    /// Refreshes at most [`MAX_ADDRESS_BATCH`] addresses in one exchange with the kernel.
+    fn refresh_batch(&mut self, batch: &[DueRefresh], lifetime: Lifetime, failures: &mut RefreshFailures) {
         if lifetime.is_late(clock::now()) {
-            lost.extend(parts.iter().map(|(_, item)| *item));
+            failures.lost.extend(batch.iter().map(|due| due.item));
             return;
         }
-        let place = |part: usize| self.addresses[part].installed.map(|it| (part, it.net, it.ifindex));
-        let places: Vec<_> = parts.iter().filter_map(|(part, _)| place(*part)).collect();
+
+        let places: Vec<_> = batch.iter().map(|due| due.address).collect();
         self.detach_prefix_routes(&places, lifetime);
         let requested_at = clock::now();
-        let requests =
-            places.iter().map(|&(part, net, index)| self.add_request(part, net, index, lifetime)).collect();
+        let requests = places.iter().map(|place| self.add_request(*place, lifetime)).collect();
         let answers = self.netlink.set_addresses(requests);
-        let answered = clock::now();
+        let answered_at = clock::now();
+
+        // An exchange that failed as a whole has failed for each of its addresses.
         let answers = answers.unwrap_or_else(|error| {
-            parts.iter().map(|_| Err(io::Error::new(error.kind(), error.to_string()))).collect()
+            batch.iter().map(|_| Err(io::Error::new(error.kind(), error.to_string()))).collect()
         });
-        for (&(part, item), answer) in parts.iter().zip(answers) {
-            let error = match answer {
+        for (&due, answer) in batch.iter().zip(answers) {
+            match answer {
                 Ok(Some(message)) => {
                     let actual = InterfaceAddress::from_message(&message, self.mark);
-                    let installed = self.addresses[part].installed.as_mut();
-                    let same =
+                    let installed = self.addresses[due.address.part].installed.as_mut();
+                    let is_same =
                         installed.as_deref().zip(actual).is_some_and(|(old, new)| old.is_same_as(&new));
-                    if !lifetime.may_stay(same, answered) {
-                        lost.insert(item);
+                    if !lifetime.may_stay(is_same, answered_at) {
+                        failures.lost.insert(due.item);
                     } else if let Some(installed) = installed {
                         installed.expires_at = expiry_of(lifetime, requested_at);
                     }
-                    continue;
                 }
-                Ok(None) => io::Error::other("the kernel did not confirm the address"),
-                Err(error) => error,
-            };
-            let is_gone = matches!(Errno::from_io_error(&error), Some(Errno::ADDRNOTAVAIL | Errno::NODEV));
-            // Any other failed request may have brought back an address that was gone.
-            if is_gone || lifetime.latest.is_some() {
-                lost.insert(item);
-            } else {
-                let net = self.addresses[part].net;
-                errors.push(format!("cannot refresh {net} on {}: {error}", self.interface_name_of(part)));
+                Ok(None) => {
+                    let error = io::Error::other("the kernel did not confirm the address");
+                    self.record_refresh_error(due, &error, lifetime, failures);
+                }
+                Err(error) => self.record_refresh_error(due, &error, lifetime, failures),
             }
         }
     }
 
-    fn add_request(&self, part: usize, net: IpNet, index: u32, lifetime: Lifetime) -> AddressMessage {
-        let name = self.links.get(&index).map_or("", |link| link.name.as_str());
+    fn record_refresh_error(
+        &self,
+        due: DueRefresh,
+        error: &io::Error,
+        lifetime: Lifetime,
+        failures: &mut RefreshFailures,
+    ) {
+        let is_gone = matches!(Errno::from_io_error(error), Some(Errno::ADDRNOTAVAIL | Errno::NODEV));
+        // Any other failed request may have brought back an address that was gone.
+        if is_gone || lifetime.latest.is_some() {
+            failures.lost.insert(due.item);
+            return;
+        }
+
+        let part = due.address.part;
+        let net = self.addresses[part].net;
+        failures.errors.push(format!("cannot refresh {net} on {}: {error}", self.interface_name_of(part)));
+    }
+
+    fn add_request(&self, place: AddressOnLink, lifetime: Lifetime) -> AddressMessage {
+        let name = self.links.get(&place.ifindex).map_or("", |link| link.name.as_str());
         let seconds = lifetime.kernel_seconds();
-        address::add_request(net, index, name, self.mark, seconds, self.effective_options(part))
+        let options = self.effective_options(place.part);
+        address::add_request(place.net, place.ifindex, name, self.mark, seconds, options)
     }
 
     /// Logs one line for all errors, and not too often: refreshes come several times a second.
@@ -404,6 +487,7 @@ impl AddressState {
         if self.refresh_warned_at.is_some_and(|warned| now.since(warned) < REFRESH_WARNING_INTERVAL) {
             return;
         }
+
         self.refresh_warned_at = Some(now);
         tracing::warn!(addresses = errors.len(), "{first}");
     }
@@ -420,21 +504,29 @@ impl AddressState {
         for item in items {
             self.stop_announcing(*item);
         }
+
         let parts: Vec<_> = items.iter().flat_map(|item| self.items[*item].addresses.clone()).collect();
         let mut errors = self.remove_addresses(&parts);
-        let (mut results, mut left) = (Vec::new(), Vec::new());
+
+        let mut results = Vec::new();
+        let mut removed = Vec::new();
         for &item in items {
             self.delete_routes(item);
             self.delete_macvlans(item);
             let failed: Vec<_> =
                 self.items[item].addresses.clone().filter_map(|part| errors.remove(&part)).collect();
             self.update_present(item);
+
             if failed.is_empty() {
-                left.push(item);
+                removed.push(item);
+                results.push((item, Ok(())));
+            } else {
+                results.push((item, Err(failed.join("; "))));
             }
-            results.push((item, if failed.is_empty() { Ok(()) } else { Err(failed.join("; ")) }));
         }
-        self.fence.unprotect(&left);
+
+        // An address that could not be removed stays behind the fence.
+        self.fence.unprotect(&removed);
         results
     }
 
@@ -444,6 +536,7 @@ impl AddressState {
     fn remove_addresses(&mut self, parts: &[usize]) -> BTreeMap<usize, String> {
         let mut errors = BTreeMap::new();
         let mut left = Vec::new();
+
         // Fast path: delete the known entries directly. Searching for others needs a dump of all
         // addresses of the host.
         for &part in parts {
@@ -451,12 +544,13 @@ impl AddressState {
             // If this fails, the same call below fails as well.
             let deleted = known.is_some_and(|known| self.delete_address(known.net, known.ifindex).is_ok());
             let address = self.addresses[part].net.addr();
-            if deleted && self.netlink.is_local(address).is_ok_and(|local| !local) {
+            if deleted && matches!(self.netlink.is_local(address), Ok(false)) {
                 self.mark_absent(part);
             } else {
                 left.push(part);
             }
         }
+
         // Slow path: look each address up in the kernel's list, until it is missing there.
         for round in 0..=MAX_RETRY_ROUNDS {
             if left.is_empty() {
@@ -469,6 +563,7 @@ impl AddressState {
                     break;
                 }
             };
+
             for part in std::mem::take(&mut left) {
                 let Some(actual) = entries.get(&part) else {
                     self.mark_absent(part);
@@ -482,7 +577,9 @@ impl AddressState {
                 }
                 match actual.iter().try_for_each(|&(net, index)| self.delete_entry(part, net, index)) {
                     Ok(()) => left.push(part),
-                    Err(error) => drop(errors.insert(part, error)),
+                    Err(error) => {
+                        errors.insert(part, error);
+                    }
                 }
             }
         }
@@ -509,6 +606,7 @@ impl AddressState {
             self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
         }
         let actual = self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+
         let wanted = parts.iter().map(|part| (*part, self.addresses[*part].wanted()));
         let mut entries: BTreeMap<usize, Vec<(IpNet, u32)>> = BTreeMap::new();
         for step in plan::removal_steps(wanted, &self.links, &actual) {
@@ -529,6 +627,7 @@ impl AddressState {
             }
             _ => Vec::new(),
         };
+
         let deleted = self.netlink.delete_address(address::delete_request(net, index));
         if !others.is_empty() {
             self.restore_addresses(others, index);
@@ -538,24 +637,28 @@ impl AddressState {
 
     /// Returns the other IPv4 addresses of a link, as the kernel has them.
     fn other_ipv4_addresses(&mut self, net: IpNet, index: u32) -> Vec<AddressMessage> {
-        let is_other = |other: IpNet| other != net && other.addr().is_ipv4();
         let mut all = self.netlink.addresses().unwrap_or_default();
-        all.retain(|message| message.header.index == index && address_of(message).is_some_and(is_other));
+        all.retain(|message| {
+            message.header.index == index
+                && address_of(message).is_some_and(|other| other != net && other.addr().is_ipv4())
+        });
         all
     }
 
     /// Restores those of these addresses that are no longer on the link.
-    fn restore_addresses(&mut self, addresses: Vec<AddressMessage>, index: u32) {
+    fn restore_addresses(&mut self, mut addresses: Vec<AddressMessage>, index: u32) {
         let entries = self.netlink.addresses().unwrap_or_default();
-        let is_there = |net| entries.iter().any(|m| m.header.index == index && address_of(m) == net);
-        let gone = addresses.into_iter().filter(|message| !is_there(address_of(message)));
-        for messages in gone.collect::<Vec<_>>().chunks(MAX_ADDRESS_BATCH) {
+        let on_link: Vec<_> =
+            entries.iter().filter(|entry| entry.header.index == index).map(address_of).collect();
+        addresses.retain(|message| !on_link.contains(&address_of(message)));
+
+        for messages in addresses.chunks(MAX_ADDRESS_BATCH) {
             tracing::warn!(
                 addresses = messages.len(),
                 "removing an address caused the kernel to delete other addresses on this host: restoring them"
             );
             // If this fails, the next reading of the list shows it.
-            drop(self.netlink.set_addresses(messages.to_vec()));
+            let _ = self.netlink.set_addresses(messages.to_vec());
         }
     }
 
@@ -582,8 +685,8 @@ impl AddressState {
             Some(Errno::ACCESS) if net.addr().is_ipv6() => {
                 // Our macvlan is deleted by the time the operator reads this, and the next one
                 // inherits the default.
-                let on = if interface.starts_with(MACVLAN_NAME_PREFIX) { "default" } else { &interface };
-                let on = on.replace('.', "/");
+                let name = if interface.starts_with(MACVLAN_NAME_PREFIX) { "default" } else { &interface };
+                let on = name.replace('.', "/");
                 format!("IPv6 is disabled on the interface (sysctl net.ipv6.conf.{on}.disable_ipv6)")
             }
             Some(_) | None => error.to_string(),
@@ -601,6 +704,7 @@ pub(crate) fn promote_secondaries(interface: &str) -> bool {
     if !is_off {
         return true;
     }
+
     match fs::write(&path, "1") {
         Ok(()) => tracing::info!("changed {path} to 1 to safely remove an address added by an older release"),
         Err(error) => tracing::debug!(%error, "cannot set {path} to 1"),

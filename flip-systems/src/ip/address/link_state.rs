@@ -5,6 +5,7 @@
 //! and those that failed the kernel's duplicate address detection.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use flip_core::config::Interface;
 
@@ -43,33 +44,49 @@ impl WatchedLinks {
         links: &LinkTable,
         actual: &[InterfaceAddress],
     ) -> Option<String> {
-        let address = wanted.net.addr();
-        Some(match required_link(wanted, links, actual) {
-            Ok(link) if !link.up => format!("{} is down", link.name),
-            Ok(link) if !link.carrier => format!("{} has no carrier", link.name),
-            Ok(_) if address.is_ipv4() => return None,
-            // The kernel answers for an IPv6 address only on the link that has it, and all packets
-            // of a port go to its bridge.
-            Ok(KernelLink { name, master, .. }) => {
-                let bridge = &links.get(&(*master)?).filter(|master| !master.vrf)?.name;
-                format!(
-                    "{name} is a port of {bridge}, so {address} is unreachable on that port: use interface \
-                     {bridge}"
-                )
-            }
-            Err(InterfaceError::Missing { interface, .. }) => {
-                match self.indices.get(&interface).and_then(|index| links.get(index)) {
-                    Some(link) => format!(
-                        "{interface} was renamed to {}: rename it back, or change \"interface\" in the config",
-                        link.name
-                    ),
-                    None => format!("interface {interface} does not exist"),
-                }
-            }
-            Err(InterfaceError::Down { interface }) => format!("{interface} is down"),
-            Err(other) => other.to_string(),
-        })
+        match required_link(wanted, links, actual) {
+            Ok(link) => link_problem(link, wanted.net.addr(), links),
+            Err(InterfaceError::Missing { interface, .. }) => Some(self.describe_missing(&interface, links)),
+            Err(InterfaceError::Down { interface }) => Some(format!("{interface} is down")),
+            Err(other) => Some(other.to_string()),
+        }
     }
+
+    fn describe_missing(&self, interface: &str, links: &LinkTable) -> String {
+        match self.indices.get(interface).and_then(|index| links.get(index)) {
+            Some(link) => format!(
+                "{interface} was renamed to {}: rename it back, or change \"interface\" in the config",
+                link.name
+            ),
+            None => format!("interface {interface} does not exist"),
+        }
+    }
+}
+
+/// Returns why an address cannot be reached on a link that exists; `None` if it can.
+fn link_problem(link: &KernelLink, address: IpAddr, links: &LinkTable) -> Option<String> {
+    let name = &link.name;
+    if !link.up {
+        return Some(format!("{name} is down"));
+    }
+    if !link.carrier {
+        return Some(format!("{name} has no carrier"));
+    }
+    if address.is_ipv4() {
+        return None;
+    }
+
+    // The kernel answers for an IPv6 address only on the link that has it, and all packets of a
+    // port go to its bridge.
+    let master = links.get(&link.master?)?;
+    if master.vrf {
+        return None;
+    }
+    let bridge = &master.name;
+    Some(format!(
+        "{name} is a port of {bridge}, so {address} is unreachable on that port: use interface \
+     {bridge}"
+    ))
 }
 
 /// Returns the link of the host that an address needs.
@@ -79,38 +96,52 @@ fn required_link<'l>(
     actual: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
     // An item's macvlan is created on an interface of the host.
-    let at = if wanted.macvlan.is_some() { None } else { wanted.ifindex };
-    let wanted = WantedAddress { macvlan: None, ifindex: at, ..*wanted };
+    let ifindex = if wanted.macvlan.is_some() { None } else { wanted.ifindex };
+    let on_host = WantedAddress { macvlan: None, ifindex, ..*wanted };
+
     // The current interface of the address counts, not the one that would be chosen now.
-    let there = match wanted.interface {
-        Interface::Name(_) => None,
-        Interface::Auto => wanted.current_ifindex(links, actual).and_then(|index| links.get(&index)),
-    };
-    there.map_or_else(|| wanted.choose_link(links, actual), Ok)
+    if *on_host.interface == Interface::Auto
+        && let Some(link) = on_host.current_ifindex(links, actual).and_then(|index| links.get(&index))
+    {
+        return Ok(link);
+    }
+    on_host.choose_link(links, actual)
+}
+
+/// The state of the links that one item needs.
+#[derive(Default)]
+struct ItemLinkStatus {
+    /// The reason why one of its addresses cannot be reached here.
+    problem: Option<String>,
+    /// The name of its interface, if none of its links has ARP.
+    no_arp_interface: Option<String>,
 }
 
 impl IpManager {
     /// Checks the links that each item needs, and reports changes.
     pub(crate) fn check_links(&self, state: &mut AddressState) {
-        let (problems, no_arp): (Vec<_>, Vec<_>) = state.link_status_of_items().into_iter().unzip();
-        for (managed, no_arp) in state.items.iter_mut().zip(no_arp) {
-            if managed.no_arp_interface != no_arp {
-                self.drift.report(managed.item_ref, SystemReport::Quiet(no_arp.clone()));
-                managed.no_arp_interface = no_arp;
+        let statuses = state.link_status_of_items();
+        for (managed, status) in state.items.iter_mut().zip(&statuses) {
+            if managed.no_arp_interface != status.no_arp_interface {
+                self.drift.report(managed.item_ref, SystemReport::Quiet(status.no_arp_interface.clone()));
+                managed.no_arp_interface.clone_from(&status.no_arp_interface);
             }
         }
+
         let mut failed: BTreeMap<&str, usize> = BTreeMap::new();
         let mut recovered: BTreeMap<&str, usize> = BTreeMap::new();
-        for (managed, problem) in state.items.iter().zip(&problems) {
-            match (&managed.link_problem, problem) {
-                (before, Some(text)) if before.as_ref() != Some(text) => {
-                    *failed.entry(text.as_str()).or_default() += 1
-                }
-                (Some(text), None) => *recovered.entry(text.as_str()).or_default() += 1,
-                (Some(_) | None, Some(_)) | (None, None) => continue,
+        for (managed, status) in state.items.iter().zip(&statuses) {
+            if managed.link_problem == status.problem {
+                continue;
             }
-            self.drift.report(managed.item_ref, SystemReport::Usable(problem.clone()));
+            if let Some(text) = &status.problem {
+                *failed.entry(text).or_default() += 1;
+            } else if let Some(text) = &managed.link_problem {
+                *recovered.entry(text).or_default() += 1;
+            }
+            self.drift.report(managed.item_ref, SystemReport::Usable(status.problem.clone()));
         }
+
         // One line for each link, regardless of the number of items on it.
         for (text, items) in failed {
             tracing::warn!(items, "{text}: moving the affected items to other servers");
@@ -118,16 +149,16 @@ impl IpManager {
         for (text, items) in recovered {
             tracing::info!(items, "resolved: {text}");
         }
-        for (managed, problem) in state.items.iter_mut().zip(problems) {
-            managed.link_problem = problem;
+
+        for (managed, status) in state.items.iter_mut().zip(statuses) {
+            managed.link_problem = status.problem;
         }
     }
 }
 
 impl AddressState {
-    /// Returns two values for each item: why one of its addresses cannot be reached here, and the
-    /// name of its interface if none of its links has ARP.
-    fn link_status_of_items(&mut self) -> Vec<(Option<String>, Option<String>)> {
+    /// Returns the status of each item, in their order.
+    fn link_status_of_items(&mut self) -> Vec<ItemLinkStatus> {
         self.watched_links.update(self.addresses.iter().map(|part| &part.interface), &self.links);
         // If the list cannot be read, the previous one is used.
         let actual = if self.has_auto_interface() {
@@ -136,30 +167,48 @@ impl AddressState {
             Vec::new()
         };
         let networks = self.lan_networks();
-        let status = self.items.iter().map(|managed| {
+
+        let statuses = self.items.iter().map(|managed| {
             if managed.vacant {
-                return (None, None);
+                return ItemLinkStatus::default();
             }
+
             let parts = &self.addresses[managed.addresses.clone()];
-            let links = parts.iter().map(|part| required_link(&part.wanted(), &self.links, &actual).ok());
-            let no_arp: Option<Vec<_>> = links.map(|link| link.filter(|link| !link.has_arp())).collect();
-            let no_arp = no_arp.and_then(|links| links.first().map(|link| link.name.clone()));
-            let problem_of =
-                |part: &ItemAddress| self.watched_links.problem(&part.wanted(), &self.links, &actual);
-            (parts.iter().find_map(problem_of).or_else(|| self.lan_problem(parts, &networks)), no_arp)
+            let no_arp_interface = self.no_arp_interface(parts, &actual);
+            let problem = parts
+                .iter()
+                .find_map(|part| self.watched_links.problem(&part.wanted(), &self.links, &actual))
+                .or_else(|| self.lan_problem(parts, &networks));
+            ItemLinkStatus { problem, no_arp_interface }
         });
-        status.collect()
+        statuses.collect()
+    }
+
+    /// Returns the name of the first address's link, if each address has a link and none has ARP.
+    fn no_arp_interface(&self, parts: &[ItemAddress], actual: &[InterfaceAddress]) -> Option<String> {
+        let mut first = None;
+        for part in parts {
+            let link = required_link(&part.wanted(), &self.links, actual).ok()?;
+            if link.has_arp() {
+                return None;
+            }
+            first.get_or_insert(link);
+        }
+        first.map(|link| link.name.clone())
     }
 
     /// Removes the addresses of items from a link that was renamed: items refer to it by the old
     /// name, so flip would never find them there again.
     pub(crate) fn remove_from_renamed_link(&mut self, index: u32, old: &str) {
-        for part in 0..self.addresses.len() {
-            let part = &self.addresses[part];
-            let named = matches!(&part.interface, Interface::Name(name) if name == old);
-            if let Some(installed) = part.installed.filter(|installed| named && installed.ifindex == index) {
+        for at in 0..self.addresses.len() {
+            let part = &self.addresses[at];
+            let has_old_name = matches!(&part.interface, Interface::Name(name) if name == old);
+            if has_old_name
+                && let Some(installed) = part.installed
+                && installed.ifindex == index
+            {
                 // The kernel's list is read again after this.
-                drop(self.delete_address(installed.net, index));
+                let _ = self.delete_address(installed.net, index);
             }
         }
     }
@@ -167,17 +216,19 @@ impl AddressState {
     /// Removes the addresses of an item that failed the kernel's duplicate address detection. They
     /// cannot be repaired, only added again.
     pub(crate) fn remove_dad_failed(&mut self, item: usize) -> Result<(), String> {
-        for part in self.items[item].addresses.clone() {
-            let part = &self.addresses[part];
-            let place = (part.net.addr(), self.link_of(part).map(|link| link.index));
-            let failed = |b: &&InterfaceAddress| b.dad_failed && (b.net.addr(), Some(b.ifindex)) == place;
-            let failed = self.kernel_addresses.iter().find(failed).copied();
-            let Some(InterfaceAddress { net, ifindex: index, .. }) = failed else { continue };
+        for at in self.items[item].addresses.clone() {
+            let part = &self.addresses[at];
+            let Some(index) = self.link_of(part).map(|link| link.index) else { continue };
+            let failed = self.kernel_addresses.iter().find(|entry| {
+                entry.dad_failed && entry.net.addr() == part.net.addr() && entry.ifindex == index
+            });
+            let Some(net) = failed.map(|entry| entry.net) else { continue };
+
             tracing::warn!("{net} failed duplicate address detection: adding it again");
             self.netlink
                 .delete_address(address::delete_request(net, index))
                 .map_err(|error| format!("cannot delete duplicate address {net}: {error}"))?;
-            self.kernel_addresses.retain(|b| (b.net, b.ifindex) != (net, index));
+            self.kernel_addresses.retain(|entry| (entry.net, entry.ifindex) != (net, index));
         }
         Ok(())
     }

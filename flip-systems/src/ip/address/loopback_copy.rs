@@ -20,8 +20,8 @@
 //! must leave the interface first, because there cannot be two. A copy on `lo` accepts packets
 //! until the other tool has added its own.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
-//! in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
+//! addresses in `AddressState::addresses`.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -31,6 +31,7 @@ use ipnet::IpNet;
 use tokio::time::timeout;
 
 use super::installed_form;
+use super::lifetime::InstalledAddress;
 use super::plan::{LOOPBACK_IFINDEX, PlanStep};
 use crate::ip::{AddressState, IpManager, ItemAddress};
 
@@ -60,7 +61,8 @@ impl AddressState {
             if let PlanStep::Set { part, net, index } = step
                 && self.belongs_on_loopback(item, first + *part)
             {
-                (*net, *index) = (IpNet::from(net.addr()), LOOPBACK_IFINDEX);
+                *net = IpNet::from(net.addr());
+                *index = LOOPBACK_IFINDEX;
             }
         }
     }
@@ -71,29 +73,40 @@ impl AddressState {
         for at in self.items[item].addresses.clone() {
             let part = &self.addresses[at];
             let &ItemAddress { present: true, installed: Some(current), .. } = part else { continue };
-            let (net, index) = match self.belongs_on_loopback(item, at) {
-                true => (IpNet::from(part.net.addr()), LOOPBACK_IFINDEX),
-                false if current.ifindex != LOOPBACK_IFINDEX => continue,
-                false => {
-                    (installed_form(part.net), self.link_of(part).map_or(LOOPBACK_IFINDEX, |link| link.index))
-                }
+            let (net, index) = if self.belongs_on_loopback(item, at) {
+                (IpNet::from(part.net.addr()), LOOPBACK_IFINDEX)
+            } else if current.ifindex == LOOPBACK_IFINDEX
+                && let Some(link) = self.link_of(part)
+            {
+                (installed_form(part.net), link.index)
+            } else {
+                continue;
             };
             if index == current.ifindex {
                 continue;
             }
-            let step = PlanStep::Set { part: 0, net, index };
-            let lifetime = Lifetime { seconds: current.seconds_left().max(1), latest: None };
-            let moved = self.apply_additions(at, &[step], lifetime);
-            let undeletable =
-                |error| format!("cannot delete the address from its previous interface: {error}");
-            let moved =
-                moved.and_then(|()| self.delete_address(current.net, current.ifindex).map_err(undeletable));
-            if let Err(error) = moved {
+
+            if let Err(error) = self.move_address(at, current, net, index) {
                 tracing::warn!(
                     "cannot move {net} to or from lo while it is shared with another failover tool: {error}"
                 );
             }
         }
+    }
+
+    /// Adds the address `part` as `net` to the link `index`, then deletes its `current` entry.
+    fn move_address(
+        &mut self,
+        part: usize,
+        current: InstalledAddress,
+        net: IpNet,
+        index: u32,
+    ) -> Result<(), String> {
+        let lifetime = Lifetime { seconds: current.seconds_left().max(1), latest: None };
+        self.apply_additions(part, &[PlanStep::Set { part: 0, net, index }], lifetime)?;
+
+        self.delete_address(current.net, current.ifindex)
+            .map_err(|error| format!("cannot delete the address from its previous interface: {error}"))
     }
 }
 
@@ -101,30 +114,43 @@ impl IpManager {
     /// Hands an item back to the other tool before it is taken down here. Waits until that tool has
     /// it on this host, with a timeout, because the tool may bring it up on another host.
     pub(crate) async fn hand_back(&self, item: usize) {
-        let is_taken = || self.lock().items[item].host_copy.is_some();
-        if !self.lock().items[item].shared_with_tool || is_taken() {
+        if !self.lock().items[item].shared_with_tool || self.has_host_copy(item) {
             return;
         }
+
         {
             let mut state = self.lock();
             state.items[item].is_handing_back = true;
             state.sync_loopback_copy(item);
         }
-        let becomes = async |taken: bool| {
-            let mut changed = pin!(self.host_items_changed.notified());
-            while is_taken() != taken {
-                changed.as_mut().await;
-                changed.set(self.host_items_changed.notified());
-            }
-        };
-        let taken = async {
-            becomes(true).await;
-            while timeout(HAND_BACK_SETTLE_PERIOD, becomes(false)).await.is_ok() {
-                becomes(true).await;
-            }
-        };
+
         // The item is taken down in any case.
-        let _ = timeout(HAND_BACK_TIMEOUT, taken).await;
+        let _ = timeout(HAND_BACK_TIMEOUT, self.wait_for_stable_host_copy(item)).await;
         self.lock().items[item].is_handing_back = false;
+    }
+
+    /// Waits until the other tool has kept the address for [`HAND_BACK_SETTLE_PERIOD`].
+    async fn wait_for_stable_host_copy(&self, item: usize) {
+        loop {
+            self.wait_for_host_copy(item, true).await;
+            let removed = timeout(HAND_BACK_SETTLE_PERIOD, self.wait_for_host_copy(item, false)).await;
+            if removed.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Waits until the other tool has the address on this host, or until it does not.
+    async fn wait_for_host_copy(&self, item: usize, is_present: bool) {
+        // The future is created before each check, so that no change after the check is missed.
+        let mut changed = pin!(self.host_items_changed.notified());
+        while self.has_host_copy(item) != is_present {
+            changed.as_mut().await;
+            changed.set(self.host_items_changed.notified());
+        }
+    }
+
+    fn has_host_copy(&self, item: usize) -> bool {
+        self.lock().items[item].host_copy.is_some()
     }
 }

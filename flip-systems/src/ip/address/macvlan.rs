@@ -69,6 +69,10 @@ pub(crate) fn is_created_by(link: &KernelLink, mark: u8) -> bool {
     link.alias.as_ref().is_some_and(|alias| alias.starts_with(&alias_prefix(mark)))
 }
 
+fn describe_create_error(macvlan: &MacvlanLink, parent: &str, error: &std::io::Error) -> String {
+    format!("cannot create macvlan {} with {} on {parent}: {error}", macvlan.name, macvlan.mac)
+}
+
 impl AddressState {
     /// Creates the macvlans that an item needs. Existing ones stay if they are correct.
     pub(crate) fn create_macvlans(&mut self, item: usize) -> Result<(), String> {
@@ -76,10 +80,12 @@ impl AddressState {
         if self.addresses_of(item).iter().all(|part| part.macvlan.is_none()) {
             return Ok(());
         }
+
         // Notifications about changed links may still be queued.
         let actual = self.reload()?;
         let wanted: Vec<_> = self.addresses_of(item).iter().map(ItemAddress::wanted).collect();
         let steps = plan::macvlan_steps(&wanted, &self.links, &actual).map_err(|error| error.to_string())?;
+
         // An existing macvlan may have gained an IPv6 address.
         self.sync_disable_ipv6(item);
         for step in &steps {
@@ -94,6 +100,7 @@ impl AddressState {
                 PlanStep::Set { .. } | PlanStep::Delete { .. } => {}
             }
         }
+
         if steps.is_empty() {
             return Ok(());
         }
@@ -103,20 +110,23 @@ impl AddressState {
     fn create_macvlan(&mut self, item: usize, part: usize, parent: u32) -> Result<(), String> {
         let Some(macvlan) = self.addresses[part].macvlan.clone() else { return Ok(()) };
         let parent_name = self.link_name(parent).to_owned();
-        let failed = |error| {
-            format!("cannot create macvlan {} with {} on {parent_name}: {error}", macvlan.name, macvlan.mac)
-        };
+
         let mut alias = format!("{}{}", alias_prefix(self.mark), self.items[item].name);
         // The limit is IFALIASZ; the text is cut between two characters.
         alias.truncate((0..=255).rev().find(|at| alias.is_char_boundary(*at)).unwrap_or(0));
+
         set_arp_sysctls(&parent_name);
-        self.netlink.add_macvlan(&macvlan.name, parent, macvlan.mac, &alias).map_err(failed)?;
+        self.netlink
+            .add_macvlan(&macvlan.name, parent, macvlan.mac, &alias)
+            .map_err(|error| describe_create_error(&macvlan, &parent_name, &error))?;
         set_macvlan_sysctls(&macvlan.name);
         self.sync_disable_ipv6(item);
+
         if let Err(error) = self.netlink.set_up(&macvlan.name) {
-            drop(self.load_links());
+            // The new link can be deleted only once it is in the table.
+            let _ = self.load_links();
             self.delete_macvlans(item);
-            return Err(failed(error));
+            return Err(describe_create_error(&macvlan, &parent_name, &error));
         }
         Ok(())
     }
@@ -124,14 +134,17 @@ impl AddressState {
     /// Enables IPv6 on the existing macvlans of an item that have an IPv6 address, and disables it
     /// on the others.
     fn sync_disable_ipv6(&self, item: usize) {
-        let parts = self.addresses_of(item).iter();
-        let mut off: BTreeMap<&str, bool> = BTreeMap::new();
-        for (macvlan, part) in parts.filter_map(|part| Some((part.macvlan.as_ref()?, part))) {
-            *off.entry(&macvlan.name).or_insert(true) &= part.net.addr().is_ipv4();
+        let mut has_only_ipv4: BTreeMap<&str, bool> = BTreeMap::new();
+        for part in self.addresses_of(item) {
+            if let Some(macvlan) = &part.macvlan {
+                *has_only_ipv4.entry(&macvlan.name).or_insert(true) &= part.net.addr().is_ipv4();
+            }
         }
-        for (name, off) in off {
-            if read_sysctl("ipv6", name, "disable_ipv6").is_some_and(|now: i64| now != i64::from(off)) {
-                write_sysctl("ipv6", name, "disable_ipv6", off.into());
+
+        for (name, disable) in has_only_ipv4 {
+            let wanted = i64::from(disable);
+            if read_sysctl("ipv6", name, "disable_ipv6").is_some_and(|current: i64| current != wanted) {
+                write_sysctl("ipv6", name, "disable_ipv6", wanted);
             }
         }
     }
@@ -147,6 +160,7 @@ impl AddressState {
         if macvlans.is_empty() {
             return;
         }
+
         self.links.retain(|index, _| !macvlans.contains_key(index));
         let deletion = tokio::task::spawn_blocking(move || {
             for (index, name) in macvlans {
@@ -164,9 +178,10 @@ impl AddressState {
         let present = self.items.iter().filter(|managed| managed.present);
         let parts = present.flat_map(|managed| &self.addresses[managed.addresses.clone()]);
         let kept: BTreeSet<_> = parts.filter_map(|part| Some(&part.macvlan.as_ref()?.name)).collect();
-        let is_left = |link: &&KernelLink| is_created_by(link, self.mark) && !kept.contains(&link.name);
-        let left: Vec<_> = self.links.values().filter(is_left).cloned().collect();
-        for KernelLink { index, name, .. } in left {
+        let ours = self.links.values().filter(|link| is_created_by(link, self.mark));
+        let leftovers: Vec<_> = ours.filter(|link| !kept.contains(&link.name)).cloned().collect();
+
+        for KernelLink { index, name, .. } in leftovers {
             match self.delete_link(index) {
                 Ok(()) => tracing::info!("removed link {name} left by a previous run"),
                 Err(error) => tracing::warn!(%error, "cannot remove link {name} left by a previous run"),
@@ -184,6 +199,9 @@ impl AddressState {
 /// How often the sysctls of the macvlans are restored within [`SYSCTL_RESTORE_WINDOW`].
 const MAX_SYSCTL_RESTORES: u32 = 5;
 const SYSCTL_RESTORE_WINDOW: Duration = Duration::from_secs(60);
+
+/// The value of `rp_filter` for strict reverse path filtering (RFC 3704).
+const RP_FILTER_STRICT: i64 = 1;
 
 /// Counts how often other programs have recently changed the sysctls of our macvlans.
 #[derive(Debug, Default)]
@@ -211,9 +229,11 @@ impl AddressState {
         let macvlans = self.links.values().filter(|link| is_created_by(link, self.mark));
         // The kernel uses the larger value (ip-sysctl.rst).
         let all: Option<i64> = read_sysctl("ipv4", "all", "rp_filter");
-        let is_strict = |link: &&KernelLink| read_sysctl("ipv4", &link.name, "rp_filter").max(all) == Some(1);
-        let changed: Vec<_> = macvlans.filter(is_strict).collect();
+        let changed: Vec<_> = macvlans
+            .filter(|link| read_sysctl("ipv4", &link.name, "rp_filter").max(all) == Some(RP_FILTER_STRICT))
+            .collect();
         let Some(first) = changed.first().map(|link| link.name.clone()) else { return };
+
         if self.sysctl_restores.try_acquire(clock::now()) {
             for link in changed {
                 set_macvlan_sysctls(&link.name);
@@ -257,7 +277,8 @@ fn write_sysctl(family: &str, interface: &str, key: &str, value: i64) {
     match fs::write(&path, value.to_string()) {
         Ok(()) if interface.starts_with(MACVLAN_NAME_PREFIX) => {}
         Ok(()) => tracing::info!("changed {path} to {value} because an item has a virtual MAC"),
-        // Usual in a container. `flip_core::internal::host` reports the consequences and the remedy.
+        // Usual in a container. `flip_core::internal::host` reports the consequences and the
+        // remedy.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::ROFS) => {
             tracing::debug!(%error, "cannot set {path} to {value}");
         }

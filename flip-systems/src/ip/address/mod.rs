@@ -1,9 +1,9 @@
 //! Virtual addresses in the kernel. This module builds the netlink requests for them, and
 //! recognises them by their marks.
 //!
-//! A *mark* is a number that flip stores with each address (IFA_PROTO; on older kernels the metric and the
-//! label). Each daemon on a host has its own, so it can tell its addresses from those of the host and of
-//! other flip daemons (*siblings*).
+//! A *mark* is a number that flip stores with each address (IFA_PROTO; on older kernels the metric
+//! and the label). Each daemon on a host has its own, so it can tell its addresses from those of
+//! the host and of other flip daemons (*siblings*).
 
 pub(crate) mod host_items;
 pub(crate) mod ipv6_ready;
@@ -21,18 +21,17 @@ pub(crate) mod route_withdrawal;
 pub(crate) mod routes;
 pub(crate) mod script_addresses;
 
-use flip_core::config::Ipv4Scope;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 
+use flip_core::config::Ipv4Scope;
 use ipnet::IpNet;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
 };
 
-use crate::linux::interfaces::{HIDDEN_METRIC_BASE, MAX_MARKS, hidden_by};
-use crate::linux::interfaces::{address_of, has_flag};
+use crate::linux::interfaces::{HIDDEN_METRIC_BASE, MAX_MARKS, address_of, has_flag, hidden_by};
 
 /// The IFA_PROTO of flip's addresses, which identifies who added them. Linux keeps it since 5.18,
 /// and uses the values 1 to 3 itself.
@@ -51,8 +50,9 @@ fn supports_ifa_proto() -> bool {
 
 fn is_since_5_18(release: &str) -> bool {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
-    let version = (numbers.next().unwrap_or(u32::MAX), numbers.next().unwrap_or(0));
-    version >= (5, 18)
+    let major = numbers.next().unwrap_or(u32::MAX);
+    let minor = numbers.next().unwrap_or(0);
+    (major, minor) >= (5, 18)
 }
 
 /// Returns the address as it is installed on its link. An IPv4 address is installed as a /32. With
@@ -127,6 +127,7 @@ pub(crate) fn add_request(
         let metric = MARK_METRIC_BASE + u32::from(mark - PROTOCOL);
         message.attributes.push(AddressAttribute::RoutePriority(metric));
     }
+
     // Deprecated from the start: an address that may leave at any time must not become the source
     // of the host's own connections (RFC 6724 §5 rule 3). For IPv4 the kernel only shows this;
     // there the /32 prevents it from being chosen for other destinations.
@@ -134,10 +135,13 @@ pub(crate) fn add_request(
     lifetime.ifa_preferred = 0;
     lifetime.ifa_valid = seconds;
     message.attributes.push(AddressAttribute::CacheInfo(lifetime));
+
     match net {
         IpNet::V4(_) => {
-            if !supports_ifa_proto() {
-                message.attributes.extend(label(interface).map(AddressAttribute::Label));
+            if !supports_ifa_proto()
+                && let Some(label) = label(interface)
+            {
+                message.attributes.push(AddressAttribute::Label(label));
             }
             message.header.scope = match options.scope {
                 Ipv4Scope::Global => AddressScope::Universe,
@@ -207,6 +211,7 @@ impl InterfaceAddress {
         if hidden_by(message).is_some() {
             return None;
         }
+
         let mut protocol = None;
         let mut labelled = false;
         let mut metric = None;
@@ -214,13 +219,15 @@ impl InterfaceAddress {
         for attribute in &message.attributes {
             match attribute {
                 AddressAttribute::Protocol(found) => protocol = Some(u8::from(*found)),
-                // Only the suffix is compared, because the label stays when the interface is renamed.
+                // Only the suffix is compared, because the label stays when the interface is
+                // renamed.
                 AddressAttribute::Label(label) => labelled = label.ends_with(LABEL_SUFFIX),
                 AddressAttribute::RoutePriority(found) => metric = found.checked_sub(MARK_METRIC_BASE),
                 AddressAttribute::CacheInfo(info) => cstamp = info.cstamp,
                 _ => {}
             }
         }
+
         let by_metric = metric.and_then(|nth| u8::try_from(nth).ok()).map(|nth| PROTOCOL.saturating_add(nth));
         let protocol = protocol.filter(|protocol| *protocol > 0).or(by_metric);
         let owner = match protocol {
@@ -230,6 +237,7 @@ impl InterfaceAddress {
             Some(_) | None if labelled => AddressOwner::ThisDaemon,
             Some(_) | None => AddressOwner::Host,
         };
+
         let net = address_of(message)?;
         let dad_failed = has_flag(message, AddressFlags::Dadfailed);
         Some(Self { net, ifindex: message.header.index, owner, cstamp, dad_failed })

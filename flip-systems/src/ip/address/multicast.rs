@@ -20,9 +20,15 @@ impl IpManager {
     /// there are none.
     pub(crate) fn join_solicited_node_groups(&self, item: usize) -> Option<Socket> {
         let joined = self.lock().join_solicited_node_groups(item);
-        // A failure is tolerable: conflicts of this kind are rare, and a host that has the address
-        // sends its advertisement to all nodes.
-        joined.inspect_err(|error| tracing::debug!(%error, "cannot join a solicited-node group")).ok()?
+        match joined {
+            Ok(socket) => socket,
+            // This is tolerable: conflicts of this kind are rare, and a host that has the address
+            // sends its advertisement to all nodes.
+            Err(error) => {
+                tracing::debug!(%error, "cannot join a solicited-node group");
+                None
+            }
+        }
     }
 }
 
@@ -32,6 +38,7 @@ impl AddressState {
         for part in self.addresses_of(item) {
             let IpAddr::V6(ip) = part.net.addr() else { continue };
             let Some(link) = self.arp_link_of(part).filter(|link| link.has_arp()) else { continue };
+
             let socket = match &mut socket {
                 Some(socket) => socket,
                 none => none.insert(Socket::new(Domain::IPV6, Type::DGRAM.cloexec(), None)?),

@@ -24,6 +24,7 @@ impl AddressState {
         if !self.items.iter().any(|managed| managed.single_holder && !managed.trial) {
             return;
         }
+
         for (at, name) in NONLOCAL_BIND_SYSCTLS.iter().enumerate() {
             let path = format!("/proc/sys/{name}");
             // Without IPv6 in the kernel there is nothing to set.
@@ -31,6 +32,7 @@ impl AddressState {
             if !is_off || disabled_by_host()[at] {
                 continue;
             }
+
             match fs::write(&path, "1") {
                 Ok(()) => tracing::info!("changed {path} to 1 to allow binding to non-local addresses"),
                 Err(error) => tracing::debug!(%error, "cannot set {path} to 1"),
@@ -59,11 +61,14 @@ fn disabled_by_host() -> &'static [bool; 2] {
 
 /// Returns the text of all sysctl files that the host applies at boot.
 fn read_sysctl_files() -> String {
-    let files = SYSCTL_DIRS.iter().filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten();
-    let files =
-        files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|end| end == "conf"));
-    let all = files.chain([PathBuf::from("/etc/sysctl.conf")]);
-    all.filter_map(|path| fs::read_to_string(path).ok()).collect::<Vec<_>>().join("\n")
+    let entries = SYSCTL_DIRS.iter().filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten();
+    let paths = entries
+        .map(|entry| entry.path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "conf"))
+        .chain([PathBuf::from("/etc/sysctl.conf")]);
+
+    let texts: Vec<_> = paths.filter_map(|path| fs::read_to_string(path).ok()).collect();
+    texts.join("\n")
 }
 
 /// Returns whether `settings` sets this sysctl to 0. Names may have dots or slashes.

@@ -4,8 +4,8 @@
 //! the host, and so does the kernel for routes without a source. Linux appends each new address. So
 //! after a program has deleted all of them and added its own again, that one comes last.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
-//! in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
+//! addresses in `AddressState::addresses`.
 
 use std::io;
 
@@ -22,10 +22,10 @@ use crate::ip::{AddressState, address};
 impl AddressState {
     /// Returns whether an address of the host is on the link of an item.
     pub(crate) fn shares_link_with_item(&self, actual: &InterfaceAddress) -> bool {
-        let on_link = |installed: InstalledAddress| installed.ifindex == actual.ifindex;
+        let mut installed = self.addresses.iter().filter_map(|part| part.installed);
         actual.owner == AddressOwner::Host
             && actual.net.addr().is_ipv4()
-            && self.addresses.iter().any(|part| part.installed.is_some_and(on_link))
+            && installed.any(|installed| installed.ifindex == actual.ifindex)
     }
 
     /// Moves addresses of items behind those of the host, on all links.
@@ -49,22 +49,25 @@ impl AddressState {
     /// with another prefix, so that no packet is lost.
     fn move_to_end(&mut self, part: usize, installed: InstalledAddress) -> io::Result<()> {
         let seconds = installed.seconds_left();
-        let (net, index) = (installed.net, installed.ifindex);
+        let InstalledAddress { net, ifindex: index, .. } = installed;
         // The lifetime must not become longer, and 0 is invalid, so the address stays where it is.
         if seconds == 0 {
             return Ok(());
         }
+
         let name = self.links.get(&index).map_or("", |link| &link.name);
-        let add =
-            |net| address::add_request(net, index, name, self.mark, seconds, self.effective_options(part));
-        let other = IpNet::new(net.addr(), 31).map_err(io::Error::other)?;
-        let again = add(net);
-        let mut temporary = add(other);
-        temporary.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
-        self.set_address(temporary)?;
+        let options = self.effective_options(part);
+        let temporary_net = IpNet::new(net.addr(), 31).map_err(io::Error::other)?;
+        let add_again = address::add_request(net, index, name, self.mark, seconds, options);
+        let mut add_temporary = address::add_request(temporary_net, index, name, self.mark, seconds, options);
+        add_temporary.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
+
+        self.set_address(add_temporary)?;
         let removed = self.netlink.delete_address(address::delete_request(net, index));
-        let moved = removed.and_then(|()| self.set_address(again));
-        let deleted = self.netlink.delete_address(address::delete_request(other, index));
+        let moved = removed.and_then(|()| self.set_address(add_again));
+        // The temporary entry is deleted even if the move has failed.
+        let deleted = self.netlink.delete_address(address::delete_request(temporary_net, index));
+
         // If the address is gone now, the notification of its deletion triggers a repair.
         if let Some(actual) = moved?.and_then(|message| InterfaceAddress::from_message(&message, self.mark)) {
             self.addresses[part].installed = Some(InstalledAddress { cstamp: actual.cstamp, ..installed });
@@ -81,22 +84,31 @@ impl AddressState {
 /// kernel's order. The kernel sorts secondary addresses and those of other scopes separately, so
 /// these are ignored.
 fn misplaced(all: &[AddressMessage], mark: u8) -> Vec<InterfaceAddress> {
-    let is_primary = |message: &&AddressMessage| {
-        let header = &message.header;
-        header.family == AddressFamily::Inet
-            && header.scope == AddressScope::Universe
-            && !header.flags.contains(AddressHeaderFlags::Secondary)
-    };
-    let primary =
-        all.iter().filter(is_primary).filter_map(|message| InterfaceAddress::from_message(message, mark));
-    let primary: Vec<_> = primary.collect();
-    let of_host = |one: &InterfaceAddress, other: &InterfaceAddress| {
-        other.ifindex == one.ifindex && other.owner == AddressOwner::Host
-    };
-    let is_misplaced = |(at, one): &(usize, &InterfaceAddress)| {
-        one.owner == AddressOwner::ThisDaemon && primary[at + 1..].iter().any(|other| of_host(one, other))
-    };
-    primary.iter().enumerate().filter(is_misplaced).map(|(_, one)| *one).collect()
+    let primary: Vec<_> = all
+        .iter()
+        .filter(|message| is_global_primary(message))
+        .filter_map(|message| InterfaceAddress::from_message(message, mark))
+        .collect();
+
+    let mut misplaced = Vec::new();
+    for (at, address) in primary.iter().enumerate() {
+        if address.owner != AddressOwner::ThisDaemon {
+            continue;
+        }
+        let mut later = primary[at + 1..].iter();
+        if later.any(|other| other.ifindex == address.ifindex && other.owner == AddressOwner::Host) {
+            misplaced.push(*address);
+        }
+    }
+    misplaced
+}
+
+/// Returns whether this is a primary IPv4 address of global scope.
+fn is_global_primary(message: &AddressMessage) -> bool {
+    let header = &message.header;
+    header.family == AddressFamily::Inet
+        && header.scope == AddressScope::Universe
+        && !header.flags.contains(AddressHeaderFlags::Secondary)
 }
 
 #[cfg(test)]

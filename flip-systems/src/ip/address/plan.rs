@@ -6,8 +6,8 @@
 //! addresses of the host ┘
 //! ```
 //!
-//! A [`WantedAddress`] comes from the config. An [`InterfaceAddress`] is an entry in the kernel's list,
-//! which is called `actual` here. `part` is the position of an address among the wanted ones.
+//! A [`WantedAddress`] comes from the config. An [`InterfaceAddress`] is an entry in the kernel's
+//! list, which is called `actual` here. `part` is the position of an address among the wanted ones.
 //!
 //! It works on lists, so that tables can test it. A group goes to the kernel in one datagram, so
 //! none of its addresses waits for another. A partial group is taken down, because its addresses
@@ -48,12 +48,12 @@ pub(crate) struct WantedAddress<'a> {
 impl WantedAddress<'_> {
     /// Returns whether this daemon added an address: it has our mark, or it is the very entry that
     /// was installed, and another program has changed the mark.
-    fn is_ours(&self, b: &InterfaceAddress) -> bool {
-        match b.owner {
+    fn is_ours(&self, entry: &InterfaceAddress) -> bool {
+        match entry.owner {
             AddressOwner::ThisDaemon => true,
             AddressOwner::SiblingDaemon => false,
             AddressOwner::Host => {
-                (self.ifindex, self.installed) == (Some(b.ifindex), Some((b.net, b.cstamp)))
+                self.ifindex == Some(entry.ifindex) && self.installed == Some((entry.net, entry.cstamp))
             }
         }
     }
@@ -81,14 +81,24 @@ impl WantedAddress<'_> {
         }
         match self.interface {
             Interface::Name(name) => link_by_name(name, links).map(|link| link.index),
-            Interface::Auto => {
-                let is_ours = |b: &&InterfaceAddress| b.owner == AddressOwner::ThisDaemon;
-                let known = self.ifindex.filter(|at| links.contains_key(at));
-                let chosen = || auto_link(self.net.addr(), links, actual).ok().map(|link| link.index);
-                let found = || actual.iter().filter(is_ours).find(|b| b.net.addr() == self.net.addr());
-                known.or_else(chosen).or_else(|| found().map(|b| b.ifindex))
-            }
+            Interface::Auto => self.current_auto_ifindex(links, actual),
         }
+    }
+
+    /// Returns the link of an address with the interface `auto`: the known one, else the one that
+    /// would be chosen now, else the one on which the kernel has it with our mark.
+    fn current_auto_ifindex(self, links: &LinkTable, actual: &[InterfaceAddress]) -> Option<u32> {
+        if let Some(index) = self.ifindex
+            && links.contains_key(&index)
+        {
+            return Some(index);
+        }
+        if let Ok(link) = auto_link(self.net.addr(), links, actual) {
+            return Some(link.index);
+        }
+
+        let mut ours = actual.iter().filter(|entry| entry.owner == AddressOwner::ThisDaemon);
+        ours.find(|entry| entry.net.addr() == self.net.addr()).map(|entry| entry.ifindex)
     }
 }
 
@@ -155,15 +165,19 @@ pub(crate) fn install_steps(
 ) -> Result<Vec<PlanStep>, InterfaceError> {
     let chosen: Vec<_> =
         wanted.iter().map(|wanted| wanted.choose_link(links, actual)).collect::<Result<_, _>>()?;
-    let places = || wanted.iter().zip(&chosen).enumerate();
+
     let mut steps = Vec::new();
-    for (part, (wanted, link)) in places() {
+    for (part, (wanted, link)) in wanted.iter().zip(&chosen).enumerate() {
         steps.push(PlanStep::Set { part, net: installed_form(wanted.net), index: link.index });
     }
-    for (part, (wanted, link)) in places() {
-        let there = actual.iter().filter(|b| (b.ifindex, b.net.addr()) == (link.index, wanted.net.addr()));
-        let others = there.filter(|b| b.net != installed_form(wanted.net) && wanted.is_ours(b));
-        steps.extend(others.map(|b| PlanStep::Delete { part, net: b.net, index: b.ifindex }));
+
+    for (part, (wanted, link)) in wanted.iter().zip(&chosen).enumerate() {
+        for entry in actual {
+            let is_same_address = entry.ifindex == link.index && entry.net.addr() == wanted.net.addr();
+            if is_same_address && entry.net != installed_form(wanted.net) && wanted.is_ours(entry) {
+                steps.push(PlanStep::Delete { part, net: entry.net, index: entry.ifindex });
+            }
+        }
     }
     Ok(steps)
 }
@@ -176,24 +190,28 @@ pub(crate) fn macvlan_steps(
     actual: &[InterfaceAddress],
 ) -> Result<Vec<PlanStep>, InterfaceError> {
     let mut steps = Vec::new();
-    let mut made = BTreeSet::new();
+    let mut planned = BTreeSet::new();
     for (part, wanted) in wanted.iter().enumerate() {
-        let macvlan = wanted.macvlan.filter(|macvlan| made.insert(macvlan.name.as_str()));
-        let Some(macvlan) = macvlan else { continue };
-        let there = link_by_name(&macvlan.name, links);
-        // An existing link stays on its interface, even if the host's networks have changed.
-        let kept = there.and_then(|there| links.get(&there.parent?)).filter(|parent| parent.up);
-        let parent = match (wanted.interface, kept) {
-            (Interface::Auto, Some(parent)) => parent,
-            (Interface::Auto | Interface::Name(_), _) => wanted.parent_link(links, actual)?,
-        };
-        let is_right = |there: &&KernelLink| {
-            (there.mac, there.parent, there.up) == (Some(macvlan.mac), Some(parent.index), true)
-        };
-        if there.filter(is_right).is_some() {
+        let Some(macvlan) = wanted.macvlan else { continue };
+        if !planned.insert(macvlan.name.as_str()) {
             continue;
         }
-        steps.extend(there.map(|there| PlanStep::DeleteMacvlan { index: there.index }));
+
+        let existing = link_by_name(&macvlan.name, links);
+        // An existing link stays on its interface, even if the host's networks have changed.
+        let current_parent = existing.and_then(|link| links.get(&link.parent?));
+        let parent = match current_parent {
+            Some(parent) if parent.up && *wanted.interface == Interface::Auto => parent,
+            _ => wanted.parent_link(links, actual)?,
+        };
+
+        if let Some(link) = existing {
+            let is_correct = link.mac == Some(macvlan.mac) && link.parent == Some(parent.index) && link.up;
+            if is_correct {
+                continue;
+            }
+            steps.push(PlanStep::DeleteMacvlan { index: link.index });
+        }
         steps.push(PlanStep::CreateMacvlan { part, parent: parent.index });
     }
     Ok(steps)
@@ -209,16 +227,21 @@ pub(crate) fn removal_steps<'a>(
     let mut places: BTreeMap<(u32, IpAddr), Vec<(usize, WantedAddress<'a>)>> = BTreeMap::new();
     for (part, wanted) in wanted {
         if let Some(index) = wanted.current_ifindex(links, actual) {
+            // The set has one element if the address belongs on `lo` anyway.
             for index in BTreeSet::from([index, LOOPBACK_IFINDEX]) {
                 places.entry((index, wanted.net.addr())).or_default().push((part, wanted));
             }
         }
     }
+
     let mut steps = Vec::new();
-    for b in actual {
-        let parts = places.get(&(b.ifindex, b.net.addr())).into_iter().flatten();
-        let ours = parts.filter(|(_, wanted)| wanted.is_ours(b));
-        steps.extend(ours.map(|(part, _)| PlanStep::Delete { part: *part, net: b.net, index: b.ifindex }));
+    for entry in actual {
+        let Some(parts) = places.get(&(entry.ifindex, entry.net.addr())) else { continue };
+        for (part, wanted) in parts {
+            if wanted.is_ours(entry) {
+                steps.push(PlanStep::Delete { part: *part, net: entry.net, index: entry.ifindex });
+            }
+        }
     }
     steps
 }
@@ -239,32 +262,63 @@ pub(crate) fn match_addresses<'a>(
     links: &LinkTable,
     actual: &[InterfaceAddress],
 ) -> Vec<AddressMatch> {
-    let mut by_place: BTreeMap<(u32, IpAddr), Vec<&InterfaceAddress>> = BTreeMap::new();
-    let mut of_host: BTreeMap<IpAddr, &InterfaceAddress> = BTreeMap::new();
-    // The host does not answer for an address that failed duplicate address detection.
-    for b in actual.iter().filter(|b| b.owner != AddressOwner::SiblingDaemon && !b.dad_failed) {
-        by_place.entry((b.ifindex, b.net.addr())).or_default().push(b);
-        if b.owner == AddressOwner::Host {
-            of_host.insert(b.net.addr(), b);
+    let index = EntryIndex::new(actual);
+    let matches = wanted.map(|wanted| {
+        let ifindex = wanted.current_ifindex(links, actual);
+        AddressMatch { ours: index.ours(&wanted, ifindex), host_copy: index.host_copy(&wanted, ifindex) }
+    });
+    matches.collect()
+}
+
+/// The kernel's entries that may be flip's or the host's, for lookups by address.
+#[derive(Default)]
+struct EntryIndex<'e> {
+    by_place: BTreeMap<(u32, IpAddr), Vec<&'e InterfaceAddress>>,
+    /// Those without flip's mark, on any link.
+    of_host: BTreeMap<IpAddr, &'e InterfaceAddress>,
+}
+
+impl<'e> EntryIndex<'e> {
+    fn new(actual: &'e [InterfaceAddress]) -> Self {
+        let mut index = Self::default();
+        for entry in actual {
+            // The host does not answer for an address that failed duplicate address detection.
+            if entry.owner == AddressOwner::SiblingDaemon || entry.dad_failed {
+                continue;
+            }
+            index.by_place.entry((entry.ifindex, entry.net.addr())).or_default().push(entry);
+            if entry.owner == AddressOwner::Host {
+                index.of_host.insert(entry.net.addr(), entry);
+            }
         }
+        index
     }
-    let find = |w: WantedAddress<'_>| {
-        let on = |index: Option<u32>| {
-            let there = index.and_then(|index| by_place.get(&(index, w.net.addr())));
-            there.map_or(&[][..], Vec::as_slice)
-        };
-        let there = on(w.current_ifindex(links, actual));
-        let find =
-            |there: &[&InterfaceAddress], ours| there.iter().find(|b| w.is_ours(b) == ours).map(|b| **b);
-        AddressMatch {
-            ours: find(there, true).or_else(|| find(on(Some(LOOPBACK_IFINDEX)), true)),
-            // Another tool may have an address with a virtual MAC on its own macvlan, of any name.
-            host_copy: find(there, false).or_else(|| {
-                w.macvlan.and_then(|_| of_host.get(&w.net.addr()).filter(|b| !w.is_ours(b)).map(|b| **b))
-            }),
+
+    fn on_link(&self, ip: IpAddr, ifindex: Option<u32>) -> impl Iterator<Item = InterfaceAddress> {
+        let entries = ifindex.and_then(|ifindex| self.by_place.get(&(ifindex, ip)));
+        entries.into_iter().flatten().map(|entry| **entry)
+    }
+
+    /// Returns the entry that flip added, on the link of the address or else on `lo`.
+    fn ours(&self, wanted: &WantedAddress<'_>, ifindex: Option<u32>) -> Option<InterfaceAddress> {
+        let ip = wanted.net.addr();
+        let mut entries =
+            [ifindex, Some(LOOPBACK_IFINDEX)].into_iter().flat_map(|link| self.on_link(ip, link));
+        entries.find(|entry| wanted.is_ours(entry))
+    }
+
+    /// Returns the entry that was added outside of flip.
+    fn host_copy(&self, wanted: &WantedAddress<'_>, ifindex: Option<u32>) -> Option<InterfaceAddress> {
+        let ip = wanted.net.addr();
+        let on_link = self.on_link(ip, ifindex).find(|entry| !wanted.is_ours(entry));
+        if on_link.is_some() || wanted.macvlan.is_none() {
+            return on_link;
         }
-    };
-    wanted.map(find).collect()
+
+        // Another tool may have an address with a virtual MAC on its own macvlan, of any name.
+        let elsewhere = **self.of_host.get(&ip)?;
+        if wanted.is_ours(&elsewhere) { None } else { Some(elsewhere) }
+    }
 }
 
 /// Returns our own addresses, and whether each is kept: those of items that are completely here, as
@@ -276,19 +330,32 @@ pub(crate) fn classify_leftovers<'b>(
     links: &LinkTable,
     actual: &'b [InterfaceAddress],
 ) -> Vec<(&'b InterfaceAddress, bool)> {
+    let mut kept = BTreeSet::new();
     let places: Vec<_> = wanted.iter().map(|wanted| wanted.current_ifindex(links, actual)).collect();
-    let has = |part: usize, b: &InterfaceAddress| {
-        (places[part] == Some(b.ifindex) || b.ifindex == LOOPBACK_IFINDEX)
-            && b.net.addr() == wanted[part].net.addr()
-            && b.owner == AddressOwner::ThisDaemon
-            // Earlier releases added it with its network.
-            && [installed_form(wanted[part].net), wanted[part].net, IpNet::from(b.net.addr())].contains(&b.net)
+    let entries_of = |part: usize| {
+        let net = wanted[part].net;
+        let ifindex = places[part];
+        actual.iter().filter(move |entry| is_as_configured(entry, net, ifindex))
     };
-    let whole = items.filter(|parts| parts.clone().all(|part| actual.iter().any(|b| has(part, b))));
-    let kept = whole.flatten().flat_map(|part| actual.iter().filter(move |b| has(part, b)));
-    let kept: BTreeSet<_> = kept.map(|b| (b.ifindex, b.net)).collect();
-    let ours = actual.iter().filter(|b| b.owner == AddressOwner::ThisDaemon);
-    ours.map(|b| (b, kept.contains(&(b.ifindex, b.net)))).collect()
+    for parts in items {
+        let is_complete = parts.clone().all(|part| entries_of(part).next().is_some());
+        if is_complete {
+            kept.extend(parts.flat_map(entries_of).map(|entry| (entry.ifindex, entry.net)));
+        }
+    }
+
+    let ours = actual.iter().filter(|entry| entry.owner == AddressOwner::ThisDaemon);
+    ours.map(|entry| (entry, kept.contains(&(entry.ifindex, entry.net)))).collect()
+}
+
+/// Returns whether an entry is this daemon's, for the address `net` that belongs on this link.
+fn is_as_configured(entry: &InterfaceAddress, net: IpNet, ifindex: Option<u32>) -> bool {
+    let is_on_its_link = ifindex == Some(entry.ifindex) || entry.ifindex == LOOPBACK_IFINDEX;
+    is_on_its_link
+    && entry.net.addr() == net.addr()
+    && entry.owner == AddressOwner::ThisDaemon
+    // Earlier releases added it with its network.
+    && [installed_form(net), net, IpNet::from(net.addr())].contains(&entry.net)
 }
 
 fn usable_link<'l>(name: &str, links: &'l LinkTable) -> LinkChoice<'l> {
@@ -307,16 +374,22 @@ pub(crate) fn link_by_name<'l>(name: &str, links: &'l LinkTable) -> Option<&'l K
 /// Returns the link whose own network contains the address, with the longest prefix, as the host's
 /// routes would choose. Addresses that flip added do not count, because they move.
 fn auto_link<'l>(address: IpAddr, links: &'l LinkTable, actual: &[InterfaceAddress]) -> LinkChoice<'l> {
-    let of_host = actual.iter().filter(|b| b.owner == AddressOwner::Host && links.contains_key(&b.ifindex));
-    let networks = || of_host.clone().filter(|b| has_subnet(b.net) && b.net.addr() != address);
-    let holding = || networks().filter(|b| b.net.contains(&address));
-    let Some(longest) = holding().map(|b| b.net.prefix_len()).max() else {
-        let of_family = networks().filter(|b| b.net.addr().is_ipv4() == address.is_ipv4());
-        let named = of_family.map(|b| format!("{} on {}", b.net.trunc(), links[&b.ifindex].name));
+    let subnets = actual.iter().filter(|entry| {
+        entry.owner == AddressOwner::Host
+            && links.contains_key(&entry.ifindex)
+            && has_subnet(entry.net)
+            && entry.net.addr() != address
+    });
+    let containing = subnets.clone().filter(|entry| entry.net.contains(&address));
+
+    let Some(longest) = containing.clone().map(|entry| entry.net.prefix_len()).max() else {
+        let of_family = subnets.filter(|entry| entry.net.addr().is_ipv4() == address.is_ipv4());
+        let named = of_family.map(|entry| format!("{} on {}", entry.net.trunc(), links[&entry.ifindex].name));
         return Err(InterfaceError::NoNetwork { address, networks: named.collect() });
     };
+
     let best: BTreeSet<u32> =
-        holding().filter(|b| b.net.prefix_len() == longest).map(|b| b.ifindex).collect();
+        containing.filter(|entry| entry.net.prefix_len() == longest).map(|entry| entry.ifindex).collect();
     match best.first() {
         Some(index) if best.len() == 1 => Ok(&links[index]),
         Some(_) | None => {

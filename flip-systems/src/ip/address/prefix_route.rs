@@ -9,8 +9,8 @@
 //! of one network often reach each other through a gateway only. The kernel adds such a route for
 //! an IPv6 address by itself, and is asked not to where that would do harm.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
-//! in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
+//! addresses in `AddressState::addresses`.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -30,7 +30,11 @@ const PREFIX_ROUTE_METRIC: u32 = 102_000_000;
 /// Returns the route to the network that comes with an address of an item.
 pub(crate) fn route_for(part: &IpItemAddress) -> Option<IpRoute> {
     let IpNet::V4(net) = part.net else { return None };
-    (net.prefix_len() > 0 && net.prefix_len() < 32 && !part.noprefixroute).then(|| IpRoute {
+    if net.prefix_len() == 0 || net.prefix_len() == 32 || part.noprefixroute {
+        return None;
+    }
+
+    Some(IpRoute {
         to: part.net.trunc(),
         via: None,
         src: Some(part.net.addr()),
@@ -42,7 +46,8 @@ pub(crate) fn route_for(part: &IpItemAddress) -> Option<IpRoute> {
 impl ItemAddress {
     /// Returns the routes that must exist while this address is here.
     pub(crate) fn all_routes(&self) -> impl Iterator<Item = &IpRoute> {
-        self.routes.iter().chain(if self.has_prefix_route { self.prefix_route.as_ref() } else { None })
+        let prefix_route = if self.has_prefix_route { self.prefix_route.as_ref() } else { None };
+        self.routes.iter().chain(prefix_route)
     }
 }
 
@@ -75,13 +80,13 @@ impl AddressState {
             if part.has_prefix_route == needed {
                 continue;
             }
+
             let Some(index) = self.link_of(part).map(|link| link.index) else { continue };
             let message = routes::route_message(network, index, self.mark);
             let to = network.to;
-            let changed = match needed {
-                true => self.netlink.add_route(message),
-                false => self.netlink.delete_route(message),
-            };
+            let changed =
+                if needed { self.netlink.add_route(message) } else { self.netlink.delete_route(message) };
+
             match changed.as_ref().map_err(Errno::from_io_error) {
                 Ok(()) | Err(Some(Errno::EXIST)) => self.addresses[at].has_prefix_route = needed,
                 // The address was removed a moment ago, and its notification is on the way.
@@ -102,12 +107,16 @@ fn is_in_host_network(net: IpNet, own: &[IpNet]) -> bool {
 /// a /32 or /128 there.
 fn would_divert_traffic(net: IpNet, own: &[IpNet], servers: &[IpAddr]) -> bool {
     let network = net.trunc();
-    let is_single = |own: &&IpNet| own.prefix_len() == own.max_prefix_len();
-    let is_near = |server: &IpAddr| {
-        own.iter().any(|own| own.prefix_len() >= network.prefix_len() && own.contains(server))
-    };
-    own.iter().filter(is_single).any(|own| own.addr() != net.addr() && network.contains(&own.addr()))
-        || servers.iter().any(|server| network.contains(server) && !is_near(server))
+    let has_host_address_there =
+        own.iter().any(|own| !has_subnet(*own) && own.addr() != net.addr() && network.contains(&own.addr()));
+    if has_host_address_there {
+        return true;
+    }
+
+    // A route of the host that is at least as specific still takes precedence.
+    let mut covered = servers.iter().filter(|server| network.contains(*server));
+    covered
+        .any(|server| !own.iter().any(|own| own.prefix_len() >= network.prefix_len() && own.contains(server)))
 }
 
 #[cfg(test)]

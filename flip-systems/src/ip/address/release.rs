@@ -1,12 +1,14 @@
-//! `flip release`: removes the addresses, routes, rules, links and nftables tables that a stopped or
-//! killed daemon has left on this host. They are recognised by their *mark*, a protocol number that
-//! differs between the daemons (*siblings*) of one host.
+//! `flip release`: removes the addresses, routes, rules, links and nftables tables that a stopped
+//! or killed daemon has left on this host. They are recognised by their *mark*, a protocol number
+//! that differs between the daemons (*siblings*) of one host.
 
 use std::io;
+use std::ops::RangeInclusive;
 
 use super::{AddressOwner, InterfaceAddress, macvlan, routes};
 use crate::ip::address;
 use crate::ip::tcp::drain::{self, hidden_address};
+use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::{NOT_FOUND, Netlink};
 use crate::linux::netlink_socket::ignore;
 
@@ -43,25 +45,49 @@ pub fn release(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> {
 pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> {
     let mut netlink = Netlink::open()?;
     let links = netlink.links()?;
+    let mut removed = remove_addresses(&mut netlink, &links, siblings)?;
+
+    let marks = address::marks(siblings);
+    if let Err(error) = crate::ip::fence::delete_tables(marks.clone()) {
+        tracing::debug!(%error, "cannot delete the nftables tables");
+    }
+    removed.extend(remove_rules_and_routes(&mut netlink, &marks)?);
+
+    for link in links.iter().filter(|link| marks.clone().any(|mark| macvlan::is_created_by(link, mark))) {
+        let error = netlink.delete_link(link.index).or_else(ignore(NOT_FOUND)).err();
+        removed.push(RemovalResult { what: format!("the link {}", link.name), error });
+    }
+    Ok(removed)
+}
+
+fn remove_addresses(
+    netlink: &mut Netlink,
+    links: &[KernelLink],
+    siblings: Option<usize>,
+) -> io::Result<Vec<RemovalResult>> {
     let mark = address::mark(siblings.unwrap_or(0));
     let mut removed: Vec<RemovalResult> = Vec::new();
     for _ in 0..MAX_SCAN_ROUNDS {
-        let ours = |actual: &InterfaceAddress| match actual.owner {
-            AddressOwner::ThisDaemon => true,
-            AddressOwner::SiblingDaemon => siblings.is_none(),
-            AddressOwner::Host => false,
-        };
-        let addresses = netlink.addresses()?;
-        let actual =
-            addresses.iter().filter_map(|message| InterfaceAddress::from_message(message, mark)).filter(ours);
         let mut found = false;
-        for actual in actual {
+        for message in netlink.addresses()? {
+            let Some(actual) = InterfaceAddress::from_message(&message, mark) else { continue };
+            let is_ours = match actual.owner {
+                AddressOwner::ThisDaemon => true,
+                AddressOwner::SiblingDaemon => siblings.is_none(),
+                AddressOwner::Host => false,
+            };
+            if !is_ours {
+                continue;
+            }
+
             let name = links.iter().find(|link| link.index == actual.ifindex).map_or("?", |link| &link.name);
             let what = format!("{} on {name}", actual.net);
-            if removed.iter().any(|done| done.what == what && done.error.is_some()) {
+            let has_failed_before = removed.iter().any(|done| done.what == what && done.error.is_some());
+            if has_failed_before {
                 continue;
             }
             found = true;
+
             // Without this, deleting it might delete secondary addresses too.
             super::lifetime::promote_secondaries(name);
             let deleted = netlink.delete_address(address::delete_request(actual.net, actual.ifindex));
@@ -73,16 +99,22 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
             break;
         }
     }
-    let marks = address::marks(siblings);
-    if let Err(error) = crate::ip::fence::delete_tables(marks.clone()) {
-        tracing::debug!(%error, "cannot delete the nftables tables");
-    }
+    Ok(removed)
+}
+
+/// Removes the rules and routes with these marks, except those of connection draining.
+fn remove_rules_and_routes(
+    netlink: &mut Netlink,
+    marks: &RangeInclusive<u8>,
+) -> io::Result<Vec<RemovalResult>> {
     let mut routes = netlink.routes()?;
     routes.retain(|route| marks.contains(&u8::from(route.header.protocol)));
     routes.retain(|route| !marks.clone().any(|mark| hidden_address::is_drain_route(route, mark)));
     let mut rules = netlink.rules()?;
-    rules.retain(|rule| routes::is_marked(rule, &marks));
+    rules.retain(|rule| routes::is_marked(rule, marks));
     rules.retain(|rule| !marks.clone().any(|mark| hidden_address::is_drain_rule(rule, mark)));
+
+    let mut removed = Vec::new();
     for rule in rules {
         let what = routes::describe_rule(&rule);
         removed.push(RemovalResult { what, error: netlink.delete_rule(rule).err() });
@@ -90,10 +122,6 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     for route in routes {
         let what = routes::describe_route(&route);
         removed.push(RemovalResult { what, error: netlink.delete_route(route).err() });
-    }
-    for link in links.iter().filter(|link| marks.clone().any(|mark| macvlan::is_created_by(link, mark))) {
-        let error = netlink.delete_link(link.index).or_else(ignore(NOT_FOUND)).err();
-        removed.push(RemovalResult { what: format!("the link {}", link.name), error });
     }
     Ok(removed)
 }

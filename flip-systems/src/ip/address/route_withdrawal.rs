@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 
 use super::plan::LOOPBACK_IFINDEX;
-use crate::ip::{AddressState, ItemAddress, address};
+use crate::ip::{AddressState, address};
 use crate::linux::interfaces::KernelLink;
 
 /// How long the second copy stays. Routers need some milliseconds, and the kernel counts in
@@ -28,17 +28,23 @@ impl AddressState {
         }
         let other = self.links.values().find(|link| link.up && link.has_arp() && link.alias.is_none());
         let Some(other) = other else { return };
-        let is_on_lo =
-            |part: &ItemAddress| self.link_of(part).is_some_and(|link| link.index == LOOPBACK_IFINDEX);
-        let is_routed =
-            |part: &&ItemAddress| part.present && !part.net.addr().is_loopback() && is_on_lo(part);
-        let parts = self.addresses_of(item).iter().filter(is_routed);
-        let copies: Vec<_> = parts.map(|part| linger_request(part.net.addr(), other, self.mark)).collect();
+
+        let mut copies = Vec::new();
+        for part in self.addresses_of(item) {
+            let is_on_lo = self.link_of(part).is_some_and(|link| link.index == LOOPBACK_IFINDEX);
+            if part.present && is_on_lo && !part.net.addr().is_loopback() {
+                copies.push(linger_request(part.net.addr(), other, self.mark));
+            }
+        }
         if copies.is_empty() {
             return;
         }
-        let added = self.netlink.set_addresses(copies);
-        if let Err(error) = added.and_then(|added| added.into_iter().try_for_each(|each| each.map(drop))) {
+
+        let first_error = match self.netlink.set_addresses(copies) {
+            Ok(answers) => answers.into_iter().find_map(Result::err),
+            Err(error) => Some(error),
+        };
+        if let Some(error) = first_error {
             tracing::debug!(%error, "cannot keep the address during route withdrawal");
         }
     }

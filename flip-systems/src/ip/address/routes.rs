@@ -3,8 +3,8 @@
 //! Each carries the mark of the daemon as its protocol number (`ip route show proto 102`), so that
 //! no others are ever deleted, and a restarted daemon finds its leftovers.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
-//! in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
+//! addresses in `AddressState::addresses`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,7 +21,7 @@ use netlink_packet_route::route::{
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rustix::io::Errno;
 
-use super::{AddressOwner, InterfaceAddress};
+use super::AddressOwner;
 use crate::ip::AddressState;
 use crate::ip::arp::announcer::is_link_local;
 use crate::ip::tcp::drain::hidden_address;
@@ -49,14 +49,21 @@ pub(crate) fn route_message(route: &IpRoute, index: u32, mark: u8) -> RouteMessa
         (IpNet::V4(_), None) => RouteScope::Link,
         (IpNet::V4(_), Some(_)) | (IpNet::V6(_), _) => RouteScope::Universe,
     };
+
     if route.to.prefix_len() > 0 {
         message.attributes.push(RouteAttribute::Destination(route.to.network().into()));
     }
     message.attributes.push(RouteAttribute::Oif(index));
     message.attributes.push(RouteAttribute::Table(route.table.unwrap_or(RT_TABLE_MAIN)));
-    message.attributes.extend(route.via.map(|via| RouteAttribute::Gateway(via.into())));
-    message.attributes.extend(route.src.map(|src| RouteAttribute::PrefSource(src.into())));
-    message.attributes.extend(route.metric.map(RouteAttribute::Priority));
+    if let Some(via) = route.via {
+        message.attributes.push(RouteAttribute::Gateway(via.into()));
+    }
+    if let Some(src) = route.src {
+        message.attributes.push(RouteAttribute::PrefSource(src.into()));
+    }
+    if let Some(metric) = route.metric {
+        message.attributes.push(RouteAttribute::Priority(metric));
+    }
     message
 }
 
@@ -74,21 +81,39 @@ pub(crate) fn rule_message(rule: &IpRule, of: IpNet, mark: u8) -> RuleMessage {
     message.header.action = RuleAction::ToTable;
     message.header.src_len = rule.from.map_or(0, |net| net.prefix_len());
     message.header.dst_len = rule.to.map_or(0, |net| net.prefix_len());
-    let given = |net: Option<IpNet>| net.filter(|net| net.prefix_len() > 0).map(|net| net.network());
-    message.attributes.extend(given(rule.from).map(RuleAttribute::Source));
-    message.attributes.extend(given(rule.to).map(RuleAttribute::Destination));
+
+    if let Some(from) = rule.from
+        && from.prefix_len() > 0
+    {
+        message.attributes.push(RuleAttribute::Source(from.network()));
+    }
+    if let Some(to) = rule.to
+        && to.prefix_len() > 0
+    {
+        message.attributes.push(RuleAttribute::Destination(to.network()));
+    }
     message.attributes.push(RuleAttribute::Table(rule.table));
-    message.attributes.extend(rule.priority.map(RuleAttribute::Priority));
+    if let Some(priority) = rule.priority {
+        message.attributes.push(RuleAttribute::Priority(priority));
+    }
     message.attributes.push(RuleAttribute::Protocol(RouteProtocol::Other(mark)));
     message
 }
 
-/// The properties that identify a route: destination, table, link.
-type RouteKey = (IpNet, u32, u32);
+/// The properties that identify a route.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct RouteKey {
+    to: IpNet,
+    table: u32,
+    /// See [`search_link`].
+    link: u32,
+}
 
 fn route_key(message: &RouteMessage) -> Option<RouteKey> {
-    let (mut to, mut table, mut index) = (None, u32::from(message.header.table), 0);
+    let mut to = None;
     let mut via = None;
+    let mut table = u32::from(message.header.table);
+    let mut index = ANY_LINK;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(v4)) => to = Some(IpAddr::from(*v4)),
@@ -100,52 +125,88 @@ fn route_key(message: &RouteMessage) -> Option<RouteKey> {
             _ => {}
         }
     }
+
+    // A default route has no destination attribute.
     let everything = match message.header.address_family {
         AddressFamily::Inet => IpAddr::from([0; 4]),
         AddressFamily::Inet6 => IpAddr::from([0; 16]),
         _ => return None,
     };
     let net = IpNet::new(to.unwrap_or(everything), message.header.destination_prefix_length).ok()?;
-    Some((net, table, search_link(via, index)))
+    Some(RouteKey { to: net, table, link: search_link(via, index) })
 }
 
-/// The properties that identify a rule: family, source, destination, table.
-type RuleKey = (AddressFamily, Option<IpNet>, Option<IpNet>, u32);
+/// The properties that identify a rule.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct RuleKey {
+    family: AddressFamily,
+    from: Option<IpNet>,
+    to: Option<IpNet>,
+    table: u32,
+}
 
 fn rule_key(message: &RuleMessage) -> RuleKey {
-    let (mut from, mut to, mut table) = (None, None, u32::from(message.header.table));
+    let header = &message.header;
+    let mut key = RuleKey { family: header.family, from: None, to: None, table: header.table.into() };
     for attribute in &message.attributes {
         match attribute {
-            RuleAttribute::Source(address) => from = IpNet::new(*address, message.header.src_len).ok(),
-            RuleAttribute::Destination(address) => to = IpNet::new(*address, message.header.dst_len).ok(),
-            RuleAttribute::Table(number) => table = *number,
+            RuleAttribute::Source(address) => key.from = IpNet::new(*address, header.src_len).ok(),
+            RuleAttribute::Destination(address) => key.to = IpNet::new(*address, header.dst_len).ok(),
+            RuleAttribute::Table(number) => key.table = *number,
             _ => {}
         }
     }
-    (message.header.family, from, to, table)
+    key
 }
 
 /// Returns whether a rule carries one of these marks.
 pub(crate) fn is_marked(rule: &RuleMessage, marks: &RangeInclusive<u8>) -> bool {
-    rule.attributes.iter().any(|a| matches!(a, RuleAttribute::Protocol(p) if marks.contains(&u8::from(*p))))
+    rule.attributes.iter().any(|attribute| match attribute {
+        RuleAttribute::Protocol(protocol) => marks.contains(&u8::from(*protocol)),
+        _ => false,
+    })
 }
 
-/// Returns the rules that carry this mark.
-fn own_rules(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<RuleKey>> {
-    Ok(netlink.rules()?.iter().filter(|rule| is_marked(rule, &(mark..=mark))).map(rule_key).collect())
+/// The rules that carry one mark, which are read from the kernel when they are first needed.
+enum OwnRules {
+    Unread,
+    Read(Vec<RuleKey>),
+    Unavailable,
+}
+
+impl OwnRules {
+    /// Returns whether the kernel lacks a rule; false also if it cannot list them.
+    fn lacks(&mut self, rule: &RuleMessage, netlink: &mut Netlink, mark: u8) -> bool {
+        if matches!(self, Self::Unread) {
+            *self = match netlink.rules() {
+                Ok(rules) => Self::Read(
+                    rules.iter().filter(|rule| is_marked(rule, &(mark..=mark))).map(rule_key).collect(),
+                ),
+                Err(_) => Self::Unavailable,
+            };
+        }
+
+        match self {
+            Self::Read(keys) => !keys.contains(&rule_key(rule)),
+            Self::Unread | Self::Unavailable => false,
+        }
+    }
 }
 
 /// Describes a route for the operator.
 pub(crate) fn describe_route(message: &RouteMessage) -> String {
-    let key = route_key(message).map(|(to, table, _)| format!(" to {to} in table {table}"));
-    format!("the route{}", key.unwrap_or_default())
+    match route_key(message) {
+        Some(RouteKey { to, table, .. }) => format!("the route to {to} in table {table}"),
+        None => "the route".to_owned(),
+    }
 }
 
 /// Describes a rule for the operator.
 pub(crate) fn describe_rule(message: &RuleMessage) -> String {
-    let (_, from, to, table) = rule_key(message);
-    let net = |word: &str, net: Option<IpNet>| net.map_or_else(String::new, |net| format!(" {word} {net}"));
-    format!("the rule{}{} for table {table}", net("from", from), net("to", to))
+    let key = rule_key(message);
+    let from = key.from.map(|net| format!(" from {net}")).unwrap_or_default();
+    let to = key.to.map(|net| format!(" to {net}")).unwrap_or_default();
+    format!("the rule{from}{to} for table {}", key.table)
 }
 
 /// Returns whether the kernel refused a route because its gateway is unreachable.
@@ -167,6 +228,13 @@ fn explain_add_error(wanted: &IpRoute, error: &io::Error) -> String {
 
 /// The minimum time between two log lines about routes that other programs delete.
 const ROUTE_LOSS_WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A route that the address `part` needs, with the link of that address.
+struct PendingRoute {
+    part: usize,
+    route: IpRoute,
+    ifindex: u32,
+}
 
 impl AddressState {
     /// Returns the items that are here and lack a route that they need, after another program
@@ -196,41 +264,46 @@ impl AddressState {
         is_rule: impl Fn(&RuleMessage) -> bool,
     ) -> BTreeSet<usize> {
         let mut items = BTreeSet::new();
-        let mut own: Option<Option<Vec<RuleKey>>> = None;
+        let mut own_rules = OwnRules::Unread;
         for item in 0..self.items.len() {
             if !self.items[item].present {
                 continue;
             }
+
             for part in self.items[item].addresses.clone() {
                 let Some(index) = self.link_at(part).map(|link| link.index) else { continue };
                 let mark = self.mark;
                 let known = &self.addresses[part];
-                let routes =
-                    known.all_routes().filter(|wanted| is_route(&route_message(wanted, index, mark)));
-                let rules =
-                    known.rules.iter().map(|wanted| rule_message(wanted, known.net, mark)).filter(&is_rule);
-                let routes: Vec<_> = routes.cloned().collect();
-                let rules: Vec<_> = rules.collect();
+                let routes: Vec<_> = known
+                    .all_routes()
+                    .filter(|wanted| is_route(&route_message(wanted, index, mark)))
+                    .cloned()
+                    .collect();
+                let rules: Vec<_> = known
+                    .rules
+                    .iter()
+                    .map(|wanted| rule_message(wanted, known.net, mark))
+                    .filter(&is_rule)
+                    .collect();
+
                 for wanted in routes {
                     let what = describe_route(&route_message(&wanted, index, mark));
-                    let there = self.add_route_of(part, &wanted, index).is_err_and(|error| {
-                        // The repair of the item reports other failures.
-                        Errno::from_io_error(&error) == Some(Errno::EXIST)
-                    });
-                    if !there {
+                    // The repair of the item reports other failures.
+                    let added = self.add_route_of(part, &wanted, index);
+                    let existed =
+                        added.is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::EXIST));
+                    if !existed {
                         self.record_lost_route(item, &what, &mut items);
                     }
                 }
+
                 for message in rules {
-                    let netlink = &mut self.netlink;
-                    let own = own.get_or_insert_with(|| own_rules(netlink, mark).ok());
-                    // If the kernel cannot list the rules, nothing is changed.
-                    if own.as_ref().is_none_or(|own| own.contains(&rule_key(&message))) {
+                    if !own_rules.lacks(&message, &mut self.netlink, mark) {
                         continue;
                     }
                     let what = describe_rule(&message);
                     // If this fails, the repair of the item reports the reason.
-                    drop(self.netlink.add_rule(message));
+                    let _ = self.netlink.add_rule(message);
                     self.record_lost_route(item, &what, &mut items);
                 }
             }
@@ -240,9 +313,10 @@ impl AddressState {
 
     fn record_lost_route(&mut self, item: usize, what: &str, items: &mut BTreeSet<usize>) {
         items.insert(item);
+
         let now = clock::now();
-        let is_due = |warned_at| now.since(warned_at) >= ROUTE_LOSS_WARNING_INTERVAL;
-        if self.route_loss_warned_at.is_none_or(is_due) {
+        let is_due = self.route_loss_warned_at.is_none_or(|at| now.since(at) >= ROUTE_LOSS_WARNING_INTERVAL);
+        if is_due {
             self.route_loss_warned_at = Some(now);
             tracing::warn!(item = self.items[item].name, "another program deleted {what}: restoring it");
         }
@@ -268,15 +342,19 @@ impl AddressState {
     /// or the host has no network there in which it could be.
     fn is_gateway_on_link(&mut self, part: usize, via: Option<IpAddr>, index: u32) -> bool {
         let Some(via) = via else { return false };
-        let has_network = |b: &InterfaceAddress| {
-            b.ifindex == index
-                && b.owner == AddressOwner::Host
-                && b.net.addr().is_ipv4() == via.is_ipv4()
-                && has_subnet(b.net)
-                && !is_link_local(b.net.addr())
-        };
-        self.addresses[part].net.contains(&via)
-            || self.load_addresses().is_ok_and(|actual| !actual.iter().any(has_network))
+        if self.addresses[part].net.contains(&via) {
+            return true;
+        }
+
+        let Ok(actual) = self.load_addresses() else { return false };
+        let host_has_network = actual.iter().any(|entry| {
+            entry.ifindex == index
+                && entry.owner == AddressOwner::Host
+                && entry.net.addr().is_ipv4() == via.is_ipv4()
+                && has_subnet(entry.net)
+                && !is_link_local(entry.net.addr())
+        });
+        !host_has_network
     }
 
     /// Adds the routes and rules of an item that is here. Its existing ones are replaced.
@@ -286,45 +364,60 @@ impl AddressState {
         for part in parts.clone() {
             self.addresses[part].has_prefix_route = false;
             let Some(index) = self.link_at(part).map(|link| link.index) else { continue };
-            routes.extend(self.addresses[part].routes.iter().map(|wanted| (part, wanted.clone(), index)));
+            for route in &self.addresses[part].routes {
+                routes.push(PendingRoute { part, route: route.clone(), ifindex: index });
+            }
         }
-        for (_, wanted, index) in &routes {
-            let deleted =
-                self.netlink.delete_route(route_message(wanted, search_link(wanted.via, *index), self.mark));
-            deleted.map_err(|error| explain_add_error(wanted, &error))?;
+
+        for PendingRoute { route, ifindex, .. } in &routes {
+            let message = route_message(route, search_link(route.via, *ifindex), self.mark);
+            self.netlink.delete_route(message).map_err(|error| explain_add_error(route, &error))?;
         }
+
         // A gateway may be reachable only through a prefix route.
         self.sync_prefix_routes(parts.clone());
+        self.add_pending_routes(routes)?;
+
+        for part in parts {
+            self.replace_rules(part)?;
+        }
+        Ok(())
+    }
+
+    /// Adds routes, in as many rounds as they need: one route may make the gateway of another
+    /// reachable.
+    fn add_pending_routes(&mut self, mut routes: Vec<PendingRoute>) -> Result<(), String> {
         while !routes.is_empty() {
             let before = routes.len();
             let mut unreachable = None;
-            for (part, wanted, index) in std::mem::take(&mut routes) {
-                match self.add_route_of(part, &wanted, index) {
+            for pending in std::mem::take(&mut routes) {
+                match self.add_route_of(pending.part, &pending.route, pending.ifindex) {
                     Ok(()) => {}
-                    // Another route of the item may make the gateway reachable.
                     Err(error) if is_unreachable(&error) => {
-                        unreachable.get_or_insert(explain_add_error(&wanted, &error));
-                        routes.push((part, wanted, index));
+                        unreachable.get_or_insert(explain_add_error(&pending.route, &error));
+                        routes.push(pending);
                     }
-                    Err(error) => return Err(explain_add_error(&wanted, &error)),
+                    Err(error) => return Err(explain_add_error(&pending.route, &error)),
                 }
             }
+
             if routes.len() == before
                 && let Some(error) = unreachable
             {
                 return Err(error);
             }
         }
-        for part in parts {
-            let net = self.addresses[part].net;
-            for wanted in &self.addresses[part].rules {
-                let message = rule_message(wanted, net, self.mark);
-                let added = self.netlink.delete_rule(message.clone());
-                added.and_then(|()| self.netlink.add_rule(message)).map_err(|error| {
-                    let (address, table) = (net.addr(), wanted.table);
-                    format!("cannot add the routing rule for {address} to table {table}: {error}")
-                })?;
-            }
+        Ok(())
+    }
+
+    fn replace_rules(&mut self, part: usize) -> Result<(), String> {
+        let net = self.addresses[part].net;
+        for rule in &self.addresses[part].rules {
+            let message = rule_message(rule, net, self.mark);
+            let deleted = self.netlink.delete_rule(message.clone());
+            deleted.and_then(|()| self.netlink.add_rule(message)).map_err(|error| {
+                format!("cannot add the routing rule for {} to table {}: {error}", net.addr(), rule.table)
+            })?;
         }
         Ok(())
     }
@@ -340,10 +433,14 @@ impl AddressState {
                     tracing::warn!(%error, "cannot delete a routing rule for {}", part.net.addr());
                 }
             }
+
             for route in part.all_routes() {
-                // A route over another link outlasts the link of the address.
-                let Some(index) = index.or(route.via.map(|_| ANY_LINK)) else { continue };
-                let index = search_link(route.via, index);
+                let index = match index {
+                    Some(index) => search_link(route.via, index),
+                    // A route over another link outlasts the link of the address.
+                    None if route.via.is_some() => ANY_LINK,
+                    None => continue,
+                };
                 if let Err(error) = self.netlink.delete_route(route_message(route, index, self.mark)) {
                     tracing::warn!(%error, "cannot delete a route for {}", part.net.addr());
                 }
@@ -361,19 +458,22 @@ impl AddressState {
             for part in &self.addresses[managed.addresses.clone()] {
                 let Some(index) = self.link_of(part).map(|link| link.index) else { continue };
                 let wanted = part.routes.iter().chain(&part.prefix_route);
-                routes.extend(wanted.filter_map(|r| route_key(&route_message(r, index, self.mark))));
-                rules.extend(part.rules.iter().map(|r| rule_key(&rule_message(r, part.net, self.mark))));
+                routes.extend(wanted.filter_map(|route| route_key(&route_message(route, index, self.mark))));
+                rules
+                    .extend(part.rules.iter().map(|rule| rule_key(&rule_message(rule, part.net, self.mark))));
             }
         }
+
         let mut removed = 0;
         for message in self.netlink.routes()? {
-            let ours = u8::from(message.header.protocol) == self.mark;
-            let ours = ours && !hidden_address::is_drain_route(&message, self.mark);
+            let ours = u8::from(message.header.protocol) == self.mark
+                && !hidden_address::is_drain_route(&message, self.mark);
             if ours && route_key(&message).is_none_or(|key| !routes.contains(&key)) {
                 self.netlink.delete_route(message)?;
                 removed += 1;
             }
         }
+
         for message in self.netlink.rules()? {
             let ours = is_marked(&message, &(self.mark..=self.mark))
                 && !hidden_address::is_drain_rule(&message, self.mark);
@@ -382,6 +482,7 @@ impl AddressState {
                 removed += 1;
             }
         }
+
         if removed > 0 {
             tracing::info!("removed {removed} routes and rules left by a previous run");
         }

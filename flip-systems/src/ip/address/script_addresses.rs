@@ -34,11 +34,13 @@ impl ScriptAddresses {
     pub(crate) fn open(siblings: usize) -> Result<Self, String> {
         let packet_socket = open_packet_socket().map_err(|error| error.to_string())?;
         let netlink = Netlink::open().map_err(|error| format!("cannot open a netlink socket: {error}"))?;
+
         let broadcast_only = NotifySettings { known: false, ..NotifySettings::default() };
         let announcer = AnnouncerState::new(broadcast_only.clone());
         let mark = address::mark(siblings);
         let mut state = AddressState::new(netlink, mark, AssignedItems::default(), announcer, Arc::default());
         state.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
+
         let manager = Arc::new(IpManager::new(state, Arc::default(), packet_socket, None));
         Ok(Self { manager, broadcast_only: Arc::new(broadcast_only) })
     }
@@ -75,15 +77,20 @@ impl ScriptAddresses {
         let mut state = self.manager.lock();
         // This manager receives no notifications, so links and addresses may have changed.
         state.reload()?;
+
         let interface = Interface::of(interface);
-        let same = |part: &ItemAddress| part.net.addr() == net.addr() && part.interface == interface;
+        let known = state
+            .addresses
+            .iter()
+            .position(|part| part.net.addr() == net.addr() && part.interface == interface);
         // Each item here has one address, so items and addresses have the same positions.
-        if let Some(at) = state.addresses.iter().position(same) {
+        if let Some(at) = known {
             if state.addresses[at].installed.is_none() {
                 state.addresses[at].net = net;
             }
             return Ok(at);
         }
+
         if state.items.len() >= MAX_SCRIPT_ADDRESSES {
             return Err(format!("scripts have reached the limit of {MAX_SCRIPT_ADDRESSES} addresses"));
         }

@@ -12,8 +12,8 @@
 //! One task does all of this, under the lock that hooks hold too, so that no frame can follow a
 //! `down`.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
-//! in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
+//! addresses in `AddressState::addresses`.
 //!
 //! An address is also announced after a repair, when its link gets a carrier or a new MAC address,
 //! when a server or the quorum returns, when the former holder has released it, and when another
@@ -33,12 +33,12 @@ use super::duplicate_mac::DuplicateMacProbe;
 use super::frames;
 use super::lan::LanWatches;
 use super::neighbour_cache::{self, ReportedNeighbours, is_unicast_host};
-use super::pace::{AnnounceKind, Pacer, PacerAction};
+use super::pace::{AnnounceKind, Pacer, PacerAction, UnicastTarget};
 use super::probe::AddressProber;
 use super::takeover_check::{TakeoverChecks, decode_response};
-use crate::ip::{AddressState, BackgroundTask, IpManager};
+use crate::ip::{AddressState, BackgroundTask, IpManager, ItemAddress};
 use crate::linux::host::read_sysctl;
-use crate::linux::interfaces::{KernelLink, address_of, has_subnet};
+use crate::linux::interfaces::{KernelLink, Mac, address_of, has_subnet};
 use crate::linux::netlink::NeighbourEntry;
 use crate::linux::{clock, sys};
 use crate::system::bus::{Bus, topic};
@@ -121,7 +121,8 @@ impl AnnouncerState {
     /// Skips the announcements that became due while this process was stopped. Those that start
     /// after this call are not affected.
     pub(crate) fn skip_if_stalled(&mut self, now: Time) {
-        if self.next_turn.take().is_some_and(|planned| now.since(planned) > MAX_TURN_DELAY) {
+        let Some(planned) = self.next_turn.take() else { return };
+        if now.since(planned) > MAX_TURN_DELAY {
             self.pacer.skip_overdue(now);
         }
     }
@@ -160,18 +161,21 @@ impl IpManager {
     pub(crate) fn start_announcing(self: &Arc<Self>, state: &mut AddressState, item: usize) {
         self.start_announcer();
         state.stop_announcing(item);
+
         let parts = state.items[item].addresses.clone();
         // A process that was stopped may first notice here that the lifetime of an address has
         // ended.
-        if state.addresses[parts.clone()].iter().any(crate::ip::ItemAddress::is_expired) {
+        if state.addresses[parts.clone()].iter().any(ItemAddress::is_expired) {
             return;
         }
+
         let now = clock::now();
         for part in parts {
             if state.link_at(part).is_some_and(KernelLink::has_arp) {
                 state.announcer.pacer.start(part, state.items[item].announce.clone(), now);
             }
         }
+
         state.announcer.lan_watches.expedite(now);
         self.send_due_announcements(state, now);
         self.wake_announcer(state, now);
@@ -187,6 +191,7 @@ impl IpManager {
     /// none.
     pub(crate) fn send_due_announcements(&self, state: &mut AddressState, now: Time) -> Option<Time> {
         state.announcer.skip_if_stalled(now);
+
         let mut routers = BTreeMap::new();
         for _ in 0..MAX_ANNOUNCEMENTS_PER_TURN {
             let now = clock::now();
@@ -199,11 +204,13 @@ impl IpManager {
                 state.announcer.stop(part);
                 continue;
             }
+
             let sent = self.send_announcement(state, part, kind, &mut routers);
             state.announcer.pacer.record_sent(part, kind, sent, now);
             if state.addresses[part].net.addr().is_ipv4() {
                 state.announcer.pacer.record_arp_sent(sent, now);
             }
+
             if matches!(kind, AnnounceKind::Broadcast(_)) && state.addresses[part].macvlan.is_some() {
                 state.announcer.pending_mac_checks.insert(part);
             }
@@ -228,16 +235,19 @@ impl IpManager {
     /// works in one direction, a former holder attracts clients whose requests never reach it.
     pub(crate) fn reclaim(self: &Arc<Self>, state: &mut AddressState, part: usize) {
         let now = clock::now();
-        let last = state.announcer.reclaimed_at.get(&part);
-        if !state.announcer.is_announcing(part) || last.is_some_and(|at| now.since(*at) < RECLAIM_INTERVAL) {
+        let is_too_soon =
+            state.announcer.reclaimed_at.get(&part).is_some_and(|at| now.since(*at) < RECLAIM_INTERVAL);
+        if !state.announcer.is_announcing(part) || is_too_soon {
             return;
         }
         state.announcer.reclaimed_at.insert(part, now);
+
         let manager = Arc::downgrade(self);
         tokio::spawn(async move {
             tokio::time::sleep(RECLAIM_DELAY).await;
             let Some(manager) = manager.upgrade() else { return };
             let mut state = manager.lock();
+
             // The address may have left meanwhile, or this process may have been stopped.
             let is_current = state.announcer.reclaimed_at.get(&part) == Some(&now)
                 && clock::now().since(now) <= RECLAIM_DELAY + MAX_TURN_DELAY;
@@ -255,7 +265,8 @@ impl IpManager {
         }
     }
 
-    /// Sends the frames of one announcement, and returns their number.
+    /// Sends the frames of one announcement, and returns their number. `routers` caches for each
+    /// link whether this host forwards IPv6 there.
     fn send_announcement(
         &self,
         state: &AddressState,
@@ -270,6 +281,7 @@ impl IpManager {
         let address = part.net.addr();
         let router =
             address.is_ipv6() && *routers.entry(link.index).or_insert_with(|| forwards_ipv6(&link.name));
+
         let frames = match kind {
             AnnounceKind::Broadcast(round) => {
                 let mut frames = frames::announcement(address, mac, router);
@@ -286,6 +298,7 @@ impl IpManager {
                 None => frames::resolve_request(target.ip, address, mac).into_iter().collect(),
             },
         };
+
         for frame in &frames {
             if let Err(error) = sys::send_frame(&self.packet_socket, link.index, frame) {
                 tracing::warn!(%address, interface = link.name, %error, "cannot send announcement");
@@ -300,33 +313,43 @@ impl IpManager {
         let state = &mut *state;
         let now = clock::now();
         let mut next = now + MAX_TURN_INTERVAL;
-        let mut wake_by = |at: Option<Time>| next = at.map_or(next, |at| next.min(at));
-        wake_by(self.send_due_announcements(state, now));
+        next = earlier(next, self.send_due_announcements(state, now));
+
         // One address per turn, so that broadcasts are not delayed.
         if let Some(part) = state.announcer.pending_unicast.pop_first() {
             let targets = state.unicast_targets(part, now);
             state.announcer.pacer.set_unicast_targets(part, targets);
-            wake_by(Some(now));
+            next = next.min(now);
         }
+
         while let Some(part) = state.announcer.pending_mac_checks.pop_first() {
             self.probe_duplicate_mac(state, part);
         }
-        wake_by(self.send_scheduled_probes(state, now));
+        next = earlier(next, self.send_scheduled_probes(state, now));
+
         if let Some(bus) = &self.bus {
-            self.report_neighbours(state, bus, now);
-            self.send_takeover_check_requests(state, bus, now);
-            wake_by(Some(self.watch_lans(state, bus, now)));
-            let work = state.announcer.prober.poll(now);
-            self.send_requests(state, &work.requests, now);
-            self.send_resolve_responses(bus, work.results);
-            if !state.announcer.settings.arp_cache.is_zero() {
-                wake_by(Some(state.announcer.next_neighbour_report));
-            }
-            wake_by(state.announcer.takeover_checks.next_deadline());
-            wake_by(state.announcer.prober.next_deadline());
+            next = next.min(self.run_exchanges(state, bus, now));
         }
+
         state.announcer.next_turn = Some(next);
         next
+    }
+
+    /// Does the part of a turn that involves other servers, and returns when there is more.
+    fn run_exchanges(self: &Arc<Self>, state: &mut AddressState, bus: &Bus, now: Time) -> Time {
+        self.report_neighbours(state, bus, now);
+        self.send_takeover_check_requests(state, bus, now);
+        let mut next = self.watch_lans(state, bus, now);
+
+        let work = state.announcer.prober.poll(now);
+        self.send_requests(state, &work.requests, now);
+        self.send_resolve_responses(bus, work.results);
+
+        if !state.announcer.settings.arp_cache.is_zero() {
+            next = next.min(state.announcer.next_neighbour_report);
+        }
+        next = earlier(next, state.announcer.takeover_checks.next_deadline());
+        earlier(next, state.announcer.prober.next_deadline())
     }
 
     /// Reports this server's neighbours to the others, when it is time.
@@ -338,22 +361,14 @@ impl IpManager {
                 state.announcer.next_neighbour_report.min(now + FIRST_NEIGHBOUR_REPORT_DELAY);
         }
         state.announcer.members = members;
+
         if interval.is_zero() || now < state.announcer.next_neighbour_report {
             return;
         }
         state.announcer.next_neighbour_report = now + interval;
-        let links: BTreeSet<u32> =
-            state.addresses.iter().filter_map(|part| Some(state.link_of(part)?.index)).collect();
-        let neighbours = state.cached_neighbours(now);
-        // Its own addresses come first: another server may know nobody on that network.
-        let own = state.connected_networks().to_vec();
-        let own = own.into_iter().filter(|(at, _)| links.contains(at)).filter_map(|(at, net)| {
-            let mac = state.links.get(&at)?.mac?;
-            (!state.conflicts.is_item_address(net.addr())).then_some((net.addr(), mac))
-        });
-        let neighbours =
-            neighbours.iter().filter(|one| links.contains(&one.ifindex)).map(|one| (one.ip, one.mac));
-        for message in neighbour_cache::encode(own.chain(neighbours).filter(|(ip, _)| !is_link_local(*ip))) {
+
+        let neighbours = state.neighbours_to_report(now);
+        for message in neighbour_cache::encode(neighbours.into_iter()) {
             bus.send(None, topic::NEIGHBOURS, message);
         }
     }
@@ -362,6 +377,7 @@ impl IpManager {
     pub(crate) fn handle_announcer_message(self: &Arc<Self>, from: usize, message_topic: u8, message: &[u8]) {
         let mut state = self.lock();
         let now = clock::now();
+
         match message_topic {
             topic::NEIGHBOURS => {
                 let mut subnets: Vec<_> =
@@ -391,31 +407,64 @@ impl AddressState {
         self.items.partition_point(|managed| managed.addresses.end <= part)
     }
 
+    /// Returns this host's own addresses and its neighbours on the links of items, as many as fit
+    /// into a report.
+    fn neighbours_to_report(&mut self, now: Time) -> Vec<(IpAddr, Mac)> {
+        let links: BTreeSet<u32> =
+            self.addresses.iter().filter_map(|part| Some(self.link_of(part)?.index)).collect();
+        let cached = self.cached_neighbours(now);
+        let networks = self.connected_networks().to_vec();
+
+        let own = networks
+            .into_iter()
+            .filter(|(ifindex, net)| links.contains(ifindex) && !self.conflicts.is_item_address(net.addr()))
+            .filter_map(|(ifindex, net)| Some((net.addr(), self.links.get(&ifindex)?.mac?)));
+        let neighbours =
+            cached.iter().filter(|entry| links.contains(&entry.ifindex)).map(|entry| (entry.ip, entry.mac));
+
+        // Its own addresses come first: another server may know nobody on that network.
+        let all = own.chain(neighbours).filter(|(ip, _)| !is_link_local(*ip));
+        all.take(neighbour_cache::MAX_NEIGHBOURS_PER_REPORT).collect()
+    }
+
+    /// Returns the subnet of an address on a link: that of its prefix, or else the longest
+    /// connected network that contains it.
+    fn subnet_of(&mut self, address: IpNet, ifindex: u32) -> Option<IpNet> {
+        if has_subnet(address) {
+            return Some(address.trunc());
+        }
+
+        let networks = self.connected_networks().iter();
+        let containing = networks.filter(|(at, net)| *at == ifindex && net.contains(&address.addr()));
+        containing.map(|(_, net)| net.trunc()).max_by_key(IpNet::prefix_len)
+    }
+
     /// Returns the neighbours that get unicast announcements of an address.
-    fn unicast_targets(&mut self, part: usize, now: Time) -> Vec<super::pace::UnicastTarget> {
+    fn unicast_targets(&mut self, part: usize, now: Time) -> Vec<UnicastTarget> {
         let address = self.addresses[part].net;
         let Some(index) = self.link_at(part).map(|link| link.index) else { return Vec::new() };
         let notify = Arc::clone(&self.items[self.item_of(part)].notify);
         if !notify.known && notify.nets.is_empty() {
             return Vec::new();
         }
-        let subnet = if address.prefix_len() == address.max_prefix_len() {
-            let networks = self.connected_networks();
-            let all = networks.iter().filter(|(at, net)| *at == index && net.contains(&address.addr()));
-            all.map(|(_, net)| net.trunc()).max_by_key(IpNet::prefix_len)
-        } else {
-            Some(address.trunc())
-        };
-        let Some(subnet) = subnet else { return Vec::new() };
+        let Some(subnet) = self.subnet_of(address, index) else { return Vec::new() };
+
         let own: Vec<_> = self.connected_networks().iter().map(|(_, net)| net.addr()).collect();
         let neighbours = if notify.known { self.cached_neighbours(now) } else { Arc::default() };
         let none = ReportedNeighbours::default();
         let reported = if notify.known { &self.announcer.reported_neighbours } else { &none };
-        let seen = neighbours.iter().filter(|one| one.ifindex == index).map(|one| (one.ip, one.mac));
-        let is_mine = |ip: IpAddr| own.contains(&ip) || self.conflicts.is_item_address(ip);
-        let ip = address.addr();
-        let mut targets =
-            neighbour_cache::unicast_targets(ip, subnet, seen, reported, &notify.nets, is_mine, now);
+        let seen =
+            neighbours.iter().filter(|entry| entry.ifindex == index).map(|entry| (entry.ip, entry.mac));
+
+        let mut targets = neighbour_cache::unicast_targets(
+            address.addr(),
+            subnet,
+            seen,
+            reported,
+            &notify.nets,
+            |ip| own.contains(&ip) || self.conflicts.is_item_address(ip),
+            now,
+        );
         // Clients come before the other servers.
         targets.sort_by_key(|target| (target.mac.is_none(), self.peer_ips.contains(&target.ip)));
         targets
@@ -444,8 +493,9 @@ impl AddressState {
         {
             return Arc::clone(neighbours);
         }
+
         let neighbours: Arc<[_]> = match self.netlink.neighbours() {
-            Ok(all) => all.into_iter().filter(|one| is_unicast_host(one.ip, one.mac)).collect(),
+            Ok(all) => all.into_iter().filter(|entry| is_unicast_host(entry.ip, entry.mac)).collect(),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the neighbour cache");
                 Arc::default()
@@ -454,6 +504,10 @@ impl AddressState {
         self.announcer.neighbour_cache = Some((now, Arc::clone(&neighbours)));
         neighbours
     }
+}
+
+fn earlier(next: Time, other: Option<Time>) -> Time {
+    other.map_or(next, |other| next.min(other))
 }
 
 pub(crate) fn is_link_local(ip: IpAddr) -> bool {
@@ -466,7 +520,12 @@ pub(crate) fn is_link_local(ip: IpAddr) -> bool {
 /// Runs the announcer until the manager is dropped. May be aborted at any time.
 async fn run_announcer(manager: Weak<IpManager>, wakeup: Arc<Notify>) {
     loop {
-        let Some(next) = manager.upgrade().map(|manager| manager.run_announcer_turn()) else { return };
+        // The manager is not kept alive during the pause.
+        let next = match manager.upgrade() {
+            Some(manager) => manager.run_announcer_turn(),
+            None => return,
+        };
+
         let pause = next.since(clock::now());
         if pause.is_zero() {
             tokio::task::yield_now().await;

@@ -4,8 +4,8 @@
 //! Candidates come from the neighbour caches of all servers. These may be stale, so a duplicate
 //! counts only if it replies to a request.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
-//! in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
+//! addresses in `AddressState::addresses`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -40,15 +40,21 @@ impl IpManager {
         let Some(mac) = state.addresses[part].macvlan.as_ref().map(|own| own.mac) else { return };
         let previous =
             state.announcer.duplicate_macs.get(&part).copied().filter(|previous| previous.mac == mac);
-        if previous.is_some_and(|previous| now.since(previous.sent_at) < MIN_PROBE_INTERVAL) {
-            return;
+
+        let mut known_host = None;
+        if let Some(previous) = previous {
+            if now.since(previous.sent_at) < MIN_PROBE_INTERVAL {
+                return;
+            }
+            if previous.answered {
+                known_host = Some(previous.host);
+            } else {
+                state.announcer.duplicate_macs.remove(&part);
+                self.drift.report(state.items[state.item_of(part)].item_ref, SystemReport::SameMac(None));
+            }
         }
-        if previous.is_some_and(|previous| !previous.answered) {
-            state.announcer.duplicate_macs.remove(&part);
-            self.drift.report(state.items[state.item_of(part)].item_ref, SystemReport::SameMac(None));
-        }
-        let known = previous.filter(|previous| previous.answered).map(|previous| previous.host);
-        let Some(host) = known.or_else(|| state.neighbour_with_mac(mac, part, now)) else { return };
+
+        let Some(host) = known_host.or_else(|| state.neighbour_with_mac(mac, part, now)) else { return };
         let probe = DuplicateMacProbe { mac, host, sent_at: now, answered: false };
         state.announcer.duplicate_macs.insert(part, probe);
         self.resolve_on_lan(state, part, &[host].into());
@@ -63,6 +69,7 @@ impl IpManager {
                 confirmed.push(*part);
             }
         }
+
         // For an item that is about to be taken, the hook calls `duplicate_mac_error` instead.
         for part in confirmed.into_iter().filter(|part| state.addresses[*part].present) {
             let text = describe_mac_conflict(reply.mac.0, reply.ip);
@@ -85,10 +92,15 @@ impl AddressState {
     fn neighbour_with_mac(&mut self, mac: Mac, part: usize, now: Time) -> Option<IpAddr> {
         let neighbours = self.cached_neighbours(now);
         let reported = self.announcer.reported_neighbours.unexpired(now);
-        let all = neighbours.iter().map(|one| (one.ip, one.mac)).chain(reported);
-        let v4 = self.addresses[part].net.addr().is_ipv4();
-        let is_known = |ip: IpAddr| self.peer_ips.contains(&ip) || self.conflicts.is_item_address(ip);
-        let mut with_mac = all.filter(|(_, at)| *at == mac).map(|(ip, _)| ip);
-        with_mac.find(|&ip| ip.is_ipv4() == v4 && !is_link_local(ip) && !is_known(ip))
+        let all = neighbours.iter().map(|entry| (entry.ip, entry.mac)).chain(reported);
+        let mut with_mac = all.filter(|(_, found)| *found == mac).map(|(ip, _)| ip);
+
+        let is_ipv4 = self.addresses[part].net.addr().is_ipv4();
+        with_mac.find(|&ip| {
+            ip.is_ipv4() == is_ipv4
+                && !is_link_local(ip)
+                && !self.peer_ips.contains(&ip)
+                && !self.conflicts.is_item_address(ip)
+        })
     }
 }

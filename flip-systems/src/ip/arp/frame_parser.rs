@@ -61,16 +61,17 @@ fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
 /// Parses an ARP packet that has a sender address, or a neighbour advertisement that names a MAC
 /// address.
 pub(crate) fn parse_reply(frame: &[u8]) -> Option<NeighbourReply> {
-    let (ip, mac, to_ip) = match parse(frame)? {
+    let to_mac = Mac(*frame.first_chunk()?);
+    match parse(frame)? {
         NeighbourMessage::Arp { request, sender: (mac, ip), target } if !ip.is_unspecified() => {
-            (ip.into(), mac, (!request).then_some(target.into()))
+            let to_ip = if request { None } else { Some(target.into()) };
+            Some(NeighbourReply { ip: ip.into(), mac, to_mac, to_ip })
         }
         NeighbourMessage::Ndp { advertises: true, to, target, option, .. } => {
-            (target.into(), option?, Some(to.into()))
+            Some(NeighbourReply { ip: target.into(), mac: option?, to_mac, to_ip: Some(to.into()) })
         }
-        NeighbourMessage::Arp { .. } | NeighbourMessage::Ndp { .. } => return None,
-    };
-    Some(NeighbourReply { ip, mac, to_mac: Mac(*frame.first_chunk()?), to_ip })
+        NeighbourMessage::Arp { .. } | NeighbourMessage::Ndp { .. } => None,
+    }
 }
 
 /// Returns which host uses an address according to a frame; `None` if the frame does not show that.
@@ -87,10 +88,12 @@ pub(crate) fn parse_address_use(frame: &[u8]) -> Option<ObservedAddressUse> {
         }
         NeighbourMessage::Arp { .. } => return None,
         NeighbourMessage::Ndp { advertises, from, target, by, option, .. } => {
-            let (address, kind) = match (advertises, from.is_unspecified()) {
-                (true, _) => (target, AddressUse::Claim),
-                (false, true) => (target, AddressUse::Probe),
-                (false, false) => (from, AddressUse::Claim),
+            let (address, kind) = if advertises {
+                (target, AddressUse::Claim)
+            } else if from.is_unspecified() {
+                (target, AddressUse::Probe)
+            } else {
+                (from, AddressUse::Claim)
             };
             (address.into(), option.unwrap_or(by), kind)
         }
@@ -103,39 +106,51 @@ fn parse_arp(packet: &[u8]) -> Option<NeighbourMessage> {
     if packet[..7] != [0, 1, 8, 0, 6, 4, 0] || !matches!(packet[7], ARPOP_REQUEST | ARPOP_REPLY) {
         return None;
     }
-    let ip = |at: usize| packet.get(at..at + 4).and_then(|b| <[u8; 4]>::try_from(b).ok()).map(Ipv4Addr::from);
-    let mac = Mac(packet[8..14].try_into().ok()?);
+
     let request = packet[7] == ARPOP_REQUEST;
-    Some(NeighbourMessage::Arp { request, sender: (mac, ip(14)?), target: ip(24)? })
+    let mac = Mac(bytes_at(packet, 8)?);
+    let sender = Ipv4Addr::from(bytes_at::<4>(packet, 14)?);
+    let target = Ipv4Addr::from(bytes_at::<4>(packet, 24)?);
+    Some(NeighbourMessage::Arp { request, sender: (mac, sender), target })
 }
 
 /// Parses a neighbour discovery message. RFC 4861 §7.1 defines the invalid ones.
 fn parse_ndp(frame: &[u8]) -> Option<NeighbourMessage> {
-    let by = Mac(frame.get(6..12)?.try_into().ok()?);
+    let by = Mac(bytes_at(frame, 6)?);
     let packet = frame.get(14..)?;
-    let length = usize::from(u16::from_be_bytes([*packet.get(4)?, *packet.get(5)?]));
+    let length = usize::from(u16::from_be_bytes(bytes_at(packet, 4)?));
     let message = packet.get(40..40 + length)?;
-    let ip = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(Ipv6Addr::from);
-    let (from, to) = (ip(&packet[8..24])?, ip(&packet[24..40])?);
+    let from = Ipv6Addr::from(bytes_at::<16>(packet, 8)?);
+    let to = Ipv6Addr::from(bytes_at::<16>(packet, 24)?);
+
     let is_valid_header = packet[0] >> 4 == 6 && packet[6] == IPPROTO_ICMPV6 && packet[7] == ND_HOP_LIMIT;
     let is_valid_message = message.len() >= 24 && message.len() % 8 == 0 && message[1] == 0;
     if !is_valid_header || !is_valid_message || icmpv6_checksum(from, to, message) != [0; 2] {
         return None;
     }
-    let target = ip(&message[8..24])?;
-    let (advertises, option) = match message[0] {
+
+    let target = Ipv6Addr::from(bytes_at::<16>(message, 8)?);
+    if target.is_multicast() {
+        return None;
+    }
+    let (advertises, option_type) = match message[0] {
         ND_NEIGHBOR_ADVERT => (true, ND_OPT_TARGET_LINKADDR),
         ND_NEIGHBOR_SOLICIT => (false, ND_OPT_SOURCE_LINKADDR),
         _ => return None,
     };
-    let option = find_link_layer_option(&message[24..], option);
-    (!target.is_multicast()).then_some(NeighbourMessage::Ndp { advertises, from, to, target, by, option })
+    let option = find_link_layer_option(&message[24..], option_type);
+    Some(NeighbourMessage::Ndp { advertises, from, to, target, by, option })
+}
+
+fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..)?.first_chunk().copied()
 }
 
 /// Returns the MAC address in an option, if there is one.
 fn find_link_layer_option(mut options: &[u8], kind: u8) -> Option<Mac> {
-    while let [found, length, ..] = *options {
-        let length = usize::from(length) * 8;
+    while let [found, units, ..] = *options {
+        // The length is in units of eight bytes (RFC 4861 §4.6).
+        let length = usize::from(units) * 8;
         if length == 0 {
             return None;
         }

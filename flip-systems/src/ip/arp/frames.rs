@@ -171,6 +171,7 @@ impl NdpPacket {
             message.extend([option, 1]);
             message.extend(self.mac.0);
         }
+
         let sum = icmpv6_checksum(from, to, &message);
         message[2..4].copy_from_slice(&sum);
 

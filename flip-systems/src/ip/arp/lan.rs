@@ -2,8 +2,8 @@
 //! hosts on their networks when [`LanWatch`] decides so. Problems are reported together with the
 //! state of the links.
 //!
-//! A *LAN* here is one network on one link. A *witness* is another server that is asked to resolve the
-//! same hosts: if it gets replies and this server gets none, this server is cut off.
+//! A *LAN* here is one network on one link. A *witness* is another server that is asked to resolve
+//! the same hosts: if it gets replies and this server gets none, this server is cut off.
 //!
 //! Silence alone moves nothing, because all hosts of that network may be off.
 
@@ -34,8 +34,12 @@ const LAN_REQUEST_BIT: u32 = 1 << 31;
 /// The longest time until a new network is noticed.
 const NETWORK_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The index of a link, and a network on it.
-pub(crate) type LinkNetwork = (u32, IpNet);
+/// A network on a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LinkNetwork {
+    pub(crate) ifindex: u32,
+    pub(crate) net: IpNet,
+}
 
 /// One watch for each network with addresses of items.
 #[derive(Debug, Default)]
@@ -79,8 +83,8 @@ impl LanWatches {
 
     /// Restarts the watches on links that have regained their carrier.
     pub(crate) fn restart(&mut self, links: &[u32]) {
-        for ((ifindex, _), watch) in &mut self.watches {
-            if links.contains(ifindex) {
+        for (lan, watch) in &mut self.watches {
+            if links.contains(&lan.ifindex) {
                 watch.begin_anew();
             }
         }
@@ -97,27 +101,38 @@ impl LanWatches {
 
     /// Logs the networks that have fallen silent, and those that have recovered.
     fn log_silence_changes(&self, current: &BTreeMap<LinkNetwork, LanProblems>) {
-        let silent =
-            |all: &BTreeMap<LinkNetwork, LanProblems>, lan| all.get(lan).is_some_and(|lan| lan.silent);
-        for lan @ (_, net) in current.keys() {
-            match (silent(&self.problems, lan), silent(current, lan)) {
-                (false, true) => tracing::info!(
+        for (lan, problems) in current {
+            let net = lan.net;
+            let was_silent = self.problems.get(lan).is_some_and(|before| before.silent);
+            if problems.silent && !was_silent {
+                tracing::info!(
                     "none of the servers gets a response from any host on {net}; not failing over"
-                ),
-                (true, false) => tracing::info!("hosts on {net} are responding again"),
-                _ => {}
+                );
+            } else if was_silent && !problems.silent {
+                tracing::info!("hosts on {net} are responding again");
             }
         }
     }
 
     /// Returns the networks of the items that can be here.
     pub(crate) fn networks(&self) -> impl Iterator<Item = IpNet> {
-        self.watches.keys().map(|(_, net)| *net)
+        self.watches.keys().map(|lan| lan.net)
     }
 
     /// Returns whether any network of this address family is watched.
     pub(crate) fn awaits_replies(&self, v6: bool) -> bool {
-        self.watches.keys().any(|(_, net)| net.addr().is_ipv6() == v6)
+        self.watches.keys().any(|lan| lan.net.addr().is_ipv6() == v6)
+    }
+
+    /// Asks other servers to resolve these hosts.
+    fn ask_witnesses(&mut self, hosts: &[IpAddr], witnesses: &[usize], bus: &Bus) {
+        self.last_request_id = self.last_request_id.wrapping_add(1);
+        let messages = encode_request(self.last_request_id | LAN_REQUEST_BIT, hosts);
+        for member in witnesses.iter().take(MAX_WITNESSES) {
+            for message in &messages {
+                bus.send(Some(*member), topic::RESOLVE, message.clone());
+            }
+        }
     }
 }
 
@@ -127,29 +142,28 @@ impl IpManager {
         if now < state.announcer.lan_watches.due {
             return state.announcer.lan_watches.due;
         }
+
+        // The watches are taken out of the state, which they need to borrow while they work.
         let mut lans = std::mem::take(&mut state.announcer.lan_watches);
         let mut item_lans = state.item_lans();
         // Without a listener, every network would appear silent.
-        item_lans.retain(|(_, net), _| self.ensure_reply_listener(state, net.addr().is_ipv6()));
+        item_lans.retain(|lan, _| self.ensure_reply_listener(state, lan.net.addr().is_ipv6()));
         lans.watches.retain(|lan, _| item_lans.contains_key(lan));
         lans.due = now + NETWORK_SCAN_INTERVAL;
+
         for (lan, items) in item_lans {
             let own = state.source_address(lan);
             let watch = lans.watches.entry(lan).or_default();
             let work =
                 watch.work(LanAddresses { own, items: &items }, || state.candidate_hosts(lan, now), now);
             lans.due = lans.due.min(watch.due());
+
             let requests: Vec<_> =
-                work.questions.iter().filter_map(|probe| state.lan_request(lan.0, probe)).collect();
+                work.questions.iter().filter_map(|probe| state.lan_request(lan.ifindex, probe)).collect();
             self.send_requests(state, &requests, now);
+
             if !work.look_for.is_empty() {
-                lans.last_request_id = lans.last_request_id.wrapping_add(1);
-                let messages = encode_request(lans.last_request_id | LAN_REQUEST_BIT, &work.look_for);
-                for member in state.witnesses().into_iter().take(MAX_WITNESSES) {
-                    for message in &messages {
-                        bus.send(Some(member), topic::RESOLVE, message.clone());
-                    }
-                }
+                lans.ask_witnesses(&work.look_for, &state.witnesses(), bus);
             }
             for part in work.confirm.into_iter().flat_map(|item| state.conflicts.indexes_of(item)) {
                 if state.announcer.is_announcing(part) && !state.announcer.takeover_checks.is_pending(part) {
@@ -157,12 +171,14 @@ impl IpManager {
                 }
             }
         }
+
         let problems = lans.watches.iter().map(|(lan, watch)| (*lan, watch.problems())).collect();
         let changed = lans.problems != problems;
         lans.log_silence_changes(&problems);
         lans.problems = problems;
         let due = lans.due;
         state.announcer.lan_watches = lans;
+
         if changed {
             self.check_links(state);
         }
@@ -182,7 +198,8 @@ impl AddressState {
 
     /// Returns the networks of this host's links, each once.
     pub(crate) fn lan_networks(&mut self) -> BTreeSet<LinkNetwork> {
-        self.connected_networks().iter().map(|(ifindex, net)| (*ifindex, net.trunc())).collect()
+        let networks = self.connected_networks().iter();
+        networks.map(|(ifindex, net)| LinkNetwork { ifindex: *ifindex, net: net.trunc() }).collect()
     }
 
     /// Returns the networks of the items that can be here, each with the addresses that only this
@@ -199,6 +216,7 @@ impl AddressState {
                 }
             }
         }
+
         for items in lans.values_mut() {
             items.sort_unstable();
             items.dedup();
@@ -215,47 +233,56 @@ impl AddressState {
             Interface::Auto if part.macvlan.is_some() => None,
             Interface::Auto => part.installed.map(|installed| installed.ifindex),
         };
-        let on_link = networks.iter().filter(|(ifindex, _)| named.is_none_or(|named| named == *ifindex));
-        let containing = on_link.filter(|(_, net)| net.contains(&address));
-        let lan = match containing.max_by_key(|(_, net)| net.prefix_len()) {
+
+        let on_link = networks.iter().filter(|lan| named.is_none_or(|named| named == lan.ifindex));
+        let containing = on_link.filter(|lan| lan.net.contains(&address));
+        let lan = match containing.max_by_key(|lan| lan.net.prefix_len()) {
             Some(lan) => *lan,
-            None if has_subnet(part.net) => (named?, part.net.trunc()),
+            None if has_subnet(part.net) => LinkNetwork { ifindex: named?, net: part.net.trunc() },
             None => return None,
         };
-        let link = self.links.get(&lan.0)?;
+
+        let link = self.links.get(&lan.ifindex)?;
         (link.is_operational() && link.has_arp()).then_some(lan)
     }
 
     /// Returns this host's own address on a network, as the source of requests. IPv4 falls back to
     /// the unspecified address, which hosts answer too.
     pub(crate) fn source_address(&mut self, lan: LinkNetwork) -> Option<IpAddr> {
-        let v6 = lan.1.addr().is_ipv6();
-        let on_link = self.connected_networks().iter().filter(|(ifindex, _)| *ifindex == lan.0);
-        let there: Vec<_> = on_link.map(|(_, net)| net.addr()).collect();
-        let mut own =
-            there.into_iter().filter(|ip| ip.is_ipv6() == v6 && !self.conflicts.is_item_address(*ip));
-        let in_network = own.clone().find(|ip| lan.1.contains(ip));
-        in_network.or_else(|| {
-            if v6 { own.find(|ip| is_link_local(*ip)) } else { Some(Ipv4Addr::UNSPECIFIED.into()) }
-        })
+        let v6 = lan.net.addr().is_ipv6();
+        let on_link = self.connected_networks().iter().filter(|(ifindex, _)| *ifindex == lan.ifindex);
+        let mut own: Vec<_> = on_link.map(|(_, net)| net.addr()).collect();
+        own.retain(|ip| ip.is_ipv6() == v6 && !self.conflicts.is_item_address(*ip));
+
+        if let Some(ip) = own.iter().find(|ip| lan.net.contains(*ip)) {
+            return Some(*ip);
+        }
+        if v6 { own.into_iter().find(|ip| is_link_local(*ip)) } else { Some(Ipv4Addr::UNSPECIFIED.into()) }
     }
 
     /// Returns the hosts that may be on a network: those that this host has seen, then the other
     /// servers, then those that other servers have seen.
     fn candidate_hosts(&mut self, lan: LinkNetwork, now: Time) -> Vec<IpAddr> {
         let neighbours = self.cached_neighbours(now);
-        let is_there = |ifindex: u32| {
-            ifindex == lan.0 || self.links.get(&ifindex).is_some_and(|link| link.parent == Some(lan.0))
-        };
-        let seen = neighbours.iter().filter(|one| is_there(one.ifindex)).map(|one| one.ip);
+        let on_lan = neighbours.iter().filter(|entry| {
+            let parent = self.links.get(&entry.ifindex).and_then(|link| link.parent);
+            entry.ifindex == lan.ifindex || parent == Some(lan.ifindex)
+        });
+        let seen = on_lan.map(|entry| entry.ip);
         let reported = self.announcer.reported_neighbours.unexpired(now).map(|(ip, _)| ip);
-        let all = seen.chain(self.peer_ips.iter().copied()).chain(reported);
-        let is_own = |ip: IpAddr| self.host_addresses.iter().any(|net| net.addr() == ip);
+
+        let mut hosts = Vec::new();
+        let mut listed = BTreeSet::new();
+        for ip in seen.chain(self.peer_ips.iter().copied()).chain(reported) {
+            let is_other_host = is_host_of(&lan.net, ip)
+        && !self.host_addresses.iter().any(|own| own.addr() == ip)
         // Addresses of items move between servers.
-        let hosts =
-            all.filter(|&ip| is_host_of(&lan.1, ip) && !is_own(ip) && !self.conflicts.is_item_address(ip));
-        let mut known = BTreeSet::new();
-        hosts.filter(|ip| known.insert(*ip)).collect()
+        && !self.conflicts.is_item_address(ip);
+            if is_other_host && listed.insert(ip) {
+                hosts.push(ip);
+            }
+        }
+        hosts
     }
 
     /// Returns why clients cannot reach one of these addresses here, although their links work.
@@ -268,28 +295,34 @@ impl AddressState {
         if !all.any(|problems| problems.cut_off || problems.new || !problems.dropped.is_empty()) {
             return None;
         }
-        parts.iter().find_map(|part| {
-            let lan = self.lan_of(part, networks)?;
-            let LanProblems { cut_off, dropped, new, .. } = self.announcer.lan_watches.problems.get(&lan)?;
-            let link = &self.links.get(&lan.0)?.name;
-            Some(if *cut_off && networks.contains(&lan) {
-                format!("{link} has a carrier, but neighbours respond only to other servers: check its VLAN")
-            } else if *cut_off {
-                let net = lan.1;
-                format!(
-                    "hosts on {net} respond to other servers, but not to this one on {link}: check the \
-                     interface's VLAN, or see docs/routed.md"
-                )
-            } else if *new {
-                format!("{link} has a carrier, but no neighbour has responded yet")
-            } else if dropped.contains(&part.net.addr()) {
-                format!(
-                    "the network on {link} drops traffic for virtual addresses: allow them in the port \
-                     security settings of the switch"
-                )
-            } else {
-                return None;
-            })
-        })
+
+        parts.iter().find_map(|part| self.lan_problem_of(part, networks))
+    }
+
+    fn lan_problem_of(&self, part: &ItemAddress, networks: &BTreeSet<LinkNetwork>) -> Option<String> {
+        let lan = self.lan_of(part, networks)?;
+        let problems = self.announcer.lan_watches.problems.get(&lan)?;
+        let link = &self.links.get(&lan.ifindex)?.name;
+
+        if problems.cut_off && networks.contains(&lan) {
+            Some(format!(
+                "{link} has a carrier, but neighbours respond only to other servers: check its VLAN"
+            ))
+        } else if problems.cut_off {
+            let net = lan.net;
+            Some(format!(
+                "hosts on {net} respond to other servers, but not to this one on {link}: check the \
+             interface's VLAN, or see docs/routed.md"
+            ))
+        } else if problems.new {
+            Some(format!("{link} has a carrier, but no neighbour has responded yet"))
+        } else if problems.dropped.contains(&part.net.addr()) {
+            Some(format!(
+                "the network on {link} drops traffic for virtual addresses: allow them in the port \
+             security settings of the switch"
+            ))
+        } else {
+            None
+        }
     }
 }

@@ -42,7 +42,8 @@ impl FrameListener {
     /// # Errors
     /// Those of socket(2), setsockopt(2) and epoll_ctl(2).
     pub(crate) fn for_conflicts(addresses: impl Iterator<Item = IpAddr>) -> io::Result<Vec<Self>> {
-        let (mut v4, mut v6) = (Vec::new(), Vec::new());
+        let mut v4 = Vec::new();
+        let mut v6 = Vec::new();
         for address in addresses {
             match address {
                 IpAddr::V4(ip) => v4.push(u32::from(ip)),
@@ -51,6 +52,7 @@ impl FrameListener {
                 IpAddr::V6(ip) => v6.push(u32::try_from(u128::from(ip) & 0xffff_ffff).unwrap_or(0)),
             }
         }
+
         let mut listeners = Vec::new();
         if !v4.is_empty() {
             listeners.push(Self::bind(libc::ETH_P_ARP, &arp_filter(&v4))?);
@@ -91,18 +93,35 @@ impl FrameListener {
     pub(crate) fn for_path_probes(v6: bool) -> io::Result<Self> {
         const IPV4_SOURCE_OFFSET: u32 = 26;
         const IPV6_SOURCE_OFFSET: u32 = 22;
+
         let source = PROBE_SOURCE_V6.to_bits();
-        let [first, last] = [source >> 96, source & 0xffff_ffff].map(|word| word as u32);
+        let first_word = (source >> 96) as u32;
+        let last_word = source as u32;
+
         // Each failed comparison jumps to the last instruction, which drops the frame.
-        let mut filter = vec![load_packet_type(), jump_if_equal(PACKET_HOST, 0, if v6 { 5 } else { 3 })];
         if v6 {
-            filter.extend([load_word(IPV6_SOURCE_OFFSET), jump_if_equal(first, 0, 3)]);
-            filter.extend([load_word(IPV6_SOURCE_OFFSET + 12), jump_if_equal(last, 0, 1)]);
+            let filter = [
+                load_packet_type(),
+                jump_if_equal(PACKET_HOST, 0, 5),
+                load_word(IPV6_SOURCE_OFFSET),
+                jump_if_equal(first_word, 0, 3),
+                load_word(IPV6_SOURCE_OFFSET + 12),
+                jump_if_equal(last_word, 0, 1),
+                accept(),
+                reject(),
+            ];
+            Self::bind(libc::ETH_P_IPV6, &filter)
         } else {
-            filter.extend([load_word(IPV4_SOURCE_OFFSET), jump_if_equal(PROBE_SOURCE_V4.to_bits(), 0, 1)]);
+            let filter = [
+                load_packet_type(),
+                jump_if_equal(PACKET_HOST, 0, 3),
+                load_word(IPV4_SOURCE_OFFSET),
+                jump_if_equal(PROBE_SOURCE_V4.to_bits(), 0, 1),
+                accept(),
+                reject(),
+            ];
+            Self::bind(libc::ETH_P_IP, &filter)
         }
-        filter.extend([accept(), reject()]);
-        Self::bind(if v6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP }, &filter)
     }
 
     /// Waits for a frame. Returns the index of the interface on which it arrived, and its length in
@@ -178,11 +197,15 @@ fn accept_if_any_of(addresses: &[u32]) -> Vec<SockFilter> {
 fn arp_filter(addresses: &[u32]) -> Vec<SockFilter> {
     const SENDER_IP_OFFSET: u32 = 28;
     const TARGET_IP_OFFSET: u32 = 38;
+
     if addresses.len() > MAX_FILTER_ADDRESSES {
         return vec![accept()];
     }
+
     let mut filter = vec![load_word(SENDER_IP_OFFSET)];
     filter.extend(accept_if_any_of(addresses));
+
+    // A probe has the sender address 0.0.0.0, and is about its target.
     filter.extend([jump_if_equal(0, 1, 0), reject(), load_word(TARGET_IP_OFFSET)]);
     filter.extend(accept_if_any_of(addresses));
     filter.push(reject());
@@ -221,6 +244,7 @@ const ICMPV6_TYPE_OFFSET: u32 = 54;
 fn nd_filter(addresses: &[u32]) -> Vec<SockFilter> {
     const SOURCE_TAIL_OFFSET: u32 = 34;
     const TARGET_TAIL_OFFSET: u32 = 74;
+
     let mut filter = vec![
         load_byte(NEXT_HEADER_OFFSET),
         jump_if_equal(IPPROTO_ICMPV6.into(), 1, 0),
@@ -230,17 +254,27 @@ fn nd_filter(addresses: &[u32]) -> Vec<SockFilter> {
         jump_if_equal(ND_NEIGHBOR_SOLICIT.into(), 1, 0),
         reject(),
     ];
+    // A solicitation continues with the next instruction, an advertisement with the one after it.
     if addresses.len() > MAX_FILTER_ADDRESSES {
         filter.extend([accept(), accept()]);
         return filter;
     }
+
     // The number of instructions that compare the source address.
-    let sender = 1 + 2 * addresses.len() + 2;
+    let source_check_len = 1 + 2 * addresses.len() + 2;
     // Advertisements may come from any address of the host, so only their target counts.
     filter.push(instruction(libc::BPF_JMP | libc::BPF_JA, 0, 0, 1));
-    filter.push(instruction(libc::BPF_JMP | libc::BPF_JA, 0, 0, u32::try_from(sender).unwrap_or(0)));
+    filter.push(instruction(
+        libc::BPF_JMP | libc::BPF_JA,
+        0,
+        0,
+        u32::try_from(source_check_len).unwrap_or(0),
+    ));
+
     filter.push(load_word(SOURCE_TAIL_OFFSET));
     filter.extend(accept_if_any_of(addresses));
+
+    // A probe comes from the unspecified address, and is about its target.
     filter.extend([jump_if_equal(0, 1, 0), reject(), load_word(TARGET_TAIL_OFFSET)]);
     filter.extend(accept_if_any_of(addresses));
     filter.push(reject());

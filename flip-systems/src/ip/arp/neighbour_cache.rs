@@ -50,6 +50,7 @@ impl ReportedNeighbours {
             if !subnets.iter().any(|subnet| is_host_of(subnet, ip)) {
                 continue;
             }
+
             if self.by_ip.len() >= MAX_STORED_NEIGHBOURS && !self.by_ip.contains_key(&ip) {
                 self.by_ip.retain(|_, (_, until)| *until > now);
                 if self.by_ip.len() >= MAX_STORED_NEIGHBOURS {
@@ -83,12 +84,21 @@ pub(crate) fn unicast_targets(
     let is_eligible = |ip: IpAddr| ip != address && !is_mine(ip);
     let hosts = nets.iter().flat_map(|net| hosts_in_both(*net, subnet)).filter(|ip| is_eligible(*ip));
     let mut found: BTreeMap<_, _> = hosts.take(MAX_UNICAST_TARGETS).map(|host| (host, None)).collect();
-    let link_local =
-        |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()) && address.is_ipv6();
-    let reported = reported.unexpired(now).filter(|(ip, _)| is_host_of(&subnet, *ip));
-    let own = own.filter(|(ip, _)| is_host_of(&subnet, *ip) || link_local(*ip));
+
+    for (ip, mac) in reported.unexpired(now) {
+        if is_host_of(&subnet, ip) && is_eligible(ip) {
+            found.insert(ip, Some(mac));
+        }
+    }
     // An entry that this host has seen itself comes last, and so takes precedence.
-    found.extend(reported.chain(own).filter(|(ip, _)| is_eligible(*ip)).map(|(ip, mac)| (ip, Some(mac))));
+    for (ip, mac) in own {
+        let is_link_local_peer =
+            address.is_ipv6() && matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        if (is_host_of(&subnet, ip) || is_link_local_peer) && is_eligible(ip) {
+            found.insert(ip, Some(mac));
+        }
+    }
+
     let mut targets: Vec<_> = found.into_iter().map(|(ip, mac)| UnicastTarget { ip, mac }).collect();
     // Targets with a known MAC address come first, because their frames reach nobody else.
     targets.sort_by_key(|target| target.mac.is_none());
@@ -98,11 +108,18 @@ pub(crate) fn unicast_targets(
 
 /// Returns the hosts of a network that are also in a subnet.
 fn hosts_in_both(net: IpNet, subnet: IpNet) -> impl Iterator<Item = IpAddr> {
-    let smaller = if subnet.contains(&net) { Some(net) } else { net.contains(&subnet).then_some(subnet) };
+    let smaller = if subnet.contains(&net) {
+        Some(net)
+    } else if net.contains(&subnet) {
+        Some(subnet)
+    } else {
+        None
+    };
+
     // The config allows only small networks. Their first and last addresses are ordinary hosts if
     // the subnet is larger.
-    let each = smaller.into_iter().filter_map(|net| net.subnets(net.max_prefix_len()).ok()).flatten();
-    each.map(|one| one.addr()).filter(move |ip| is_host_of(&subnet, *ip))
+    let host_nets = smaller.into_iter().filter_map(|net| net.subnets(net.max_prefix_len()).ok()).flatten();
+    host_nets.map(|host| host.addr()).filter(move |ip| is_host_of(&subnet, *ip))
 }
 
 /// Returns whether a single host of this subnet can have the address.
@@ -129,13 +146,24 @@ pub(crate) fn encode(neighbours: impl Iterator<Item = (IpAddr, Mac)>) -> Vec<Vec
 /// Parses a report, up to the first part that is not understood.
 fn decode(message: &[u8]) -> Vec<(IpAddr, Mac)> {
     let Some((&FORMAT_VERSION, mut rest)) = message.split_first() else { return Vec::new() };
-    let entries = std::iter::from_fn(|| Some((decode_address(&mut rest)?, Mac(take(&mut rest)?))));
-    entries.filter(|(ip, mac)| is_unicast_host(*ip, *mac)).collect()
+
+    let mut entries = Vec::new();
+    while let Some(ip) = decode_address(&mut rest)
+        && let Some(mac) = take(&mut rest).map(Mac)
+    {
+        if is_unicast_host(ip, mac) {
+            entries.push((ip, mac));
+        }
+    }
+    entries
 }
 
 /// Returns whether these can be the addresses of a single host.
 pub(crate) fn is_unicast_host(ip: IpAddr, mac: Mac) -> bool {
-    !ip.is_multicast() && !ip.is_unspecified() && !ip.is_loopback() && mac.0 != [0; 6] && mac.0[0] & 1 == 0
+    let is_unicast_ip = !ip.is_multicast() && !ip.is_unspecified() && !ip.is_loopback();
+    // The lowest bit of the first byte marks a group address.
+    let is_unicast_mac = mac.0 != [0; 6] && mac.0[0] & 1 == 0;
+    is_unicast_ip && is_unicast_mac
 }
 
 #[cfg(test)]

@@ -16,8 +16,9 @@
 //! first announcement of an address is urgent, and those of a schedule from the config. Everything
 //! else is *deferrable*: it also waits for the [`ArpBudget`].
 //!
-//! Other switches drop the excess instead, and may hit the same address in every round. So with many
-//! addresses, each gets one *slow repeat*, which is sent only after a pause in all other frames.
+//! Other switches drop the excess instead, and may hit the same address in every round. So with
+//! many addresses, each gets one *slow repeat*, which is sent only after a pause in all other
+//! frames.
 //!
 //! IPv4 announcements alternate between a request and a reply, or send both if the config has an
 //! `announce`. At most half of `announce_rate` is sent at once. Deferrable frames wait until the
@@ -217,6 +218,35 @@ impl<K: Copy + Default + Ord> Pacer<K> {
     /// Returns the next action. The caller sends the announcement, if any, and reports it with
     /// [`Pacer::record_sent`].
     pub(crate) fn poll(&mut self, now: Time) -> PacerAction<K> {
+        self.queue_due(now);
+
+        if let Some(&(round, _, key)) = self.urgent.first() {
+            return match self.blocked_until(now) {
+                Some(until) => PacerAction::WaitUntil(until),
+                None => PacerAction::Send(key, AnnounceKind::Broadcast(round)),
+            };
+        }
+
+        let next_due = self.waiting.first().map(|(due, _)| *due);
+        let Some((key, kind)) = self.next_deferrable() else {
+            return next_due.map_or(PacerAction::Idle, PacerAction::WaitUntil);
+        };
+
+        // `None` is less than any time, so this is the latest of the limits that apply.
+        let mut blocked_until = self.blocked_until(now).max(self.defer_until(now));
+        let pause_end = self.last_sent_at + SLOW_REPEAT_DELAY;
+        if kind == AnnounceKind::SlowRepeat && pause_end > now {
+            blocked_until = blocked_until.max(Some(pause_end));
+        }
+
+        match blocked_until {
+            Some(until) => PacerAction::WaitUntil(next_due.map_or(until, |due| due.min(until))),
+            None => PacerAction::Send(key, kind),
+        }
+    }
+
+    /// Moves the announcements that have become due from `waiting` to their queue.
+    fn queue_due(&mut self, now: Time) {
         while let Some((due, key)) = self.waiting.first().copied()
             && due <= now
         {
@@ -227,43 +257,37 @@ impl<K: Copy + Default + Ord> Pacer<K> {
                 set.insert((round, due, key));
             }
         }
-        let next_broadcast = |set: &BTreeSet<(u32, Time, K)>| {
-            set.first().map(|(round, _, key)| (*key, AnnounceKind::Broadcast(*round)))
-        };
-        let next_unicast = |key: &K| {
-            let target = self.announcements.get(key)?.targets.front()?;
-            Some((*key, AnnounceKind::Unicast(*target)))
-        };
-        if let Some((key, kind)) = next_broadcast(&self.urgent) {
-            return self.blocked_until(now).map_or(PacerAction::Send(key, kind), PacerAction::WaitUntil);
+    }
+
+    /// Returns the first of the announcements that can wait: a broadcast, else a unicast, else a
+    /// slow repeat.
+    fn next_deferrable(&self) -> Option<(K, AnnounceKind)> {
+        if let Some(&(round, _, key)) = self.deferrable.first() {
+            return Some((key, AnnounceKind::Broadcast(round)));
         }
-        let next = self.waiting.first().map(|(due, _)| *due);
-        let deferrable =
-            next_broadcast(&self.deferrable).or_else(|| self.unicast_queue.front().and_then(next_unicast));
-        let slow_repeat = self.slow_repeats.first().map(|key| (*key, AnnounceKind::SlowRepeat));
-        let Some((key, kind)) = deferrable.or(slow_repeat) else {
-            return next.map_or(PacerAction::Idle, PacerAction::WaitUntil);
-        };
-        let pause_end = self.last_sent_at + SLOW_REPEAT_DELAY;
-        let pause_end = (kind == AnnounceKind::SlowRepeat && pause_end > now).then_some(pause_end);
-        match self.blocked_until(now).max(self.defer_until(now)).max(pause_end) {
-            Some(until) => PacerAction::WaitUntil(next.map_or(until, |next| next.min(until))),
-            None => PacerAction::Send(key, kind),
+        if let Some(key) = self.unicast_queue.front()
+            && let Some(progress) = self.announcements.get(key)
+            && let Some(target) = progress.targets.front()
+        {
+            return Some((*key, AnnounceKind::Unicast(*target)));
         }
+        self.slow_repeats.first().map(|key| (*key, AnnounceKind::SlowRepeat))
     }
 
     /// Notes that the announcement from [`Pacer::poll`] was sent, in this many frames.
     pub(crate) fn record_sent(&mut self, key: K, kind: AnnounceKind, frames: u32, now: Time) {
         self.refilled_at = self.refilled_at.max(now) + self.frame_cost() * frames;
         self.last_sent_at = now;
+
         let has_many = self.announcements.len() > MAX_ADDRESSES_FOR_FIXED_BUDGET;
         let Some(progress) = self.announcements.get_mut(&key) else { return };
         match kind {
             AnnounceKind::Broadcast(round) => {
-                if let Some((round, due)) = progress.next.take() {
-                    self.urgent.remove(&(round, due, key));
-                    self.deferrable.remove(&(round, due, key));
+                if let Some((queued_round, due)) = progress.next.take() {
+                    self.urgent.remove(&(queued_round, due, key));
+                    self.deferrable.remove(&(queued_round, due, key));
                 }
+
                 if round == 0 && !progress.targets.is_empty() {
                     self.unicast_queue.push_back(key);
                 }
@@ -271,6 +295,7 @@ impl<K: Copy + Default + Ord> Pacer<K> {
                 if has_many && round == progress.schedule.count && progress.is_deferrable(round) {
                     self.slow_repeats.insert(key);
                 }
+
                 let start = *progress.start.get_or_insert(now);
                 progress.next = progress.schedule.due(round + 1).map(|after| (round + 1, start + after));
                 if let Some((_, due)) = progress.next {
@@ -299,6 +324,7 @@ impl<K: Copy + Default + Ord> Pacer<K> {
         self.slow_repeats.clear();
         self.urgent.clear();
         self.deferrable.clear();
+
         for (key, progress) in &mut self.announcements {
             progress.targets.clear();
             let start = *progress.start.get_or_insert(now);

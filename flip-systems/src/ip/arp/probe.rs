@@ -113,7 +113,7 @@ pub(crate) struct ProberOutput {
     pub(crate) results: Vec<ProbeResult>,
 }
 
-/// Who asked, about which address, and the answer.
+/// The requester, the address that it asked about, and the answer.
 pub(crate) type ProbeResult = (ProbeRequester, IpAddr, ResolveResult);
 
 impl AddressProber {
@@ -141,6 +141,7 @@ impl AddressProber {
         if self.probes.len() >= MAX_PENDING_PROBES {
             return false;
         }
+
         let due = self.next_slot.max(now);
         self.next_slot = due + self.interval;
         self.probes.push(AddressProbe { request, requester, requests_sent: 0, due, responders: Vec::new() });
@@ -153,6 +154,7 @@ impl AddressProber {
             if probe.requests_sent == 0 || !probe.request.is_answered_by(ifindex, reply) {
                 continue;
             }
+
             if probe.responders.is_empty() {
                 probe.due = round_up_to_batch(now + EXTRA_REPLIES_WINDOW);
             }
@@ -175,6 +177,7 @@ impl AddressProber {
                 output.requests.push(probe.request);
                 return true;
             }
+
             let result = ResolveResult::Responders(std::mem::take(&mut probe.responders));
             output.results.push((probe.requester, probe.request.target, result));
             false

@@ -37,16 +37,17 @@ impl IpManager {
     ) {
         let v6 = state.addresses[part].net.addr().is_ipv6();
         let networks = state.lan_networks();
-        let Some(lan @ (ifindex, _)) = state.lan_of(&state.addresses[part], &networks) else { return };
+        let Some(lan) = state.lan_of(&state.addresses[part], &networks) else { return };
         let Some(own) = state.source_address(lan) else { return };
-        let Some(mac) = state.links.get(&ifindex).and_then(|link| link.mac) else { return };
+        let Some(mac) = state.links.get(&lan.ifindex).and_then(|link| link.mac) else { return };
         if targets.is_empty() || !self.ensure_reply_listener(state, v6) {
             return;
         }
+
         let requests = targets.iter().map(|&target| {
             // A request from an address for itself would be a gratuitous ARP.
             let source = if target == own { Ipv4Addr::UNSPECIFIED.into() } else { own };
-            NeighbourRequest::new(ifindex, mac, source, target)
+            NeighbourRequest::new(lan.ifindex, mac, source, target)
         });
         self.send_requests(state, &requests.collect::<Vec<_>>(), clock::now());
     }
@@ -55,32 +56,38 @@ impl IpManager {
     /// if its socket cannot be opened.
     pub(crate) fn ensure_reply_listener(self: &Arc<Self>, state: &mut AddressState, v6: bool) -> bool {
         let is_running = &mut state.announcer.has_reply_listener[usize::from(v6)];
-        if !*is_running {
-            match FrameListener::for_replies(v6) {
-                Ok(listener) => {
-                    tokio::spawn(listener.run_while(
-                        "ARP and NDP replies",
-                        Arc::downgrade(self),
-                        |manager, ifindex, frame| manager.handle_reply_frame(ifindex, frame),
-                        move |manager| manager.keep_reply_listener(v6),
-                    ));
-                    *is_running = true;
-                }
-                Err(error) => tracing::warn!(%error, "cannot listen for ARP and NDP replies"),
-            }
+        if *is_running {
+            return true;
         }
-        *is_running
+
+        let listener = match FrameListener::for_replies(v6) {
+            Ok(listener) => listener,
+            Err(error) => {
+                tracing::warn!(%error, "cannot listen for ARP and NDP replies");
+                return false;
+            }
+        };
+        tokio::spawn(listener.run_while(
+            "ARP and NDP replies",
+            Arc::downgrade(self),
+            |manager, ifindex, frame| manager.handle_reply_frame(ifindex, frame),
+            move |manager| manager.keep_reply_listener(v6),
+        ));
+        *is_running = true;
+        true
     }
 
     fn handle_reply_frame(&self, ifindex: u32, frame: &[u8]) {
         let Some(reply) = parse_reply(frame) else { return };
         let mac = reply.mac;
         self.on_former_holder_reply(mac);
+
         let mut state = self.lock();
         let now = clock::now();
         state.announcer.prober.handle_reply(ifindex, &reply, now);
         state.announcer.lan_watches.handle_reply(&reply, now);
         self.handle_duplicate_mac_reply(&mut state, &reply);
+
         if state.conflicts.member_macs.record_proxy_test_reply(mac, reply.ip, now) {
             let interface = state.link_name(ifindex);
             tracing::info!("{mac} on {interface} answers for every address (proxy ARP): not a conflict");

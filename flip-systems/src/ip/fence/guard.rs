@@ -27,6 +27,9 @@ use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 /// Only pages that are written to use memory.
 const REQUEST_BUFFER_LEN: usize = 2 * 1024 * 1024;
 
+/// The length of the header of a netlink message.
+const NLMSG_HDRLEN: usize = 16;
+
 /// The longest time between two checks of the deadline, in nanoseconds.
 const POLL_INTERVAL_NANOS: u64 = 50_000_000;
 
@@ -67,6 +70,7 @@ impl GuardProcess {
             return Err(io::Error::last_os_error());
         }
         let shared = shared.cast::<GuardMemory>();
+
         let protocol = NETLINK_ROUTE as libc::c_int;
         // SAFETY: takes no pointer.
         let socket = unsafe { libc::socket(libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_CLOEXEC, protocol) };
@@ -76,6 +80,8 @@ impl GuardProcess {
             // SAFETY: this is the child, and it owns the mapping and the socket.
             unsafe { run_guard(shared, socket, fence) };
         }
+
+        // The error of socket(2) or fork(2) is read before close(2) can overwrite it.
         let error = io::Error::last_os_error();
         if socket >= 0 {
             // SAFETY: opened above, and nobody else has it.
@@ -108,14 +114,16 @@ impl GuardProcess {
         let shared = unsafe { &*self.shared };
         let length = requests.len().min(REQUEST_BUFFER_LEN);
         shared.deadline.store(0, Ordering::SeqCst);
+
         // SAFETY: the guard reads this only after it has seen a deadline, and discards it if the
         // deadline has changed meanwhile.
         unsafe {
             let to = (&raw mut (*self.shared).requests).cast::<u8>();
             std::ptr::copy_nonoverlapping(requests.as_ptr(), to, length);
         }
+
         let all_fit = length == requests.len();
-        let is_disarmed = length == 0 || self.has_fence && !all_fit;
+        let is_disarmed = length == 0 || (self.has_fence && !all_fit);
         shared.length.store(if is_disarmed { 0 } else { length as u64 }, Ordering::SeqCst);
         shared.deadline.store(if is_disarmed { 0 } else { deadline.as_nanos() }, Ordering::SeqCst);
         all_fit
@@ -149,6 +157,7 @@ impl Drop for GuardProcess {
 /// Only for a process that was forked a moment ago.
 unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<u8>]) -> ! {
     const NETLINK_FD: libc::c_int = 3;
+
     // SAFETY: all arguments are numbers, or point to what lives here or in the shared memory.
     unsafe {
         let parent = libc::getppid();
@@ -161,18 +170,21 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
                 libc::close(fd);
             }
         }
+
         let nftables = match fence {
             [] => -1,
             _ => libc::socket(libc::AF_NETLINK, libc::SOCK_RAW, NETLINK_NETFILTER as libc::c_int),
         };
+
         loop {
-            let mut now: libc::timespec = std::mem::zeroed();
-            libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut now);
-            let now = now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64;
+            let mut clock: libc::timespec = std::mem::zeroed();
+            libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut clock);
+            let now = clock.tv_sec as u64 * 1_000_000_000 + clock.tv_nsec as u64;
             // Checked before the deadline is read: a dead parent cannot move it afterwards.
             let is_orphan = libc::getppid() != parent;
             let deadline = (*shared).deadline.load(Ordering::SeqCst);
             let is_due = deadline > 0 && deadline <= now;
+
             // With a fence, the guard acts only after the daemon has died, and only if the fence is
             // still that daemon's.
             let may_delete = is_due && (fence.is_empty() || is_orphan);
@@ -183,9 +195,11 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
                     send_all(NETLINK_FD, requests, length);
                 }
             }
+
             if is_orphan && (deadline == 0 || is_due) {
                 libc::_exit(0);
             }
+
             let left = if deadline > now { deadline - now } else { POLL_INTERVAL_NANOS };
             let pause = libc::timespec { tv_sec: 0, tv_nsec: left.min(POLL_INTERVAL_NANOS) as libc::c_long };
             libc::nanosleep(&raw const pause, null_mut());
@@ -195,13 +209,14 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
 
 /// Sends an nftables transaction, and returns whether the kernel has applied it.
 fn commit_transaction(socket: libc::c_int, transaction: &[u8]) -> bool {
-    const NLMSG_HDRLEN: usize = 16;
     let mut answer = [0_u8; 1024];
+
     // SAFETY: both buffers live here. The kernel answers within the first call.
     let got = unsafe {
         libc::send(socket, transaction.as_ptr().cast(), transaction.len(), 0);
         libc::recv(socket, answer.as_mut_ptr().cast(), answer.len(), libc::MSG_DONTWAIT)
     };
+
     // Errors come before the acknowledgement, which has the code zero.
     got >= NLMSG_HDRLEN as isize + 4 && answer[NLMSG_HDRLEN..NLMSG_HDRLEN + 4] == [0; 4]
 }
@@ -212,18 +227,21 @@ fn commit_transaction(socket: libc::c_int, transaction: &[u8]) -> bool {
 /// `requests` has `length` readable bytes.
 unsafe fn send_all(socket: libc::c_int, requests: *const u8, length: usize) {
     const MAX_DATAGRAM_LEN: usize = 32 * 1024;
+
     let mut at = 0;
     while at < length {
         let mut end = at;
         while end < length {
             // SAFETY: within the requests, each of which begins with its length.
-            let next = unsafe { requests.add(end).cast::<u32>().read_unaligned() } as usize;
-            let next = next.next_multiple_of(4);
-            if next < 16 || end + next > length || end + next - at > MAX_DATAGRAM_LEN {
+            let request_len = unsafe { requests.add(end).cast::<u32>().read_unaligned() } as usize;
+            let padded_len = request_len.next_multiple_of(4);
+            let is_valid = padded_len >= NLMSG_HDRLEN && end + padded_len <= length;
+            if !is_valid || end + padded_len - at > MAX_DATAGRAM_LEN {
                 break;
             }
-            end += next;
+            end += padded_len;
         }
+
         if end == at {
             return;
         }

@@ -82,21 +82,33 @@ fn table_name(mark: u8) -> String {
 /// not exist yet.
 pub(crate) type LinkAddress = (IpNet, u32);
 
+/// An item that this daemon holds under a lease.
+struct LeasedItem {
+    expiry: Time,
+    addresses: Vec<LinkAddress>,
+}
+
+/// The last refusal of the kernel to create the table.
+struct TableFailure {
+    /// The reason, for the operator.
+    why: String,
+    at: Time,
+}
+
 /// The addresses that this daemon holds under leases, and the table that protects them.
 #[derive(Default)]
 pub(crate) struct Fence {
     table: String,
     nftables: Option<Nftables>,
-    /// For each item, the expiry of its lease, and its addresses.
-    items: BTreeMap<usize, (Time, Vec<LinkAddress>)>,
+    items: BTreeMap<usize, LeasedItem>,
     /// The same items, ordered by the expiry of the lease.
     items_by_expiry: BTreeSet<(Time, usize)>,
     /// When the token expires; `None` if this run of the daemon has no table.
     token_expiry: Option<Time>,
     /// True if nftables has the `fib` expression, which matches local addresses.
     has_fib_expression: bool,
-    /// The reason for a missing table, with the time of the last attempt.
-    last_failure: Option<(String, Time)>,
+    /// Set while the table is missing because the kernel refuses it.
+    last_failure: Option<TableFailure>,
     is_watched: bool,
     /// Deletes the addresses at their expiry if there is no table. If this daemon dies, it deletes
     /// the addresses and the table.
@@ -125,13 +137,15 @@ impl Fence {
     /// Describes, for the operator, the mechanism that removes the addresses of a daemon that does
     /// not run; `None` if no lease is needed.
     pub(crate) fn describe(&self) -> Option<String> {
-        match &self.last_failure {
-            _ if self.items.is_empty() => None,
-            Some((why, _)) if self.guard.is_some() => Some(format!("a separate process (flip-guard): {why}")),
-            Some((why, _)) => {
-                Some(format!("address lifetimes only; expiry may be delayed on an idle host: {why}"))
-            }
-            None => Some("nftables".to_owned()),
+        if self.items.is_empty() {
+            return None;
+        }
+        let Some(TableFailure { why, .. }) = &self.last_failure else { return Some("nftables".to_owned()) };
+
+        if self.guard.is_some() {
+            Some(format!("a separate process (flip-guard): {why}"))
+        } else {
+            Some(format!("address lifetimes only; expiry may be delayed on an idle host: {why}"))
         }
     }
 
@@ -144,6 +158,7 @@ impl Fence {
             // This request loads the kernel module, without which there can be no table.
             self.check_support(mark);
         }
+
         if needed {
             // Fork now, rather than during a failover.
             self.update_guard();
@@ -153,13 +168,18 @@ impl Fence {
     /// Finds out whether the kernel supports the table, by deleting that of the previous run.
     pub(crate) fn check_support(&self, mark: u8) {
         if self.token_expiry.is_none() && self.last_failure.is_none() {
-            self.is_supported.store(delete_tables(std::iter::once(mark)).is_ok(), Ordering::Relaxed);
+            let is_supported = delete_tables(std::iter::once(mark)).is_ok();
+            self.is_supported.store(is_supported, Ordering::Relaxed);
         }
     }
 
     /// Returns true once, when there is a table that has to be watched.
     pub(crate) fn take_watch_request(&mut self) -> bool {
-        self.token_expiry.is_some() && !std::mem::replace(&mut self.is_watched, true)
+        if self.token_expiry.is_none() || self.is_watched {
+            return false;
+        }
+        self.is_watched = true;
+        true
     }
 
     /// Protects the addresses of these items until their lease expires. Must be called before an
@@ -168,19 +188,20 @@ impl Fence {
         let mut added = Vec::new();
         for (item, addresses) in items {
             match self.items.get_mut(&item) {
-                Some((before, known)) if *known == addresses => {
-                    self.items_by_expiry.remove(&(*before, item));
-                    *before = expiry;
+                Some(known) if known.addresses == addresses => {
+                    self.items_by_expiry.remove(&(known.expiry, item));
+                    known.expiry = expiry;
                 }
                 Some(_) | None => {
                     self.remove_item(item);
                     added.extend(addresses.iter().map(|(net, _)| net.addr()));
-                    self.items.insert(item, (expiry, addresses));
+                    self.items.insert(item, LeasedItem { expiry, addresses });
                     self.is_guard_stale = true;
                 }
             }
             self.items_by_expiry.insert((expiry, item));
         }
+
         self.sync_table(&added);
     }
 
@@ -190,17 +211,21 @@ impl Fence {
         for item in items {
             has_changed |= self.remove_item(*item);
         }
-        if has_changed && self.items.is_empty() {
-            self.update_guard();
-            if self.token_expiry.take().is_some()
-                && let Err(error) = self.commit(Self::delete_table)
-            {
-                tracing::debug!(%error, table = self.table, "cannot change the nftables table");
-            }
-        } else if has_changed {
+        if !has_changed {
+            return;
+        }
+
+        if !self.items.is_empty() {
             // An address that has moved to another server may stay in the table for a while,
             // because the rules only affect this host's own addresses.
             self.sync_table(&[]);
+            return;
+        }
+
+        self.update_guard();
+        let had_table = self.token_expiry.take().is_some();
+        if had_table && let Err(error) = self.commit(Self::delete_table) {
+            tracing::debug!(%error, table = self.table, "cannot change the nftables table");
         }
     }
 
@@ -209,48 +234,70 @@ impl Fence {
     }
 
     fn addresses(&self) -> impl Iterator<Item = &LinkAddress> {
-        self.items.values().flat_map(|(_, addresses)| addresses)
+        self.items.values().flat_map(|item| &item.addresses)
     }
 
     /// Starts the guard if necessary, and gives it the addresses and the earliest expiry of a
     /// lease.
     fn update_guard(&mut self) {
-        let has_fence = self.last_failure.is_none();
-        if self.guard.as_ref().is_none_or(|guard| guard.has_fence() != has_fence || !guard.is_running()) {
-            let fence = if has_fence { self.delete_transactions() } else { Vec::new() };
-            self.guard = GuardProcess::start(&fence)
-                .inspect_err(|error| tracing::warn!(%error, "cannot start the guard process"))
-                .ok();
-            self.is_guard_stale = true;
-        }
+        self.ensure_guard();
+
         let expiry =
             self.items_by_expiry.first().map_or(Time::ZERO, |(expiry, _)| *expiry - TOKEN_EXPIRY_MARGIN);
-        let requests = std::mem::take(&mut self.is_guard_stale).then(|| {
-            encode_deletions(self.addresses().map(|(net, index)| address::delete_request(*net, *index)))
-        });
-        let Some(guard) = &mut self.guard else { return };
-        let Some(requests) = requests else { return guard.set_deadline(expiry) };
-        if !guard.schedule(expiry, &requests) {
+        if !self.is_guard_stale {
+            if let Some(guard) = &mut self.guard {
+                guard.set_deadline(expiry);
+            }
+            return;
+        }
+
+        self.is_guard_stale = false;
+        let requests =
+            encode_deletions(self.addresses().map(|(net, index)| address::delete_request(*net, *index)));
+        if let Some(guard) = &mut self.guard
+            && !guard.schedule(expiry, &requests)
+        {
             let addresses = self.addresses().count();
             tracing::warn!(addresses, "too many addresses for the guard process");
         }
     }
 
-    /// Returns the transactions that delete the table of this run, and no other one.
-    fn delete_transactions(&self) -> Vec<Vec<u8>> {
-        let delete = |family| {
-            let mut transaction = NftTransaction::new();
-            transaction.delete_set(family, &self.table, &self.generation_set);
-            transaction.delete_table(family, &self.table);
-            transaction.finish()
+    /// Starts a guard, unless one is running that knows whether there is a table.
+    fn ensure_guard(&mut self) {
+        let has_fence = self.last_failure.is_none();
+        if self.guard.as_ref().is_some_and(|guard| guard.has_fence() == has_fence && guard.is_running()) {
+            return;
+        }
+
+        let fence = if has_fence { self.delete_transactions() } else { Vec::new() };
+        self.guard = match GuardProcess::start(&fence) {
+            Ok(guard) => Some(guard),
+            Err(error) => {
+                tracing::warn!(%error, "cannot start the guard process");
+                None
+            }
         };
-        FAMILIES.map(delete).to_vec()
+        self.is_guard_stale = true;
     }
 
+    /// Returns the transactions that delete the table of this run, and no other one.
+    fn delete_transactions(&self) -> Vec<Vec<u8>> {
+        let mut transactions = Vec::new();
+        for family in FAMILIES {
+            let mut transaction = NftTransaction::new();
+            // The table of another run lacks this set, so the transaction fails there.
+            transaction.delete_set(family, &self.table, &self.generation_set);
+            transaction.delete_table(family, &self.table);
+            transactions.push(transaction.finish());
+        }
+        transactions
+    }
+
+    /// Returns whether the item was protected.
     fn remove_item(&mut self, item: usize) -> bool {
-        let known = self.items.remove(&item);
-        self.is_guard_stale |= known.is_some();
-        known.is_some_and(|(expiry, _)| self.items_by_expiry.remove(&(expiry, item)))
+        let Some(known) = self.items.remove(&item) else { return false };
+        self.is_guard_stale = true;
+        self.items_by_expiry.remove(&(known.expiry, item))
     }
 
     /// Subscribes to the changes that other programs make.
@@ -259,6 +306,26 @@ impl Fence {
         // The table may have been deleted before this started to listen.
         self.restore();
         Ok(subscription)
+    }
+
+    /// Restores the table if another program has deleted from it. `None` stands for notifications
+    /// that were lost.
+    fn handle_notifications(&mut self, notifications: Option<&[u8]>) {
+        let is_damaged = match notifications {
+            Some(notifications) => self
+                .nftables
+                .as_ref()
+                .is_some_and(|own| own.sees_foreign_deletion(notifications, &self.table)),
+            None => self.token_expiry.is_some() && !self.table_exists(),
+        };
+
+        if is_damaged {
+            tracing::info!(
+                table = self.table,
+                "another program changed the nftables fencing rules: restoring them"
+            );
+            self.restore();
+        }
     }
 
     /// Restores the table after another program deleted a part of it.
@@ -272,19 +339,18 @@ impl Fence {
     fn sync_table(&mut self, added: &[IpAddr]) {
         let Some((expiry, _)) = self.items_by_expiry.first().copied() else { return };
         let now = clock::now();
-        if self.last_failure.as_ref().is_some_and(|(_, since)| now.since(*since) < TABLE_RETRY_INTERVAL) {
-            return self.update_guard();
-        }
-        let is_recent = |until| until <= expiry && expiry.since(until) < MIN_TOKEN_RENEWAL_INTERVAL;
-        if added.is_empty() && self.token_expiry.is_some_and(is_recent) {
+        if self.last_failure.as_ref().is_some_and(|failure| now.since(failure.at) < TABLE_RETRY_INTERVAL) {
+            self.update_guard();
             return;
         }
-        let has_token = self.token_expiry.is_some_and(|until| until > now + TOKEN_EXPIRY_MARGIN);
-        let renewed = self.token_expiry.is_some()
-            && (self.renew_token(added, expiry, has_token).is_ok()
-                || self.renew_token(added, expiry, !has_token).is_ok());
-        let result = if renewed { Ok(()) } else { self.create_table(expiry) };
-        match result {
+        let is_token_recent = self
+            .token_expiry
+            .is_some_and(|until| until <= expiry && expiry.since(until) < MIN_TOKEN_RENEWAL_INTERVAL);
+        if added.is_empty() && is_token_recent {
+            return;
+        }
+
+        match self.renew_or_create_table(added, expiry, now) {
             Ok(()) => {
                 if self.last_failure.take().is_some() {
                     tracing::info!("nftables fencing of leased addresses is now active");
@@ -295,11 +361,27 @@ impl Fence {
             Err(error) => self.record_failure(&error, now),
         }
         self.update_guard();
+
         // The process may have been stopped between reading the clock and the system call.
         if clock::now().since(now) > TOKEN_EXPIRY_MARGIN && self.token_expiry.is_some() {
-            drop(self.renew_token(&[], expiry, true));
+            let _ = self.renew_token(&[], expiry, true);
             self.token_expiry = Some(expiry);
         }
+    }
+
+    /// Renews the token in the existing table. If there is none, or that fails, builds a new one.
+    fn renew_or_create_table(&mut self, added: &[IpAddr], expiry: Time, now: Time) -> io::Result<()> {
+        if let Some(until) = self.token_expiry {
+            // Deleting a token that has expired fails the transaction. Only the kernel knows
+            // whether it has, so the other case is tried too.
+            let has_token = until > now + TOKEN_EXPIRY_MARGIN;
+            if self.renew_token(added, expiry, has_token).is_ok()
+                || self.renew_token(added, expiry, !has_token).is_ok()
+            {
+                return Ok(());
+            }
+        }
+        self.create_table(expiry)
     }
 
     fn record_failure(&mut self, error: &io::Error, now: Time) {
@@ -310,8 +392,9 @@ impl Fence {
                  addresses if this daemon is killed or stopped"
             );
         }
+
         self.token_expiry = None;
-        self.last_failure = Some((why, now));
+        self.last_failure = Some(TableFailure { why, at: now });
         self.is_supported.store(false, Ordering::Relaxed);
     }
 
@@ -319,6 +402,7 @@ impl Fence {
         if self.nftables.is_none() {
             self.nftables = Some(Nftables::open()?);
         }
+
         let mut transaction = NftTransaction::new();
         fill(self, &mut transaction);
         self.nftables.as_mut().map_or(Ok(()), |nftables| nftables.commit(transaction))
@@ -341,11 +425,14 @@ impl Fence {
     /// Builds the table. What the previous run left behind is removed in the same transaction.
     fn create_table(&mut self, expiry: Time) -> io::Result<()> {
         let mut result = self.commit(|fence, transaction| fence.define_table(transaction, expiry));
+
+        // A kernel without the `fib` expression gets rules that do not use it.
         let errno = result.as_ref().err().and_then(Errno::from_io_error);
         if self.has_fib_expression && matches!(errno, Some(Errno::NOENT | Errno::OPNOTSUPP)) {
             self.has_fib_expression = false;
             result = self.commit(|fence, transaction| fence.define_table(transaction, expiry));
         }
+
         result?;
         let held: BTreeSet<IpAddr> = self.addresses().map(|(net, _)| net.addr()).collect();
         self.add_addresses(&held.into_iter().collect::<Vec<_>>())
@@ -370,7 +457,30 @@ impl Fence {
     }
 
     fn define_table(&self, transaction: &mut NftTransaction, expiry: Time) {
-        use NftExpression::{Drop, FamilyNotIn, HasLocalDestination, IsFamily, NetworkIn, NetworkNotIn};
+        self.delete_table(transaction);
+        self.define_sets(transaction);
+        self.define_chains(transaction);
+        self.define_ip_rules(transaction);
+        self.define_arp_rules(transaction);
+
+        for (family, keys) in TOKEN_KEYS {
+            self.add_token(transaction, family, keys, expiry);
+        }
+    }
+
+    /// Creates both tables with their sets.
+    fn define_sets(&self, transaction: &mut NftTransaction) {
+        let token_types = [NftType::FAMILY, NftType::ARP_OPERATION];
+        for (family, token_type) in FAMILIES.into_iter().zip(token_types) {
+            transaction.add_table(family, &self.table);
+            transaction.add_set(self.id(family, HELD4_SET), NftType::IPV4);
+            transaction.add_expiring_set(self.id(family, TOKEN_SET), &[token_type]);
+            transaction.add_set(self.id(family, &self.generation_set), NftType::IPV4);
+        }
+        transaction.add_set(self.id(NftFamily::Inet, HELD6_SET), NftType::IPV6);
+    }
+
+    fn define_chains(&self, transaction: &mut NftTransaction) {
         // Before DNAT and after SNAT.
         const FIRST_PRIORITY: i32 = -300;
         const LAST_PRIORITY: i32 = 300;
@@ -378,55 +488,67 @@ impl Fence {
         const NF_INET_POST_ROUTING: u32 = 4;
         const NF_ARP_IN: u32 = 0;
         const NF_ARP_OUT: u32 = 1;
-        self.delete_table(transaction);
-        let hook = |number, priority| ChainHook { number, priority };
+
         let chains = [
-            (NftFamily::Inet, "in", hook(NF_INET_PRE_ROUTING, FIRST_PRIORITY)),
-            (NftFamily::Inet, "out", hook(NF_INET_POST_ROUTING, LAST_PRIORITY)),
-            (NftFamily::Arp, "in", hook(NF_ARP_IN, FIRST_PRIORITY)),
-            (NftFamily::Arp, "out", hook(NF_ARP_OUT, LAST_PRIORITY)),
+            (NftFamily::Inet, "in", ChainHook { number: NF_INET_PRE_ROUTING, priority: FIRST_PRIORITY }),
+            (NftFamily::Inet, "out", ChainHook { number: NF_INET_POST_ROUTING, priority: LAST_PRIORITY }),
+            (NftFamily::Arp, "in", ChainHook { number: NF_ARP_IN, priority: FIRST_PRIORITY }),
+            (NftFamily::Arp, "out", ChainHook { number: NF_ARP_OUT, priority: LAST_PRIORITY }),
         ];
-        let token_types = [NftType::FAMILY, NftType::ARP_OPERATION];
-        for (family, tokens) in FAMILIES.into_iter().zip(token_types) {
-            transaction.add_table(family, &self.table);
-            transaction.add_set(self.id(family, HELD4_SET), NftType::IPV4);
-            transaction.add_expiring_set(self.id(family, TOKEN_SET), &[tokens]);
-            transaction.add_set(self.id(family, &self.generation_set), NftType::IPV4);
-        }
-        transaction.add_set(self.id(NftFamily::Inet, HELD6_SET), NftType::IPV6);
         for (family, name, hook) in chains {
             transaction.add_chain(self.id(family, name), hook, None);
         }
-        // A router may forward packets for the next holder.
-        let own: &[NftExpression<'_>] = if self.has_fib_expression { &[HasLocalDestination] } else { &[] };
+    }
+
+    /// Adds the rules that drop packets to and from a held address while there is no token.
+    fn define_ip_rules(&self, transaction: &mut NftTransaction) {
+        use NftExpression::{Drop, FamilyNotIn, HasLocalDestination, IsFamily, NetworkIn};
+
+        // The numbers are the offset and the length of the destination or the source address.
+        let to4 = [IsFamily(NFPROTO_IPV4), NetworkIn(16, 4, HELD4_SET)];
+        let to6 = [IsFamily(NFPROTO_IPV6), NetworkIn(24, 16, HELD6_SET)];
+        let from4 = [IsFamily(NFPROTO_IPV4), NetworkIn(12, 4, HELD4_SET)];
+        let from6 = [IsFamily(NFPROTO_IPV6), NetworkIn(8, 16, HELD6_SET)];
         let drop_if_expired = [FamilyNotIn(TOKEN_SET), Drop];
-        let to4 = [&[IsFamily(NFPROTO_IPV4), NetworkIn(16, 4, HELD4_SET)], own, &drop_if_expired].concat();
-        let to6 = [&[IsFamily(NFPROTO_IPV6), NetworkIn(24, 16, HELD6_SET)], own, &drop_if_expired].concat();
-        let from4 = [&[IsFamily(NFPROTO_IPV4), NetworkIn(12, 4, HELD4_SET)], &drop_if_expired[..]].concat();
-        let from6 = [&[IsFamily(NFPROTO_IPV6), NetworkIn(8, 16, HELD6_SET)], &drop_if_expired[..]].concat();
-        for (chain, rule) in [("in", to4), ("in", to6), ("out", from4), ("out", from6)] {
-            transaction.add_rule(self.id(NftFamily::Inet, chain), &rule);
+
+        // A router may forward packets for the next holder.
+        let is_local: &[NftExpression<'_>] =
+            if self.has_fib_expression { &[HasLocalDestination] } else { &[] };
+        for to_held in [to4, to6] {
+            let rule = [&to_held[..], is_local, &drop_if_expired].concat();
+            transaction.add_rule(self.id(NftFamily::Inet, "in"), &rule);
         }
-        // The offsets of the target's and the sender's address, and of the operation, in ARP for
-        // IPv4 over Ethernet (RFC 826).
-        for (chain, offset) in [("in", 24), ("out", 14)] {
-            let rule = [NetworkIn(offset, 4, HELD4_SET), NetworkNotIn(6, 2, TOKEN_SET), Drop];
+        for from_held in [from4, from6] {
+            let rule = [from_held, drop_if_expired].concat();
+            transaction.add_rule(self.id(NftFamily::Inet, "out"), &rule);
+        }
+    }
+
+    /// Adds the rules that drop ARP packets for and from a held address while there is no token.
+    fn define_arp_rules(&self, transaction: &mut NftTransaction) {
+        use NftExpression::{Drop, NetworkIn, NetworkNotIn};
+        // Offsets in ARP for IPv4 over Ethernet (RFC 826).
+        const OPERATION_OFFSET: u32 = 6;
+        const SENDER_IP_OFFSET: u32 = 14;
+        const TARGET_IP_OFFSET: u32 = 24;
+
+        for (chain, offset) in [("in", TARGET_IP_OFFSET), ("out", SENDER_IP_OFFSET)] {
+            let rule = [NetworkIn(offset, 4, HELD4_SET), NetworkNotIn(OPERATION_OFFSET, 2, TOKEN_SET), Drop];
             transaction.add_rule(self.id(NftFamily::Arp, chain), &rule);
-        }
-        for (family, keys) in TOKEN_KEYS {
-            self.add_token(transaction, family, keys, expiry);
         }
     }
 
     fn add_addresses(&mut self, addresses: &[IpAddr]) -> io::Result<()> {
         for addresses in addresses.chunks(MAX_ADDRESSES_PER_TRANSACTION) {
-            let (mut v4, mut v6) = (Vec::new(), Vec::new());
+            let mut v4 = Vec::new();
+            let mut v6 = Vec::new();
             for address in addresses {
                 match address {
                     IpAddr::V4(ip) => v4.push(ip.octets()),
                     IpAddr::V6(ip) => v6.push(ip.octets()),
                 }
             }
+
             self.commit(|fence, transaction| {
                 for family in FAMILIES {
                     transaction.add_elements(fence.id(family, HELD4_SET), &v4, None);
@@ -490,27 +612,23 @@ fn explain_error(error: &io::Error) -> String {
 /// aborted at any time.
 pub(crate) async fn watch(manager: Weak<IpManager>) {
     loop {
-        let subscription = manager.upgrade().map(|manager| manager.lock().fence.subscribe());
-        let mut subscription = match subscription {
-            Some(Ok(subscription)) => subscription,
-            Some(Err(error)) => return tracing::warn!(%error, "cannot watch for nftables changes"),
+        let subscribed = match manager.upgrade() {
+            Some(manager) => manager.lock().fence.subscribe(),
             None => return,
         };
-        loop {
-            let received = subscription.receive().await;
-            let lost = received.is_err();
-            let Some(manager) = manager.upgrade() else { return };
-            let mut state = manager.lock();
-            let table = state.fence.table.clone();
-            let notifications = received.unwrap_or_default();
-            let own = state.fence.nftables.as_ref();
-            let deleted = own.is_some_and(|own| own.sees_foreign_deletion(notifications, &table));
-            let needs_check = lost && state.fence.token_expiry.is_some();
-            if deleted || (needs_check && !state.fence.table_exists()) {
-                tracing::info!(table, "another program changed the nftables fencing rules: restoring them");
-                state.fence.restore();
+        let mut subscription = match subscribed {
+            Ok(subscription) => subscription,
+            Err(error) => {
+                tracing::warn!(%error, "cannot watch for nftables changes");
+                return;
             }
-            if lost {
+        };
+
+        loop {
+            let notifications = subscription.receive().await.ok();
+            let Some(manager) = manager.upgrade() else { return };
+            manager.lock().fence.handle_notifications(notifications);
+            if notifications.is_none() {
                 // A part of the table may be missing. It is built again with the next socket.
                 break;
             }

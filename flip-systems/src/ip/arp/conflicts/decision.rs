@@ -229,21 +229,24 @@ impl MemberMacs {
     /// Stores a member's report, which replaces its previous one. Invalid reports are ignored.
     /// Returns whether the member asks for ours in return.
     pub(super) fn receive_report(&mut self, server: usize, report: &[u8]) -> bool {
-        let Some((wants_reply @ (0 | 1), macs)) = report.split_first() else { return false };
+        let Some((&flag @ (0 | 1), macs)) = report.split_first() else { return false };
         if !macs.len().is_multiple_of(6) || macs.len() > 6 * MAX_REPORTED_MACS {
             return false;
         }
+
         let macs = macs.chunks_exact(6).filter_map(|mac| mac.try_into().ok()).collect();
         self.reported.insert(server, macs);
         self.unreported.remove(&server);
         for query in self.queries.values_mut() {
             query.awaited_members.remove(&server);
         }
-        if *wants_reply == 0 {
+
+        let wants_reply = flag == 1;
+        if !wants_reply {
             // This is the response to our request, which contained our MAC addresses.
             self.outdated.remove(&server);
         }
-        *wants_reply == 1
+        wants_reply
     }
 
     /// Notes members that may not know this host's MAC addresses, because these have changed or the
@@ -271,6 +274,7 @@ impl MemberMacs {
         if let Some(query) = self.queries.get(&mac.0) {
             return if query.is_pending(now) { MacQueryStatus::Pending } else { MacQueryStatus::Finished };
         }
+
         let query = MacQuery {
             started_at: now,
             awaited_members: up.iter().copied().collect(),
@@ -279,6 +283,7 @@ impl MemberMacs {
         if !query.is_pending(now) || self.queries.len() >= MAX_MAC_QUERIES {
             return MacQueryStatus::Finished;
         }
+
         self.queries.insert(mac.0, query);
         MacQueryStatus::Started
     }
@@ -287,11 +292,14 @@ impl MemberMacs {
     /// proxy.
     pub(crate) fn record_proxy_test_reply(&mut self, mac: Mac, address: IpAddr, now: Time) -> bool {
         let Some(query) = self.queries.get_mut(&mac.0) else { return false };
-        if !query.proxy_test_addresses.remove(&address) || !query.proxy_test_addresses.is_empty() {
+        let was_tested = query.proxy_test_addresses.remove(&address);
+        if !was_tested || !query.proxy_test_addresses.is_empty() {
             return false;
         }
+
         self.queries.remove(&mac.0);
-        self.proxies.insert(mac.0, now).is_none()
+        let proven_before = self.proxies.insert(mac.0, now);
+        proven_before.is_none()
     }
 
     /// Returns whether a host was asked about one of these addresses, and did not answer for it.
@@ -350,7 +358,11 @@ pub(super) fn encode_mac_report(macs: impl Iterator<Item = Mac>, wants_reply: bo
         }
         reported.insert(mac);
     }
-    std::iter::once(u8::from(wants_reply)).chain(reported.into_iter().flatten()).collect()
+
+    let mut report = Vec::with_capacity(1 + 6 * reported.len());
+    report.push(u8::from(wants_reply));
+    report.extend(reported.into_iter().flatten());
+    report
 }
 
 #[cfg(test)]

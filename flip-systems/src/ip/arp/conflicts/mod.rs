@@ -1,8 +1,8 @@
 //! Address conflict detection (RFC 5227): probes before an address is taken, and listens while it
 //! is held. The module `decision` decides on the reaction.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
-//! in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
+//! addresses in `AddressState::addresses`.
 //!
 //! Servers exchange their MAC addresses. An unknown one is first checked with the others, so a
 //! planned move may take five times `probe`. A host that also answers for two other addresses of
@@ -11,11 +11,12 @@
 //! probed only if they were nowhere before.
 
 mod decision;
+mod mac_exchange;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Time;
@@ -26,13 +27,13 @@ use flip_core::event::Reason;
 
 pub(crate) use self::decision::{AcdState, MacOwner};
 use self::decision::{ConflictAction, ConflictPolicy, MacQueryStatus, MemberMacs};
+pub(crate) use self::mac_exchange::run_mac_exchange;
 use super::frame_parser::{AddressUse, ObservedAddressUse, parse_address_use};
 use super::neighbour_cache::is_host_of;
 use super::probe::NeighbourRequest;
 use crate::ip::{AddressState, IpManager, ItemAddress};
 use crate::linux::clock;
 use crate::linux::interfaces::{KernelLink, Mac};
-use crate::system::bus::topic;
 use crate::system::{OpenError, RespondingHost, SystemReport};
 
 /// How many probes are sent within `probe_wait`.
@@ -40,12 +41,6 @@ const PROBE_NUM: u32 = 3;
 
 /// The most rounds of probes while an unknown host that replied may still turn out to be a member.
 const MAX_PROBE_ROUNDS: u32 = 5;
-
-/// How often members that have not sent their MAC addresses are asked for them, if they are up.
-const MAC_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
-
-/// After how many of these rounds all members get ours again: one may have lost them since.
-const MAC_REPORT_REFRESH_ROUNDS: u32 = 60;
 
 /// The settings of a system for conflicts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,25 +59,33 @@ impl ConflictSettings {
     /// their site, and two sites may have one for a moment.
     pub(crate) fn read(system: &System, item: &Item) -> Result<Self, OpenError> {
         let is_exclusive = item.policy.isolated == IsolationPolicy::Drop;
-        // Then the federation, the other tool or a provider decides which host has the item. Clouds answer
-        // ARP for every address.
+        // Then the federation, the other tool or a provider decides which host has the item. Clouds
+        // answer ARP for every address.
         if system.trial || item.global || system.both || system.hooks.via.is_some() {
             let is_exclusive = is_exclusive && !system.trial;
             return Ok(Self { policy: ConflictPolicy::Ignore, probe_wait: Duration::ZERO, is_exclusive });
         }
-        let invalid = |key: &'static str, expected: &str| {
-            let what = format!("expected {expected}, found {}", system.config[key]);
-            OpenError::Setting { system: system.name.clone(), key, what }
+
+        let gives_up = match system.config.get("conflict") {
+            Some(value) => read_conflict(value)
+                .ok_or_else(|| invalid_setting(system, "conflict", "\"defend\" or \"release\""))?,
+            None => false,
         };
-        let gives_up = system.config.get("conflict").map_or(Some(false), read_conflict);
-        let gives_up = gives_up.ok_or_else(|| invalid("conflict", "\"defend\" or \"release\""))?;
-        let probe =
-            system.config.get("probe").map_or(Some(Duration::from_millis(DEFAULT_PROBE_MS)), read_probe);
-        let probe =
-            probe.ok_or_else(|| invalid("probe", &format!("milliseconds from 0 to {MAX_PROBE_MS}")))?;
+        let probe_wait = match system.config.get("probe") {
+            Some(value) => read_probe(value).ok_or_else(|| {
+                invalid_setting(system, "probe", &format!("milliseconds from 0 to {MAX_PROBE_MS}"))
+            })?,
+            None => Duration::from_millis(DEFAULT_PROBE_MS),
+        };
+
         let policy = if gives_up { ConflictPolicy::Release } else { ConflictPolicy::Defend };
-        Ok(Self { policy, probe_wait: probe, is_exclusive })
+        Ok(Self { policy, probe_wait, is_exclusive })
     }
+}
+
+fn invalid_setting(system: &System, key: &'static str, expected: &str) -> OpenError {
+    let what = format!("expected {expected}, found {}", system.config[key]);
+    OpenError::Setting { system: system.name.clone(), key, what }
 }
 
 /// The state of conflict detection for all addresses of this server.
@@ -168,6 +171,7 @@ impl IpManager {
             return Ok(());
         }
         let Some(wait) = self.start_probing(item) else { return Ok(()) };
+
         // A duplicate MAC does not block a planned move, because it affects the current holder as
         // well.
         let is_unheld =
@@ -178,26 +182,17 @@ impl IpManager {
                 self.probe_duplicate_mac(&mut state, part);
             }
         }
+
         // Another host may send probes at the same time.
         let _groups = self.join_solicited_node_groups(item);
+
         // Repeat while a member has yet to report whether the reply was its own. An item under a
         // lease has less time.
         let rounds = if is_exclusive { 2 } else { MAX_PROBE_ROUNDS };
         let deadline = clock::now() + 2 * decision::MAC_QUERY_TIMEOUT;
         for round in 1.. {
-            for nth in 0..PROBE_NUM {
-                // When many items arrive at once, the ARP budget suppresses the repetitions.
-                if nth == 0 || self.has_arp_budget() {
-                    self.send_probes(&mut self.lock(), item, clock::now());
-                }
-                tokio::time::sleep(wait / PROBE_NUM).await;
-                if let Some(error) = self.take_conflict_error(item) {
-                    return Err(error);
-                }
-                if is_unheld && let Some(error) = self.duplicate_mac_error(item) {
-                    return Err(error);
-                }
-            }
+            self.run_probe_round(item, wait, is_unheld).await?;
+
             // If no server holds the item, wait longer for a member on a busy host.
             let waits_for_member =
                 is_unheld && !is_exclusive && clock::now() < deadline && self.awaits_mac_report();
@@ -208,6 +203,7 @@ impl IpManager {
             self.request_missing_macs();
             self.start_probing(item);
         }
+
         let inconclusive = self.is_probe_inconclusive(item);
         let mut state = self.lock();
         if inconclusive {
@@ -215,6 +211,26 @@ impl IpManager {
         }
         for part in state.items[item].addresses.clone() {
             state.addresses[part].acd.finish_probe();
+        }
+        Ok(())
+    }
+
+    /// Sends [`PROBE_NUM`] probes for an item within `wait`, and fails as soon as a conflict is
+    /// seen. With `checks_mac`, a duplicate of its virtual MAC is one too.
+    async fn run_probe_round(&self, item: usize, wait: Duration, checks_mac: bool) -> Result<(), String> {
+        for nth in 0..PROBE_NUM {
+            // When many items arrive at once, the ARP budget suppresses the repetitions.
+            if nth == 0 || self.has_arp_budget() {
+                self.send_probes(&mut self.lock(), item, clock::now());
+            }
+            tokio::time::sleep(wait / PROBE_NUM).await;
+
+            if let Some(error) = self.take_conflict_error(item) {
+                return Err(error);
+            }
+            if checks_mac && let Some(error) = self.duplicate_mac_error(item) {
+                return Err(error);
+            }
         }
         Ok(())
     }
@@ -232,6 +248,7 @@ impl IpManager {
             let wait = state.items[item].conflict.probe_wait;
             if wait.is_zero() { Duration::from_millis(DEFAULT_PROBE_MS) } else { wait }
         };
+
         let _groups = self.join_solicited_node_groups(item);
         let mut found = None;
         for nth in 1..=2 * PROBE_NUM {
@@ -245,6 +262,7 @@ impl IpManager {
                 break;
             }
         }
+
         let mut state = self.lock();
         // An item that was removed is missing in the list.
         if state.conflicts.holder_probes.remove(&item).is_some() {
@@ -291,11 +309,14 @@ impl IpManager {
         let mut state = self.lock();
         let wait = state.items[item].conflict.probe_wait;
         let parts = state.items[item].addresses.clone();
-        let has_neighbours = |part: &ItemAddress| state.arp_link_of(part).is_some_and(KernelLink::has_arp);
-        let any_neighbours = state.addresses[parts.clone()].iter().any(has_neighbours);
-        if wait.is_zero() || state.items[item].present || !any_neighbours {
+        let has_neighbours = state
+            .addresses_of(item)
+            .iter()
+            .any(|part| state.arp_link_of(part).is_some_and(KernelLink::has_arp));
+        if wait.is_zero() || state.items[item].present || !has_neighbours {
             return None;
         }
+
         for part in parts {
             if !state.addresses[part].present {
                 state.addresses[part].acd.start_probe();
@@ -305,11 +326,15 @@ impl IpManager {
     }
 
     fn send_probes(&self, state: &mut AddressState, item: usize, now: Time) {
-        let requests = state.addresses_of(item).iter().filter_map(|part| {
-            let link = state.arp_link_of(part).filter(|link| link.has_arp())?;
-            Some(NeighbourRequest::conflict_probe(link.index, link.mac?, part.net.addr()))
-        });
-        let requests: Vec<_> = requests.collect();
+        let mut requests = Vec::new();
+        for part in state.addresses_of(item) {
+            if let Some(link) = state.arp_link_of(part)
+                && link.has_arp()
+                && let Some(mac) = link.mac
+            {
+                requests.push(NeighbourRequest::conflict_probe(link.index, mac, part.net.addr()));
+            }
+        }
         self.send_requests(state, &requests, now);
     }
 
@@ -321,6 +346,7 @@ impl IpManager {
         let (part, mac) = parts.clone().find_map(|part| {
             if let AcdState::InUse(mac) = state.addresses[part].acd { Some((part, mac)) } else { None }
         })?;
+
         for part in parts {
             state.addresses[part].acd.finish_probe();
         }
@@ -354,6 +380,7 @@ impl IpManager {
             if state.arp_link_of(&state.addresses[part]).is_none_or(|link| link.index != index) {
                 continue;
             }
+
             let owner = self.identify_mac(&mut state, observed.mac, part);
             if state.on_address_use(part, observed, owner) != ConflictAction::Nothing {
                 self.handle_conflict(&mut state, part, observed.mac);
@@ -378,11 +405,12 @@ impl IpManager {
             && sender.is_some_and(|member| !self.members_up().contains(&member))
     }
 
-    /// Returns the owner of a MAC address that replies for one of our addresses, as far as it is known.
+    /// Returns the owner of a MAC address that replies for one of our addresses, as far as it is
+    /// known.
     ///
-    /// For a new one, this sends the requests that identify it. The members are asked for theirs, because
-    /// one of them may have an unreported network card. Requests for the addresses of other hosts show
-    /// whether it is an ARP proxy.
+    /// For a new one, this sends the requests that identify it. The members are asked for theirs,
+    /// because one of them may have an unreported network card. Requests for the addresses of other
+    /// hosts show whether it is an ARP proxy.
     pub(crate) fn identify_mac(
         self: &Arc<Self>,
         state: &mut AddressState,
@@ -394,6 +422,7 @@ impl IpManager {
         if !matches!(owner, MacOwner::Unknown | MacOwner::Foreign) {
             return owner;
         }
+
         let up = self.peers_up(state);
         let test_addresses = state.proxy_test_addresses(part, now);
         let query = state.conflicts.member_macs.query_owner(mac, &up, &test_addresses, now);
@@ -401,13 +430,21 @@ impl IpManager {
             self.send_mac_report(None, decision::encode_mac_report(state.macs_to_report(), true));
             self.resolve_on_lan(state, part, &test_addresses);
         }
+
+        if query != MacQueryStatus::Finished {
+            return MacOwner::Unknown;
+        }
+        if owner == MacOwner::Foreign {
+            return MacOwner::Foreign;
+        }
+
+        // A member without a report is ruled out if it is down, and this host does not answer for
+        // that member's own address.
         let members = &state.conflicts.member_macs;
-        let is_ruled_out = |server: usize| {
+        let is_no_member = members.unreported_members().all(|server| {
             !up.contains(&server) && members.did_not_answer_for(mac, state.peer_addresses(server), now)
-        };
-        let is_foreign = query == MacQueryStatus::Finished
-            && (owner == MacOwner::Foreign || members.unreported_members().all(is_ruled_out));
-        if is_foreign { MacOwner::Foreign } else { MacOwner::Unknown }
+        });
+        if is_no_member { MacOwner::Foreign } else { MacOwner::Unknown }
     }
 
     /// Returns the members that are up and report MAC addresses.
@@ -428,69 +465,18 @@ impl IpManager {
         self.drift.report(state.items[item].item_ref, SystemReport::Conflict { with, give_up });
     }
 
-    /// Handles a member's report of its MAC addresses.
-    pub(crate) fn handle_mac_report(&self, from: usize, report: &[u8]) {
-        let wants_reply = self.lock().conflicts.member_macs.receive_report(from, report);
-        self.reprobe_inconclusive();
-        if wants_reply {
-            self.report_macs(Some(from), false);
-        }
-    }
-
     /// Probes the items for which it was unclear whether a member answered, once all members have
     /// reported and every host can be identified.
     fn reprobe_inconclusive(&self) {
         let mut state = self.lock();
         let members = &state.conflicts.member_macs;
-        if members.unreported_members().next().is_none() && !members.has_pending_query(clock::now()) {
-            let inconclusive = std::mem::take(&mut state.conflicts.inconclusive);
-            if !inconclusive.is_empty() {
-                self.schedule_probes(&mut state, inconclusive);
-            }
+        if members.unreported_members().next().is_some() || members.has_pending_query(clock::now()) {
+            return;
         }
-    }
 
-    /// Sends our MAC addresses to members that may not know them or have not reported theirs, and
-    /// asks for theirs.
-    fn request_missing_macs(&self) {
-        let to: BTreeSet<_> = {
-            let mut state = self.lock();
-            let up = self.peers_up(&state);
-            let before = std::mem::replace(&mut state.conflicts.members_up, up.clone());
-            let members = &mut state.conflicts.member_macs;
-            // Reports that were sent while it was unreachable are lost.
-            members.mark_outdated(up.iter().copied().filter(|server| !before.contains(server)));
-            members.unreported_members().chain(members.outdated_members(&up)).collect()
-        };
-        for server in to {
-            self.report_macs(Some(server), true);
-        }
-    }
-
-    /// Reports our MAC addresses if a card was added or changed: until members know them, they take
-    /// its frames for those of a foreign host.
-    pub(crate) fn report_macs_if_changed(&self, state: &mut AddressState) {
-        let report = decision::encode_mac_report(state.macs_to_report(), false);
-        if report != state.conflicts.last_mac_report {
-            state.conflicts.last_mac_report.clone_from(&report);
-            // The network may have gone with the previous card, so this is repeated until the
-            // members confirm it.
-            let up = self.peers_up(state);
-            state.conflicts.member_macs.mark_outdated(up);
-            self.send_mac_report(None, report);
-        }
-    }
-
-    /// Reports this host's MAC addresses to one member, or to all.
-    fn report_macs(&self, to: Option<usize>, wants_reply: bool) {
-        let report = decision::encode_mac_report(self.lock().macs_to_report(), wants_reply);
-        self.send_mac_report(to, report);
-    }
-
-    fn send_mac_report(&self, to: Option<usize>, report: Vec<u8>) {
-        if let Some(bus) = &self.bus {
-            // A lost report is repeated after a while.
-            let _ = bus.send(to, topic::MACS, report);
+        let inconclusive = std::mem::take(&mut state.conflicts.inconclusive);
+        if !inconclusive.is_empty() {
+            self.schedule_probes(&mut state, inconclusive);
         }
     }
 }
@@ -500,39 +486,42 @@ impl AddressState {
         self.links.values().filter_map(|link| link.mac)
     }
 
-    /// Returns the MAC addresses to report. A host with many containers has more than fit into a
-    /// report, so those that answer for the addresses of items come first.
-    fn macs_to_report(&self) -> impl Iterator<Item = Mac> {
-        let parts = if self.links.len() > decision::MAX_REPORTED_MACS { &self.addresses[..] } else { &[] };
-        parts.iter().filter_map(|part| self.arp_link_of(part)?.mac).chain(self.local_macs())
-    }
-
     /// Returns two addresses of different hosts on the network of this address, one of them this
     /// host's if necessary. Only an ARP proxy replies for both.
     fn proxy_test_addresses(&mut self, part: usize, now: Time) -> BTreeSet<IpAddr> {
         let networks = self.lan_networks();
         let Some(lan) = self.lan_of(&self.addresses[part], &networks) else { return BTreeSet::new() };
         let own = self.source_address(lan).filter(|own| own.is_ipv4() && !own.is_unspecified());
-        let is_there = |ip: &IpAddr| is_host_of(&lan.1, *ip);
-        let mut others: Vec<_> = self.peer_ips.iter().copied().filter(is_there).collect();
+        let network = lan.net;
+        let mut others: Vec<_> =
+            self.peer_ips.iter().copied().filter(|ip| is_host_of(&network, *ip)).collect();
+
         // Members without a MAC report come first: a reply then also shows whether the host is that
         // member.
         let members = &self.conflicts.member_macs;
         let unreported: Vec<_> =
             members.unreported_members().flat_map(|server| self.peer_addresses(server)).collect();
         others.sort_by_key(|ip| !unreported.contains(&ip));
+
         if others.is_empty() {
             // The servers reach each other by another network, and report their addresses on this
             // one. Each may have several.
-            let reported = self.announcer.reported_neighbours.unexpired(now).filter(|(ip, _)| is_there(ip));
-            let reported: BTreeMap<_, _> =
-                reported.filter_map(|(ip, mac)| Some((members.member_with(mac)?, ip))).collect();
-            others.extend(reported.into_values());
+            let mut by_member = BTreeMap::new();
+            for (ip, mac) in self.announcer.reported_neighbours.unexpired(now) {
+                if is_host_of(&network, ip)
+                    && let Some(member) = members.member_with(mac)
+                {
+                    by_member.insert(member, ip);
+                }
+            }
+            others.extend(by_member.into_values());
         }
+
         others.into_iter().chain(own).take(2).collect()
     }
 
-    /// Handles a frame about one of our addresses. `owner` is the owner of its sender's MAC address.
+    /// Handles a frame about one of our addresses. `owner` is the owner of its sender's MAC
+    /// address.
     fn on_address_use(
         &mut self,
         part: usize,
@@ -544,6 +533,7 @@ impl AddressState {
             // This is checked again when it is identified.
             self.conflicts.inconclusive.insert(item);
         }
+
         if let Some(found) = self.conflicts.holder_probes.get_mut(&item)
             && owner != MacOwner::ThisHost
             && observed.kind == AddressUse::Claim
@@ -554,6 +544,7 @@ impl AddressState {
             let holder = RespondingHost { server, mac: observed.mac.0 };
             *found = (owner != MacOwner::ArpProxy).then_some(holder);
         }
+
         let ItemAddress { acd, present, .. } = &mut self.addresses[part];
         // If the address is also configured outside of flip, conflicts are left to whatever
         // configured it.
@@ -563,30 +554,5 @@ impl AddressState {
             acd.release();
         }
         acd.on_address_use(observed.kind, observed.mac, owner, self.items[item].conflict.policy, clock::now())
-    }
-}
-
-/// Keeps members informed of this host's MAC addresses until the manager is dropped. A member that
-/// comes up gets them at once.
-pub(crate) async fn run_mac_exchange(manager: Weak<IpManager>) {
-    let bus = manager.upgrade().and_then(|manager| manager.bus.clone());
-    let Some(bus) = bus else { return };
-    let mut rounds = tokio::time::interval(MAC_REQUEST_INTERVAL);
-    let mut round = 0_u32;
-    loop {
-        let due = tokio::select! {
-            _ = rounds.tick() => true,
-            () = bus.members_changed() => false,
-        };
-        let Some(manager) = manager.upgrade() else { return };
-        manager.request_missing_macs();
-        if due {
-            // A member that was asked may have gone down.
-            manager.reprobe_inconclusive();
-            round = round.wrapping_add(1);
-            if round.is_multiple_of(MAC_REPORT_REFRESH_ROUNDS) {
-                manager.report_macs(None, false);
-            }
-        }
     }
 }

@@ -4,8 +4,8 @@
 //! This module exchanges the messages for both sides. The module `protocol` decides which server is
 //! asked and when, and `arp::probe` resolves the address on that server.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
-//! in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
+//! addresses in `AddressState::addresses`.
 //!
 //! The check comes half a second after an announcement. If a server cannot tell, the next one is
 //! asked, all of them three times, five seconds apart. Another interface of the holder counts as
@@ -54,6 +54,7 @@ impl IpManager {
         for (requester, ip, result) in finished {
             results.entry(requester).or_default().push((ip, result));
         }
+
         for (ProbeRequester { member, request_id }, results) in results {
             for message in protocol::encode_response(request_id, &results) {
                 bus.send(Some(member), topic::RESOLVED, message);
@@ -67,36 +68,49 @@ impl IpManager {
         let requester = ProbeRequester { member: from, request_id };
         let state = &mut *self.lock();
         let now = clock::now();
+
         let mut finished = Vec::new();
         state.announcer.prober.adjust_pace(addresses.len());
         for ip in addresses {
-            // A link-local address may be on each of several links, and the request names none.
-            if is_link_local(ip) && state.conflicts.indexes_of(ip).nth(1).is_some() {
-                finished.push((requester, ip, ResolveResult::NotOnLink));
-                continue;
-            }
-            if let Some(mac) = state.present_part(ip).and_then(|part| state.link_at(part)?.mac) {
-                finished.push((requester, ip, ResolveResult::Responders(vec![mac])));
-                continue;
-            }
-            let request = state.request_for(ip);
-            // A host does not receive its own requests, so a probe would miss this one's replies.
-            if let Some(request) = request.filter(|request| state.answers_by_proxy(request)) {
-                finished.push((requester, ip, ResolveResult::Responders(vec![request.source_mac])));
-            } else if let Some(request) = request
-                && self.ensure_reply_listener(state, ip.is_ipv6())
-            {
-                // Beyond the limit of pending probes, the requester times out and tries another
-                // server.
-                state.announcer.prober.start(request, requester, now);
-            } else {
-                finished.push((requester, ip, ResolveResult::NotOnLink));
+            if let Some(result) = self.start_resolving(state, ip, requester, now) {
+                finished.push((requester, ip, result));
             }
         }
+
         if let Some(bus) = &self.bus {
             self.send_resolve_responses(bus, finished);
         }
         self.announcer_wakeup.notify_one();
+    }
+
+    /// Returns the result for an address if it is known at once. Otherwise it starts a probe.
+    fn start_resolving(
+        self: &Arc<Self>,
+        state: &mut AddressState,
+        ip: IpAddr,
+        requester: ProbeRequester,
+        now: Time,
+    ) -> Option<ResolveResult> {
+        // A link-local address may be on each of several links, and the request names none.
+        if is_link_local(ip) && state.conflicts.indexes_of(ip).nth(1).is_some() {
+            return Some(ResolveResult::NotOnLink);
+        }
+        if let Some(mac) = state.present_part(ip).and_then(|part| state.link_at(part)?.mac) {
+            return Some(ResolveResult::Responders(vec![mac]));
+        }
+
+        let Some(request) = state.request_for(ip) else { return Some(ResolveResult::NotOnLink) };
+        // A host does not receive its own requests, so a probe would miss this one's replies.
+        if state.answers_by_proxy(&request) {
+            return Some(ResolveResult::Responders(vec![request.source_mac]));
+        }
+        if !self.ensure_reply_listener(state, ip.is_ipv6()) {
+            return Some(ResolveResult::NotOnLink);
+        }
+
+        // Beyond the limit of pending probes, the requester times out and tries another server.
+        state.announcer.prober.start(request, requester, now);
+        None
     }
 
     /// Handles another server's result for one address.
@@ -109,9 +123,9 @@ impl IpManager {
         result: &ResolveResult,
         now: Time,
     ) {
-        let announced = |part: &usize| state.announcer.is_announcing(*part);
-        let all: Vec<_> = state.conflicts.indexes_of(ip).filter(announced).collect();
-        for part in all {
+        let announced: Vec<_> =
+            state.conflicts.indexes_of(ip).filter(|part| state.announcer.is_announcing(*part)).collect();
+        for part in announced {
             let Some(ours) = state.link_at(part).and_then(|link| link.mac) else { continue };
             let Some(result) = self.normalize_responders(state, part, result, ours, now) else {
                 state.announcer.takeover_checks.retry_later(part, from, request_id, now);
@@ -120,28 +134,19 @@ impl IpManager {
             let checks = &mut state.announcer.takeover_checks;
             let outcome = checks.handle_response(part, from, request_id, &result, ours, now);
             let Some(outcome) = outcome else { continue };
+
             let item = state.item_of(part);
-            let at = state.items[item].item_ref;
-            let report = |answered| {
-                if let Some(bus) = &self.bus {
-                    bus.confirm(TakeoverCheckResult { item: at, by: from, answered });
-                }
-            };
             match outcome {
                 TakeoverCheckOutcome::Confirmed => {
                     state.announcer.confirmed_by.insert(part, from);
                     state.announcer.lan_watches.on_takeover_confirmed(ip);
-                    // Addresses on links without neighbours cannot be confirmed, and need not be.
-                    let announcer = &state.announcer;
-                    let mut announced =
-                        state.items[item].addresses.clone().filter(|part| announcer.is_announcing(*part));
-                    if announced.all(|part| announcer.confirmed_by.contains_key(&part)) {
-                        report(AddressResponder::Here);
+                    if state.is_takeover_confirmed(item) {
+                        self.report_takeover_check(state, item, from, AddressResponder::Here);
                     }
                 }
                 TakeoverCheckOutcome::WrongMac { mac: Mac(mac), again } => {
                     state.announcer.confirmed_by.remove(&part);
-                    report(AddressResponder::Other(mac));
+                    self.report_takeover_check(state, item, from, AddressResponder::Other(mac));
                     if again {
                         state.announcer.pacer.start(part, state.items[item].announce.clone(), now);
                         self.send_due_announcements(state, now);
@@ -149,6 +154,18 @@ impl IpManager {
                     }
                 }
             }
+        }
+    }
+
+    fn report_takeover_check(
+        &self,
+        state: &AddressState,
+        item: usize,
+        by: usize,
+        answered: AddressResponder,
+    ) {
+        if let Some(bus) = &self.bus {
+            bus.confirm(TakeoverCheckResult { item: state.items[item].item_ref, by, answered });
         }
     }
 
@@ -183,14 +200,21 @@ impl AddressState {
         peers.filter(|peer| self.announcer.members.contains(peer)).collect()
     }
 
-    /// Returns whether this host would answer such a request of a neighbour itself, because it is an
-    /// ARP proxy within that link (RFC 3069).
+    /// Returns whether other servers have confirmed all announced addresses of an item. Addresses
+    /// on links without neighbours cannot be confirmed, and need not be.
+    fn is_takeover_confirmed(&self, item: usize) -> bool {
+        let parts = self.items[item].addresses.clone();
+        let mut announced = parts.filter(|part| self.announcer.is_announcing(*part));
+        announced.all(|part| self.announcer.confirmed_by.contains_key(&part))
+    }
+
+    /// Returns whether this host would answer such a request of a neighbour itself, because it is
+    /// an ARP proxy within that link (RFC 3069).
     fn answers_by_proxy(&self, request: &NeighbourRequest) -> bool {
         let Some(link) = self.links.get(&request.ifindex) else { return false };
-        let is_on = |interface, key| read_sysctl("ipv4", interface, key).is_some_and(|value: i64| value != 0);
         request.target.is_ipv4()
-            && is_on(&link.name, "forwarding")
-            && (is_on(&link.name, "proxy_arp_pvlan") || is_on("all", "proxy_arp_pvlan"))
+            && is_sysctl_on(&link.name, "forwarding")
+            && (is_sysctl_on(&link.name, "proxy_arp_pvlan") || is_sysctl_on("all", "proxy_arp_pvlan"))
     }
 
     /// Returns a request for `ip` from this host's own address in the most specific network that
@@ -204,4 +228,8 @@ impl AddressState {
             Some(NeighbourRequest::new(index, link.mac?, net.addr(), ip))
         })
     }
+}
+
+fn is_sysctl_on(interface: &str, key: &str) -> bool {
+    read_sysctl("ipv4", interface, key).is_some_and(|value: i64| value != 0)
 }

@@ -44,6 +44,8 @@ const MAX_ATTEMPTS: u32 = 3;
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// The first byte of messages.
 const FORMAT_VERSION: u8 = 1;
+/// Stands for [`ResolveResult::NotOnLink`] in place of the number of MAC addresses.
+const NOT_ON_LINK: u8 = u8::MAX;
 
 /// A member's result for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +84,7 @@ pub(crate) struct TakeoverChecks<K> {
 struct PendingTakeoverCheck {
     /// When to ask the next member, because no request was sent yet or the last one timed out.
     due: Time,
+    /// The member that was asked, and the id of that request.
     in_flight: Option<(usize, u32)>,
     /// The members that had no result in this round.
     tried: Vec<usize>,
@@ -118,6 +121,7 @@ impl<K: Copy + Ord> TakeoverChecks<K> {
         if self.pending.is_empty() || self.earliest_due > now {
             return BTreeMap::new();
         }
+
         let mut requests: BTreeMap<usize, Vec<K>> = BTreeMap::new();
         for (key, check) in self.pending.iter_mut().filter(|(_, check)| check.due <= now) {
             if let Some((silent, _)) = check.in_flight.take() {
@@ -135,8 +139,15 @@ impl<K: Copy + Ord> TakeoverChecks<K> {
                 }
             }
         }
+
+        // A check that no member can answer is given up, unless another host was seen.
         self.pending.retain(|_, check| check.rounds < MAX_ATTEMPTS || check.wrong_mac_count > 0);
         self.earliest_due = self.pending.values().map(|check| check.due).min().unwrap_or_default();
+        self.assign_request_ids(requests)
+    }
+
+    /// Gives each member's request an id, and records it in the checks that wait for it.
+    fn assign_request_ids(&mut self, requests: BTreeMap<usize, Vec<K>>) -> BTreeMap<(usize, u32), Vec<K>> {
         let mut numbered = BTreeMap::new();
         for (member, keys) in requests {
             self.last_request_id = self.last_request_id.wrapping_add(1);
@@ -176,22 +187,28 @@ impl<K: Copy + Ord> TakeoverChecks<K> {
         let seen = match result {
             ResolveResult::Responders(seen) if !seen.is_empty() => seen,
             ResolveResult::NotOnLink | ResolveResult::Responders(_) => {
+                // The request times out at once, so the next member is asked.
                 check.due = now;
                 self.earliest_due = self.earliest_due.min(now);
                 return None;
             }
         };
+
         let Some(other) = seen.iter().find(|mac| **mac != ours) else {
             self.pending.remove(&key);
             return Some(TakeoverCheckOutcome::Confirmed);
         };
+
         check.wrong_mac_count = check.wrong_mac_count.saturating_add(1);
         check.in_flight = None;
         let again = check.wrong_mac_count < MAX_ATTEMPTS;
         check.due = round_up_to_batch(now + if again { RECHECK_DELAY } else { SLOW_RECHECK_INTERVAL });
         self.earliest_due = self.earliest_due.min(check.due);
-        (check.wrong_mac_count <= MAX_ATTEMPTS)
-            .then_some(TakeoverCheckOutcome::WrongMac { mac: *other, again })
+
+        if check.wrong_mac_count > MAX_ATTEMPTS {
+            return None;
+        }
+        Some(TakeoverCheckOutcome::WrongMac { mac: *other, again })
     }
 }
 
@@ -213,19 +230,22 @@ pub(crate) fn decode_request(message: &[u8]) -> Option<(u32, Vec<IpAddr>)> {
 
 /// Encodes a response, in as many messages as needed.
 pub(super) fn encode_response(request_id: u32, results: &[(IpAddr, ResolveResult)]) -> Vec<Vec<u8>> {
-    let one = |(ip, result): &(IpAddr, ResolveResult)| {
-        let mut bytes = encode_address(*ip);
-        match result {
-            ResolveResult::NotOnLink => bytes.push(u8::MAX),
-            ResolveResult::Responders(seen) => {
-                let seen = &seen[..seen.len().min(MAX_RESPONDERS)];
-                bytes.push(seen.len() as u8);
-                bytes.extend(seen.iter().flat_map(|mac| mac.0));
-            }
+    let entries = results.iter().map(|(ip, result)| encode_result(*ip, result));
+    pack_messages(&encode_header(request_id), entries)
+}
+
+/// Encodes the address, the number of MAC addresses or [`NOT_ON_LINK`], and the MAC addresses.
+fn encode_result(ip: IpAddr, result: &ResolveResult) -> Vec<u8> {
+    let mut bytes = encode_address(ip);
+    match result {
+        ResolveResult::NotOnLink => bytes.push(NOT_ON_LINK),
+        ResolveResult::Responders(seen) => {
+            let seen = &seen[..seen.len().min(MAX_RESPONDERS)];
+            bytes.push(seen.len() as u8);
+            bytes.extend(seen.iter().flat_map(|mac| mac.0));
         }
-        bytes
-    };
-    pack_messages(&encode_header(request_id), results.iter().map(one))
+    }
+    bytes
 }
 
 /// How many MAC addresses one result contains; more would give no further information.
@@ -233,17 +253,18 @@ pub(crate) const MAX_RESPONDERS: usize = 3;
 
 /// Returns the request id and the results of a response.
 pub(crate) fn decode_response(message: &[u8]) -> Option<(u32, Vec<(IpAddr, ResolveResult)>)> {
-    decode_entries(message, |rest| {
-        let ip = decode_address(rest)?;
-        let [count] = take(rest)?;
-        let result = if count == u8::MAX {
-            ResolveResult::NotOnLink
-        } else {
-            let seen = rest.split_off(..usize::from(count) * 6)?;
-            ResolveResult::Responders(seen.as_chunks::<6>().0.iter().map(|mac| Mac(*mac)).collect())
-        };
-        Some((ip, result))
-    })
+    decode_entries(message, decode_result)
+}
+
+fn decode_result(rest: &mut &[u8]) -> Option<(IpAddr, ResolveResult)> {
+    let ip = decode_address(rest)?;
+    let [count] = take(rest)?;
+    if count == NOT_ON_LINK {
+        return Some((ip, ResolveResult::NotOnLink));
+    }
+
+    let (macs, _) = rest.split_off(..usize::from(count) * 6)?.as_chunks::<6>();
+    Some((ip, ResolveResult::Responders(macs.iter().copied().map(Mac).collect())))
 }
 
 fn encode_header(request_id: u32) -> Vec<u8> {

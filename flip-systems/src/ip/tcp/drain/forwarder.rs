@@ -90,8 +90,12 @@ fn sender_key(address: IpAddr, Mac(mac): Mac) -> Vec<u8> {
 
 /// Returns the key of a connection in a set.
 fn connection_key(connection: &TcpConnection) -> Vec<u8> {
-    let end = |(ip, port): (IpAddr, u16)| [&octets(ip)[..], &port.to_be_bytes(), &[0; 2]].concat();
-    [end(connection.remote), end(connection.local)].concat()
+    [endpoint_key(connection.remote), endpoint_key(connection.local)].concat()
+}
+
+/// Returns an address and a port as fields of a key, each padded to a multiple of four bytes.
+fn endpoint_key((ip, port): (IpAddr, u16)) -> Vec<u8> {
+    [&octets(ip)[..], &port.to_be_bytes(), &[0; 2]].concat()
 }
 
 /// The path from this server to the former holder of an address.
@@ -127,6 +131,7 @@ impl Forwarder {
         if self.nftables.is_none() {
             self.nftables = Some(Nftables::open()?);
         }
+
         let mut transaction = NftTransaction::new();
         fill(&self.table, &mut transaction);
         self.nftables.as_mut().map_or(Ok(()), |nftables| nftables.commit(transaction))
@@ -139,10 +144,13 @@ impl Forwarder {
     /// The kernel's.
     pub(super) fn start_tracking(&mut self, path: &ForwardingPath, ttl: Duration) -> io::Result<()> {
         self.commit(|table, transaction| define_table(transaction, table, &path.device))?;
+
         // The entries of an earlier move may still be there.
         self.stop_forwarding(path.address)?;
         self.add_sender(path.address, path.to, ttl)?;
-        let (sets, key) = (sets_of(path.address), octets(path.address));
+
+        let sets = sets_of(path.address);
+        let key = octets(path.address);
         self.commit(|table, transaction| transaction.add_elements(id(table, sets.moved), &[key], Some(ttl)))
     }
 
@@ -170,7 +178,9 @@ impl Forwarder {
     /// The kernel's.
     pub(super) fn redirect(&mut self, path: &ForwardingPath, ttl: Duration) -> io::Result<()> {
         self.add_sender(path.address, path.to, ttl)?;
-        let (former, key) = (sets_of(path.address).former, octets(path.address));
+
+        let former = sets_of(path.address).former;
+        let key = octets(path.address);
         self.commit(|table, transaction| {
             transaction.delete_elements(id(table, former), &[&key]);
             transaction.add_map_element(id(table, former), &key, path.to.0, ttl);
@@ -202,7 +212,8 @@ impl Forwarder {
 
     /// Succeeds also if the address is not forwarded.
     pub(super) fn stop_forwarding(&mut self, address: IpAddr) -> io::Result<()> {
-        let (sets, key) = (sets_of(address), octets(address));
+        let sets = sets_of(address);
+        let key = octets(address);
         // In this order: no rule forwards an address that is only in `former`.
         for set in [sets.moved, sets.former] {
             self.commit(|table, transaction| transaction.delete_elements(id(table, set), &[&key]))
@@ -213,8 +224,12 @@ impl Forwarder {
 
     pub(super) fn table_exists(&mut self) -> bool {
         // Opens the socket if there is none.
-        self.commit(|_, _| {}).is_ok()
-            && self.nftables.as_mut().is_some_and(|it| it.has_table(FAMILY, &self.table).unwrap_or(false))
+        if self.commit(|_, _| {}).is_err() {
+            return false;
+        }
+        self.nftables
+            .as_mut()
+            .is_some_and(|nftables| nftables.has_table(FAMILY, &self.table).unwrap_or(false))
     }
 
     /// Returns whether these notifications report that another program deleted from the table.
@@ -225,64 +240,104 @@ impl Forwarder {
     /// Deletes the table. Returns whether it is gone, which includes that there was none.
     pub(super) fn delete_table(&mut self) -> bool {
         let deleted = self.commit(|table, transaction| transaction.delete_table(FAMILY, table));
-        let deleted = deleted.or_else(ignore(&[libc::ENOENT]));
-        deleted.inspect_err(|error| tracing::debug!(%error, "cannot delete the nftables table")).is_ok()
+        if let Err(error) = deleted.or_else(ignore(&[libc::ENOENT])) {
+            tracing::debug!(%error, "cannot delete the nftables table");
+            return false;
+        }
+        true
     }
 }
 
 /// Creates the table with the rules for a device, or keeps what is there.
 fn define_table(transaction: &mut NftTransaction, table: &str, device: &EthernetDevice) {
-    use NftExpression::{
-        Accept, AddConnection, ConnectionIn, Forward, HasHopLimit, HasSource, HasSyn, IsIcmpType,
-        IsIpVersion, IsTransport, NetworkNotIn, SenderIn, SetHopLimit,
-    };
-    const IS_TCP: NftExpression<'_> = IsTransport(libc::IPPROTO_TCP as u8);
-    // The longest `finish`: an entry may be needed for as long as its address has a former holder.
-    let longest = Duration::from_millis(*bounds::FINISH.end());
     transaction.add_table(FAMILY, table);
-    for SetNames { version, moved, former, senders, young } in &SETS {
-        let address = match version {
-            IpVersion::V4 => NftType::IPV4,
-            IpVersion::V6 => NftType::IPV6,
-        };
-        transaction.add_expiring_set(id(table, moved), &[address]);
-        transaction.add_mac_map(id(table, former), address);
-        // The destination IP address and the source MAC address.
-        transaction.add_expiring_set(id(table, senders), &[address, NftType::MAC]);
-        // The source, then the destination.
-        let connection = [address, NftType::PORT, address, NftType::PORT];
-        transaction.add_dynamic_set(id(table, young), &connection, MAX_LOCAL_CONNECTIONS, longest);
+    for sets in &SETS {
+        define_sets(transaction, table, sets);
     }
+
     let name = format!("in{}", device.index);
     let chain = id(table, &name);
     let ingress = ChainHook { number: libc::NF_NETDEV_INGRESS as u32, priority: 0 };
     transaction.add_chain(chain, ingress, Some(&device.name));
     transaction.flush_chain(chain);
-    let mut rule = |expressions: &[NftExpression<'_>]| transaction.add_rule(chain, expressions);
-    for SetNames { version, moved, .. } in &SETS {
-        let (offset, length) = version.destination();
-        rule(&[IsIpVersion(*version), NetworkNotIn(offset, length, moved), Accept]);
+
+    // Frames for all other addresses leave the chain first.
+    for sets in &SETS {
+        let (offset, length) = sets.version.destination();
+        let is_not_moved = NftExpression::NetworkNotIn(offset, length, sets.moved);
+        transaction.add_rule(
+            chain,
+            &[NftExpression::IsIpVersion(sets.version), is_not_moved, NftExpression::Accept],
+        );
     }
-    for &SetNames { version, former, senders, young, .. } in &SETS {
-        let (icmp, icmp_type, probe_source): (_, _, IpAddr) = match version {
-            // "Destination unreachable" and "packet too big": both holders need them for path MTU
-            // discovery.
-            IpVersion::V4 => (1, 3, PROBE_SOURCE_V4.into()),
-            IpVersion::V6 => (58, 2, PROBE_SOURCE_V6.into()),
-        };
-        let forward = |copy| Forward { version, map: former, own: device.mac.0, copy };
-        rule(&[IsIpVersion(version), HasSource(version, &octets(probe_source)), Accept]);
-        rule(&[IS_TCP, HasSyn, IsIpVersion(version), AddConnection(version, young), Accept]);
-        rule(&[IsIpVersion(version), IS_TCP, ConnectionIn(version, young), Accept]);
-        rule(&[
+    for sets in &SETS {
+        define_forwarding_rules(transaction, chain, sets, device.mac);
+    }
+}
+
+fn define_sets(transaction: &mut NftTransaction, table: &str, sets: &SetNames) {
+    let address = match sets.version {
+        IpVersion::V4 => NftType::IPV4,
+        IpVersion::V6 => NftType::IPV6,
+    };
+    transaction.add_expiring_set(id(table, sets.moved), &[address]);
+    transaction.add_mac_map(id(table, sets.former), address);
+    // The destination IP address and the source MAC address.
+    transaction.add_expiring_set(id(table, sets.senders), &[address, NftType::MAC]);
+
+    // The source, then the destination.
+    let connection = [address, NftType::PORT, address, NftType::PORT];
+    // The longest `finish`: an entry may be needed for as long as its address has a former holder.
+    let longest = Duration::from_millis(*bounds::FINISH.end());
+    transaction.add_dynamic_set(id(table, sets.young), &connection, MAX_LOCAL_CONNECTIONS, longest);
+}
+
+/// Adds the rules for the moved addresses of one version of IP. `own` is the device's MAC address.
+fn define_forwarding_rules(transaction: &mut NftTransaction, chain: NftId<'_>, sets: &SetNames, own: Mac) {
+    use NftExpression::{
+        Accept, AddConnection, ConnectionIn, Forward, HasHopLimit, HasSource, HasSyn, IsIcmpType,
+        IsIpVersion, IsTransport, SenderIn, SetHopLimit,
+    };
+    const IS_TCP: NftExpression<'_> = IsTransport(libc::IPPROTO_TCP as u8);
+
+    let &SetNames { version, former, senders, young, .. } = sets;
+    let forward = Forward { version, map: former, own: own.0, copy: false };
+    let probe_source = match version {
+        IpVersion::V4 => octets(PROBE_SOURCE_V4.into()),
+        IpVersion::V6 => octets(PROBE_SOURCE_V6.into()),
+    };
+
+    // Path probes, new connections and the known local ones are delivered here.
+    transaction.add_rule(chain, &[IsIpVersion(version), HasSource(version, &probe_source), Accept]);
+    transaction
+        .add_rule(chain, &[IS_TCP, HasSyn, IsIpVersion(version), AddConnection(version, young), Accept]);
+    transaction.add_rule(chain, &[IsIpVersion(version), IS_TCP, ConnectionIn(version, young), Accept]);
+
+    // A segment that another server has forwarded is forwarded once more at most.
+    transaction.add_rule(
+        chain,
+        &[
             SenderIn(version, senders),
             IS_TCP,
             HasHopLimit(version, HOP_LIMIT_FORWARDED_ONCE),
             SetHopLimit(version, HOP_LIMIT_FORWARDED_TWICE),
-            forward(false),
-        ]);
-        rule(&[SenderIn(version, senders), Accept]);
-        rule(&[IsIpVersion(version), IS_TCP, SetHopLimit(version, HOP_LIMIT_FORWARDED_ONCE), forward(false)]);
-        rule(&[IsIpVersion(version), IsTransport(icmp), IsIcmpType(icmp_type), forward(true)]);
-    }
+            forward,
+        ],
+    );
+    transaction.add_rule(chain, &[SenderIn(version, senders), Accept]);
+
+    transaction.add_rule(
+        chain,
+        &[IsIpVersion(version), IS_TCP, SetHopLimit(version, HOP_LIMIT_FORWARDED_ONCE), forward],
+    );
+
+    // "Destination unreachable" and "packet too big": both holders need them for path MTU
+    // discovery.
+    let (icmp, icmp_type) = match version {
+        IpVersion::V4 => (1, 3),
+        IpVersion::V6 => (58, 2),
+    };
+    let forward_copy = Forward { version, map: former, own: own.0, copy: true };
+    transaction
+        .add_rule(chain, &[IsIpVersion(version), IsTransport(icmp), IsIcmpType(icmp_type), forward_copy]);
 }

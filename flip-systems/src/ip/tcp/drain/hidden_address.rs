@@ -58,22 +58,27 @@ pub(super) struct HiddenAddress {
 }
 
 impl HiddenAddress {
-    /// Hides an address for at most `ttl`. It may still be on its interface, from which the caller then
-    /// removes it.
+    /// Hides an address for at most `ttl`. It may still be on its interface, from which the caller
+    /// then removes it.
     ///
     /// # Errors
     /// The kernel's. In this case nothing is left.
     pub(super) fn install(&self, netlink: &mut Netlink, mark: u8, ttl: Duration) -> io::Result<()> {
-        let request = address::hidden_request(self.address, LOOPBACK_IFINDEX, "lo", mark, seconds(ttl));
-        let installed = self.add_routing(netlink, mark, ttl).and_then(|()| {
-            netlink.set_addresses(vec![request])?.into_iter().try_for_each(|reply| reply.map(drop))?;
-            delete_local_route(netlink, self.address)
-        });
+        let installed = self.try_install(netlink, mark, ttl);
         if installed.is_err() {
-            // The reason for the failure matters more.
-            drop(remove(netlink, mark, self.address, false));
+            // The reason for the failure matters more than an error of the rollback.
+            let _ = remove(netlink, mark, self.address, false);
         }
         installed
+    }
+
+    fn try_install(&self, netlink: &mut Netlink, mark: u8, ttl: Duration) -> io::Result<()> {
+        let request = address::hidden_request(self.address, LOOPBACK_IFINDEX, "lo", mark, seconds(ttl));
+        self.add_routing(netlink, mark, ttl)?;
+        for answer in netlink.set_addresses(vec![request])? {
+            answer?;
+        }
+        delete_local_route(netlink, self.address)
     }
 
     /// Adds those routes and rules of a hidden address that are missing. Other programs may delete
@@ -81,11 +86,13 @@ impl HiddenAddress {
     pub(super) fn add_routing(&self, netlink: &mut Netlink, mark: u8, ttl: Duration) -> io::Result<()> {
         let Self { address, device, host_address, has_local_clients } = self;
         let ignore_exists = &ignore(&[libc::EEXIST]);
+
         netlink.add_route(local_route(*address, DRAIN_TABLE, mark)).or_else(ignore_exists)?;
         netlink.add_rule(link_rule(*address, &device.name, mark)).or_else(ignore_exists)?;
         if *has_local_clients {
             netlink.add_rule(self_rule(*address, mark)).or_else(ignore_exists)?;
         }
+
         if let (IpAddr::V6(_), Some(source)) = (address, host_address) {
             // Without it, programs of this host would take the address itself as their source.
             let route = route_to_holder(*address, device.index, *source, seconds(ttl), mark);
@@ -110,17 +117,23 @@ pub(super) fn delete_local_route(netlink: &mut Netlink, address: IpAddr) -> io::
 pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, is_last: bool) -> io::Result<()> {
     let deleted = netlink.delete_address(address::delete_request(IpNet::from(address), LOOPBACK_IFINDEX));
     deleted.or_else(ignore(&[libc::EADDRNOTAVAIL]))?;
+
+    // The link and the source of this route are not known here, so the request names neither.
     let mut to_holder = route_to_holder(address, 0, address, 0, mark);
-    to_holder.attributes.retain(|a| {
-        matches!(a, RouteAttribute::Destination(_) | RouteAttribute::Table(_) | RouteAttribute::Priority(_))
+    to_holder.attributes.retain(|attribute| {
+        matches!(
+            attribute,
+            RouteAttribute::Destination(_) | RouteAttribute::Table(_) | RouteAttribute::Priority(_)
+        )
     });
     for route in [local_route(address, DRAIN_TABLE, mark), to_holder] {
         netlink.delete_route(route)?;
     }
+
     netlink.delete_rule(self_rule(address, mark))?;
     if is_last {
-        for rule in netlink.rules()?.into_iter().filter(|rule| is_drain_rule(rule, mark)) {
-            if rule.header.family == family(address) {
+        for rule in netlink.rules()? {
+            if is_drain_rule(&rule, mark) && rule.header.family == family(address) {
                 netlink.delete_rule(rule)?;
             }
         }
@@ -136,12 +149,15 @@ pub(super) fn remove_stale(netlink: &mut Netlink, mark: u8, in_use: &[IpAddr]) -
     if rules.is_empty() {
         return Ok(());
     }
+
     for route in netlink.routes()?.into_iter().filter(|route| is_drain_route(route, mark)) {
-        let goes_to = |ip: &IpAddr| route.attributes.contains(&RouteAttribute::Destination((*ip).into()));
-        if !in_use.iter().any(goes_to) {
+        let is_in_use =
+            in_use.iter().any(|ip| route.attributes.contains(&RouteAttribute::Destination((*ip).into())));
+        if !is_in_use {
             netlink.delete_route(route)?;
         }
     }
+
     for rule in rules {
         if in_use.iter().all(|address| family(*address) != rule.header.family) {
             netlink.delete_rule(rule)?;
@@ -152,16 +168,20 @@ pub(super) fn remove_stale(netlink: &mut Netlink, mark: u8, in_use: &[IpAddr]) -
 
 /// Returns the hidden addresses of the daemon with this mark, with their remaining lifetime.
 pub(super) fn list_installed(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<(IpAddr, Duration)>> {
-    let lifetime_of = |message: &AddressMessage| {
-        let info = message.attributes.iter().find_map(|a| match a {
-            AddressAttribute::CacheInfo(info) => Some(info.ifa_valid),
-            _ => None,
-        });
-        Duration::from_secs(info.unwrap_or(0).into())
-    };
     let mut own = netlink.addresses()?;
     own.retain(|message| message.header.index == LOOPBACK_IFINDEX && address::is_hidden(message, mark));
-    Ok(own.iter().filter_map(|message| Some((address_of(message)?.addr(), lifetime_of(message)))).collect())
+    Ok(own
+        .iter()
+        .filter_map(|message| Some((address_of(message)?.addr(), valid_lifetime(message))))
+        .collect())
+}
+
+fn valid_lifetime(message: &AddressMessage) -> Duration {
+    let seconds = message.attributes.iter().find_map(|attribute| match attribute {
+        AddressAttribute::CacheInfo(info) => Some(info.ifa_valid),
+        _ => None,
+    });
+    Duration::from_secs(seconds.unwrap_or(0).into())
 }
 
 /// Returns whether a route of the daemon with this mark belongs to a hidden address.
@@ -187,7 +207,7 @@ fn local_route(address: IpAddr, table: u32, mark: u8) -> RouteMessage {
 fn route_to_holder(address: IpAddr, index: u32, own: IpAddr, seconds: u32, mark: u8) -> RouteMessage {
     let mut message = local_route(address, RT_TABLE_MAIN, mark);
     message.header.kind = RouteType::Unicast;
-    message.attributes.retain(|a| !matches!(a, RouteAttribute::Oif(_)));
+    message.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Oif(_)));
     message.attributes.extend([
         RouteAttribute::Oif(index),
         RouteAttribute::PrefSource(own.into()),

@@ -128,6 +128,7 @@ impl DrainMessage {
 /// Packs messages into as few datagrams as possible.
 pub(super) fn pack(messages: &[DrainMessage]) -> Vec<Vec<u8>> {
     let mut datagrams = pack_messages(&[FORMAT_VERSION], messages.iter().map(DrainMessage::encode));
+    // Without messages, nothing is sent.
     datagrams.retain(|datagram| datagram.len() > 1);
     datagrams
 }

@@ -7,15 +7,15 @@
 //! its previous run left in the kernel, and learns the rest from the reports of its peers. If
 //! either daemon is gone for good, kernel timeouts clean up.
 //!
-//! [`protocol`] decides, and documents the states and messages. This module is its driver: it has
-//! the lock, the clock and the sockets, feeds the protocol, and carries out its actions.
+//! [`protocol`] decides, and documents the states and messages. This module has the lock, and feeds
+//! the protocol with the inputs of hooks and of the bus. [`driver`] carries out its actions.
 //!
 //! A server that does not know these messages never answers, and the address moves as without
 //! `finish`. The same happens after a failed check or the death of the holder, which then cannot
 //! serve its connections anyway.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
-//! in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
+//! addresses in `AddressState::addresses`.
 //!
 //! An operator sees the `netdev` table `flip-older` on the new holder, and a rule for the routing
 //! table 1718380912 on the former one. Both are restored if a firewall or systemd-networkd deletes
@@ -25,6 +25,7 @@
 //! those that begin meanwhile. So the new holder forwards whatever did not begin there. The former
 //! holder accepts only TCP, so it answers no ARP without any filter.
 
+mod driver;
 mod forwarder;
 pub(crate) mod hidden_address;
 mod message;
@@ -35,8 +36,7 @@ mod tests;
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use flip_core::Time;
@@ -45,34 +45,16 @@ use flip_core::id::ItemRef;
 use ipnet::IpNet;
 use tokio::sync::Notify;
 
-use self::forwarder::{EthernetDevice, Forwarder, ForwardingPath};
+use self::forwarder::{EthernetDevice, Forwarder};
 use self::hidden_address::HiddenAddress;
-use self::message::DrainMessage;
-use self::protocol::{
-    DrainAction, DrainHost, DrainProtocol, DrainingAddress, ForwardingSession, KERNEL_EXPIRY_MARGIN,
-    PendingRequest,
-};
+use self::protocol::{DrainHost, DrainProtocol, DrainingAddress, KERNEL_EXPIRY_MARGIN};
 use crate::ip::address::PROTOCOL;
-use crate::ip::arp::frames;
-use crate::ip::arp::listener::FrameListener;
 use crate::ip::{AddressState, BackgroundTask, IpManager, RemovalResult};
+use crate::linux::clock;
 use crate::linux::mac::Mac;
 use crate::linux::netlink::Netlink;
 use crate::linux::sockdiag::TcpConnection;
-use crate::linux::{clock, nftables, sys};
-use crate::system::bus::topic;
 use flip_runtime::os::lock;
-
-/// The interval between two counts of the connections.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while a former holder is down, and its host is probed.
-const HOST_PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// The delay of the first count. Many connections close soon after the move.
-const FIRST_POLL_DELAY: Duration = Duration::from_millis(50);
-/// How long a former holder listens for path probes after it has sent its MAC address.
-const PROBE_LISTEN_WINDOW: Duration = Duration::from_secs(10);
-/// How long resetting the remaining connections may take.
-const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Addresses with their open connections.
 pub(crate) type ConnectionsByAddress = Vec<(IpAddr, Vec<TcpConnection>)>;
@@ -126,9 +108,10 @@ impl DrainDriver {
         change: impl FnOnce(&mut Forwarder) -> io::Result<()>,
     ) -> bool {
         let Err(error) = change(&mut self.forwarder) else { return true };
+
         tracing::warn!(%address, %error, "nftables forwarding failed; open connections will be dropped");
         self.protocol.on_forwarding_failed(address);
-        drop(self.forwarder.stop_forwarding(address));
+        let _ = self.forwarder.stop_forwarding(address);
         false
     }
 
@@ -139,7 +122,8 @@ impl DrainDriver {
         for (address, draining) in &self.protocol.draining {
             let ttl = draining.until.since(clock::now()) + KERNEL_EXPIRY_MARGIN;
             let added = draining.hidden.add_routing(&mut netlink, self.mark, ttl);
-            if let Err(error) = added.and(hidden_address::delete_local_route(&mut netlink, *address)) {
+            let deleted = hidden_address::delete_local_route(&mut netlink, *address);
+            if let Err(error) = added.and(deleted) {
                 tracing::warn!(%address, %error, "cannot restore a route or routing rule used for connection \
                     draining");
             }
@@ -155,10 +139,12 @@ impl DrainDriver {
                 hidden_address::remove(&mut netlink, self.mark, address, false)?;
                 continue;
             };
+
             tracing::info!(%address, "still draining connections from before the restart");
             let until = now + lifetime.saturating_sub(KERNEL_EXPIRY_MARGIN);
             self.protocol.on_address_hidden(DrainingAddress { hidden, until, connections: 1 });
         }
+
         let in_use: Vec<_> = self.protocol.draining.keys().copied().collect();
         hidden_address::remove_stale(&mut netlink, self.mark, &in_use)?;
         self.protocol.on_recovered(self.forwarder.table_exists(), now);
@@ -176,8 +162,11 @@ impl AddressState {
     /// rules or macvlan that would leave with it.
     fn drain_device_of(&self, part: usize) -> Option<EthernetDevice> {
         let part = &self.addresses[part];
-        let link =
-            self.link_of(part).filter(|link| link.has_arp() && part.is_plain() && !part.has_prefix_route)?;
+        if !part.is_plain() || part.has_prefix_route {
+            return None;
+        }
+
+        let link = self.link_of(part).filter(|link| link.has_arp())?;
         Some(EthernetDevice { index: link.index, name: link.name.clone(), mac: link.mac? })
     }
 
@@ -233,6 +222,7 @@ impl IpManager {
         if addresses.is_empty() {
             return;
         }
+
         let peers = self.peers_up(&self.lock());
         let request = self.draining.lock().protocol.query_holder(addresses, peers);
         self.run_drain_request(request).await;
@@ -245,12 +235,14 @@ impl IpManager {
         if !is_planned(reason) && reason != Reason::Failover {
             return;
         }
+
         let parts = self.lock().items[item].addresses.clone();
         for part in parts {
             let (address, device) = {
                 let state = self.lock();
                 (state.addresses[part].net.addr(), state.drain_device_of(part))
             };
+
             self.drive_until_done(|protocol, _, now| protocol.path_probe_deadline(address, now)).await;
             let session =
                 self.drive(|protocol, host, now| protocol.take_forward_request(address, device, host, now));
@@ -290,11 +282,14 @@ impl IpManager {
         if addresses.is_empty() {
             return Vec::new();
         }
+
         let mut kept = self.open_connections(addresses).await;
         kept.retain(|(_, open)| !open.is_empty());
+
         let addresses = kept.iter().map(|(address, _)| *address).collect();
         let request = self.draining.lock().protocol.request_forwarding(addresses);
         self.run_drain_request(request).await;
+
         let driver = self.draining.lock();
         kept.retain(|(address, _)| driver.protocol.is_confirmed(*address));
         kept
@@ -307,11 +302,13 @@ impl IpManager {
                 state.items[item].addresses.clone().find(|part| state.addresses[*part].net.addr() == address);
             let Some(hidden) = part.and_then(|part| state.hidden_address(part, &open)) else { continue };
             let Some(timeout) = self.drain_timeout(address) else { continue };
+
             let ttl = timeout + KERNEL_EXPIRY_MARGIN;
             if let Err(error) = hidden.install(&mut state.netlink, state.mark, ttl) {
                 tracing::warn!(%address, %error, "cannot start draining; open connections will be dropped");
                 continue;
             }
+
             let connections = u32::try_from(open.len()).unwrap_or(u32::MAX);
             tracing::info!(%address, connections, "draining open connections");
             let draining = DrainingAddress { hidden, until: clock::now() + timeout, connections };
@@ -347,6 +344,7 @@ impl IpManager {
         let state = self.lock();
         let recovered = self.draining.lock().recover(&state, clock::now());
         drop(state);
+
         if let Err(error) = recovered {
             tracing::warn!(%error, "cannot resume connection draining after the restart");
         }
@@ -375,275 +373,24 @@ impl IpManager {
     pub(crate) fn draining_connections(&self) -> Vec<(ItemRef, Option<usize>, u32, Time)> {
         let state = self.lock();
         let driver = self.draining.lock();
-        let own = driver.protocol.draining.iter();
-        let own = own.map(|(&address, draining)| (address, None, draining.connections, draining.until));
-        let reported = driver.protocol.reports.iter();
-        let reported = reported
-            .map(|(&(address, server), report)| (address, Some(server), report.connections, report.until));
-        let by_item = own.chain(reported).filter_map(|(address, server, connections, until)| {
-            let part = state.conflicts.indexes_of(address).next()?;
-            Some((state.items[state.item_of(part)].item_ref, server, connections, until))
-        });
-        by_item.collect()
-    }
-}
 
-/// The actions, and the background tasks.
-impl IpManager {
-    /// Gives the protocol an input, and carries out the resulting actions.
-    fn drive<T>(self: &Arc<Self>, input: impl FnOnce(&mut DrainProtocol, &HostView<'_>, Time) -> T) -> T {
-        let host = HostView { manager: self, state: self.lock() };
-        let mut driver = self.draining.lock();
-        let result = input(&mut driver.protocol, &host, clock::now());
-        drop(host);
-        while let Some(action) = driver.protocol.next_action() {
-            self.perform_drain_action(&mut driver, action);
-        }
-        result
-    }
-
-    /// Repeats an input after each received message and at the time that it returns, until it
-    /// returns `None`.
-    async fn drive_until_done(
-        self: &Arc<Self>,
-        mut input: impl FnMut(&mut DrainProtocol, &HostView<'_>, Time) -> Option<Time>,
-    ) {
-        loop {
-            let mut received = std::pin::pin!(self.draining.message_received.notified());
-            received.as_mut().enable();
-            let Some(wake_at) = self.drive(&mut input) else { return };
-            let _ = tokio::time::timeout(wake_at.since(clock::now()), received).await;
-        }
-    }
-
-    async fn run_drain_request(self: &Arc<Self>, mut request: PendingRequest) {
-        if !self.members_up().is_empty() {
-            self.drive_until_done(|protocol, host, now| protocol.poll_request(&mut request, host, now)).await;
-        }
-    }
-
-    fn perform_drain_action(self: &Arc<Self>, driver: &mut DrainDriver, action: DrainAction) {
-        match action {
-            DrainAction::Send { to, messages } => self.send_drain_messages(driver, to, &messages),
-            DrainAction::ProbePath(ForwardingPath { address, device, to }) => {
-                if let Some(frame) = path_probe::probe_frame(address, to, device.mac)
-                    && let Err(error) = sys::send_frame(&self.packet_socket, device.index, &frame)
-                {
-                    tracing::debug!(%address, %error, "cannot probe the network path to the previous holder \
-                        of the address");
-                }
-            }
-            DrainAction::StartForwarding(session) => {
-                let manager = Arc::clone(self);
-                tokio::spawn(async move {
-                    let path = session.path.clone();
-                    if manager.start_forwarding(session).await {
-                        manager.drive(|protocol, _, _| {
-                            protocol.confirm_forwarding(path.address, path.device.mac)
-                        });
-                        manager.ensure_drain_polling();
-                    }
-                });
-            }
-            DrainAction::Redirect { path, ttl } => {
-                driver.change_forwarding(path.address, |forwarder| forwarder.redirect(&path, ttl));
-            }
-            DrainAction::AddSender { address, mac, ttl } => {
-                driver.change_forwarding(address, |forwarder| forwarder.add_sender(address, mac, ttl));
-            }
-            DrainAction::StopForwarding(address) => {
-                if let Err(error) = driver.forwarder.stop_forwarding(address) {
-                    tracing::warn!(%address, %error, "cannot update the nftables table");
-                }
-            }
-            DrainAction::DeleteTable => {
-                if driver.forwarder.delete_table() {
-                    driver.protocol.set_table_may_exist(false);
-                }
-            }
-            DrainAction::RemoveHiddenAddress { address, is_last } => {
-                let removed = Netlink::open().and_then(|mut netlink| {
-                    hidden_address::remove(&mut netlink, driver.mark, address, is_last)
-                });
-                if let Err(error) = removed {
-                    tracing::warn!(%address, %error, "cannot clean up after draining connections");
-                }
-            }
-            DrainAction::RestoreRouting => driver.restore_routing(),
-        }
-    }
-
-    fn send_drain_messages(
-        self: &Arc<Self>,
-        driver: &mut DrainDriver,
-        to: Option<usize>,
-        messages: &[DrainMessage],
-    ) {
-        let Some(bus) = &self.bus else { return };
-        for v6 in [false, true] {
-            let mut of_family = messages.iter().filter(|message| message.address.is_ipv6() == v6);
-            if of_family.any(|message| message.body.invites_path_probe()) {
-                self.listen_for_path_probes(driver, v6);
-            }
-        }
-        for datagram in message::pack(messages) {
-            // A lost message is repeated, or the address moves as without `finish`.
-            let _ = bus.send(to, topic::DRAINING, datagram);
-        }
-    }
-
-    /// Listens for [`PROBE_LISTEN_WINDOW`] from now on.
-    fn listen_for_path_probes(self: &Arc<Self>, driver: &mut DrainDriver, v6: bool) {
-        let until = &mut driver.listen_until[usize::from(v6)];
-        if until.replace(clock::now() + PROBE_LISTEN_WINDOW).is_some() {
-            return;
-        }
-        match FrameListener::for_path_probes(v6) {
-            Ok(listener) => {
-                tokio::spawn(listener.run_while(
-                    "path probes",
-                    Arc::downgrade(self),
-                    |manager: &Arc<Self>, _, frame: &[u8]| {
-                        if let Some((address, prober)) = path_probe::parse_probe(frame) {
-                            manager.drive(|protocol, _, _| protocol.on_path_probe(address, prober));
-                        }
-                    },
-                    move |manager: &Self| {
-                        let until = &mut manager.draining.lock().listen_until[usize::from(v6)];
-                        *until = until.filter(|until| *until > clock::now());
-                        until.is_some()
-                    },
-                ));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot listen for path probes: connection draining is unavailable");
-                *until = None;
-            }
-        }
-    }
-
-    /// Sets up forwarding in the kernel. Returns whether that succeeded.
-    async fn start_forwarding(self: &Arc<Self>, session: ForwardingSession) -> bool {
-        let path = session.path.clone();
-        let ttl = session.until.since(clock::now());
-        {
-            let mut driver = self.draining.lock();
-            driver.protocol.set_table_may_exist(true);
-            if !driver.change_forwarding(path.address, |forwarder| forwarder.start_tracking(&path, ttl)) {
-                return false;
-            }
-        }
-        // The table tracks the connections that are opened while this list is read.
-        let listed = self.open_connections(vec![path.address]).await;
-        let local: Vec<_> = listed.into_iter().flat_map(|(_, open)| open).collect();
-        let started = {
-            let mut driver = self.draining.lock();
-            driver.protocol.on_forwarding_started(session);
-            driver.change_forwarding(path.address, |forwarder| forwarder.start_forwarding(&path, &local, ttl))
-        };
-        self.watch_forwarder();
-        started
-    }
-
-    /// Starts the task that watches the table, once something is forwarded.
-    fn watch_forwarder(self: &Arc<Self>) {
-        let mut driver = self.draining.lock();
-        if !driver.protocol.forwardings.is_empty() && driver.watch_task.is_none() {
-            driver.watch_task = Some(BackgroundTask::spawn(watch_forwarder_table(Arc::downgrade(self))));
-        }
-    }
-
-    /// Rebuilds the table after another program deleted a part of it.
-    async fn restore_forwarding(self: &Arc<Self>) {
-        let sessions = {
-            let mut driver = self.draining.lock();
-            driver.forwarder.delete_table();
-            driver.protocol.take_forwardings()
-        };
-        if sessions.is_empty() {
-            return;
-        }
-        for session in sessions {
-            self.start_forwarding(session).await;
-        }
-        tracing::info!("another program changed the nftables forwarding table: restored it");
-    }
-
-    /// Marks the status as changed, and starts the polling task if there is work for it.
-    fn ensure_drain_polling(self: &Arc<Self>) {
-        self.notify_drain_changed();
-        let mut driver = self.draining.lock();
-        if !driver.protocol.is_idle() && driver.poll_task.is_none() {
-            driver.poll_task = Some(BackgroundTask::spawn(run_poll_loop(Arc::downgrade(self))));
-        }
-    }
-
-    fn notify_drain_changed(&self) {
-        if let Some(bus) = &self.bus {
-            bus.draining_changed.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Resets the draining connections whose deadline has passed, counts the rest, and checks on
-    /// the former holders. Returns the delay until the next call; `None` if the protocol is idle.
-    async fn poll_draining(self: &Arc<Self>) -> Option<Duration> {
-        let deadlines: Vec<_> =
-            self.draining.lock().protocol.draining.iter().map(|(address, it)| (*address, it.until)).collect();
-        if !deadlines.is_empty()
-            && let Some(connections) = self.connections.get().cloned()
-        {
-            let counted = tokio::task::spawn_blocking(move || {
-                for (address, _) in deadlines.iter().filter(|(_, until)| *until <= clock::now()) {
-                    connections.kill_draining(*address, TERMINATE_TIMEOUT);
-                }
-                connections.list_open(&deadlines.iter().map(|(address, _)| *address).collect::<Vec<_>>())
+        let own = driver
+            .protocol
+            .draining
+            .iter()
+            .map(|(&address, draining)| (address, None, draining.connections, draining.until));
+        let reported =
+            driver.protocol.reports.iter().map(|(&(address, server), report)| {
+                (address, Some(server), report.connections, report.until)
             });
-            // The runtime may shut down meanwhile.
-            let counted = counted.await.unwrap_or_default();
-            self.drive(|protocol, _, now| protocol.on_connections_counted(&counted, now));
-        }
-        let delay = if self.probe_down_former_holders() { HOST_PROBE_INTERVAL } else { POLL_INTERVAL };
-        for address in self.drive(|protocol, _, now| protocol.expire_silent_holders(now)) {
-            let state = self.lock();
-            for part in state.conflicts.indexes_of(address).filter(|part| state.addresses[*part].present) {
-                self.start_client_resets(&state, part);
-            }
-        }
-        self.notify_drain_changed();
-        let mut driver = self.draining.lock();
-        if driver.protocol.is_idle() {
-            // This is the calling task, which ends before its next await.
-            driver.poll_task = None;
-        }
-        driver.poll_task.is_some().then_some(delay)
-    }
 
-    /// Sends an ARP or NDP probe to the host of each former holder that is down. Returns whether
-    /// any is down.
-    fn probe_down_former_holders(self: &Arc<Self>) -> bool {
-        let up = self.members_up();
-        let down = self.draining.lock().protocol.down_former_holders(&up);
-        let mut state = self.lock();
-        for (server, device) in &down {
-            let addresses = state.peer_addresses(*server).to_vec();
-            let networks = state.connected_networks();
-            let on_link = addresses.into_iter().find_map(|address| {
-                let own =
-                    networks.iter().find(|(index, net)| *index == device.index && net.contains(&address));
-                Some((address, own?.1.addr()))
-            });
-            // A host that cannot be probed is given up only when its report is overdue.
-            let Some((address, own)) = on_link else { continue };
-            let Some(frame) = frames::resolve_request(address, own, device.mac) else { continue };
-            if !self.ensure_reply_listener(&mut state, address.is_ipv6()) {
-                continue;
-            }
-            self.draining.lock().protocol.on_host_probe_sent(*server, clock::now());
-            if let Err(error) = sys::send_frame(&self.packet_socket, device.index, &frame) {
-                tracing::debug!(%error, "cannot probe the server that previously held the address");
+        let mut all = Vec::new();
+        for (address, server, connections, until) in own.chain(reported) {
+            if let Some(part) = state.conflicts.indexes_of(address).next() {
+                all.push((state.items[state.item_of(part)].item_ref, server, connections, until));
             }
         }
-        !down.is_empty()
+        all
     }
 
     /// Returns how long the connections of an address may drain; `None` without `finish`.
@@ -653,7 +400,7 @@ impl IpManager {
 
     /// Returns the addresses of an item that are drained when it moves for this reason.
     fn drainable_addresses(&self, item: usize, reason: Reason) -> Vec<IpAddr> {
-        if !is_planned(reason) || self.connections.get().is_none_or(|all| !all.drains_any()) {
+        if !is_planned(reason) || self.connections.get().is_none_or(|connections| !connections.drains_any()) {
             return Vec::new();
         }
         let state = self.lock();
@@ -669,41 +416,6 @@ impl IpManager {
         let Some(connections) = self.connections.get().cloned() else { return Vec::new() };
         // The runtime may shut down meanwhile.
         tokio::task::spawn_blocking(move || connections.list_open(&addresses)).await.unwrap_or_default()
-    }
-}
-
-async fn run_poll_loop(manager: Weak<IpManager>) {
-    let mut delay = FIRST_POLL_DELAY;
-    loop {
-        tokio::time::sleep(delay).await;
-        let Some(manager) = manager.upgrade() else { return };
-        let Some(next) = manager.poll_draining().await else { return };
-        delay = next;
-    }
-}
-
-/// Restores the table whenever another program deletes a part of it, until the manager is dropped.
-/// May be aborted at any time.
-async fn watch_forwarder_table(manager: Weak<IpManager>) {
-    let mut needs_restore = false;
-    loop {
-        let mut subscription = match nftables::subscribe(None) {
-            Ok(subscription) => subscription,
-            Err(error) => return tracing::warn!(%error, "cannot watch for nftables changes"),
-        };
-        if needs_restore {
-            let Some(manager) = manager.upgrade() else { return };
-            manager.restore_forwarding().await;
-        }
-        while let Ok(notifications) = subscription.receive().await {
-            let Some(manager) = manager.upgrade() else { return };
-            if manager.draining.lock().forwarder.is_damaged(notifications) {
-                break;
-            }
-        }
-        // One flush causes many notifications, and a new subscription drops the rest of them. After an
-        // overflow, those that were lost may have been deletions.
-        needs_restore = true;
     }
 }
 

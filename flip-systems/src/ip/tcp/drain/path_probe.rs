@@ -73,7 +73,9 @@ impl PathProbes {
         if verified_at.is_some_and(|at| now.since(*at) < VERIFIED_PATH_TTL) {
             return true;
         }
+
         self.pending.retain(|_, (_, since)| now.since(*since) < HANDOVER_TIMEOUT);
+        // A repeated request does not restart the timeout of its probe.
         let since = match self.pending.get(&request.address) {
             Some((known, since)) if known.from == request.from => *since,
             Some(_) | None => now,
@@ -101,6 +103,7 @@ impl PathProbes {
     /// Records that a probe has reached a former holder. Returns the requests that waited for it.
     pub(super) fn on_acknowledged(&mut self, from: usize, v6: bool, now: Time) -> Vec<ForwardRequest> {
         self.verified.insert((from, v6), now);
+
         let waiting = self.pending.values().map(|(request, _)| *request);
         let verified: Vec<_> =
             waiting.filter(|request| request.from == from && request.address.is_ipv6() == v6).collect();
@@ -118,6 +121,7 @@ pub(super) fn probe_frame(address: IpAddr, to: Mac, own: Mac) -> Option<Vec<u8>>
     } else {
         (PROBE_SOURCE_V6.into(), [0x86, 0xdd])
     };
+
     let packet = tickle((source, DISCARD_PORT), (address, DISCARD_PORT), 0)?;
     Some([&to.0[..], &own.0, &ether_type, &packet].concat())
 }
@@ -131,6 +135,7 @@ pub(super) fn parse_probe(received: &[u8]) -> Option<(IpAddr, Mac)> {
         [0x86, 0xdd] => Ipv6Addr::from(*received.get(IPV6_DESTINATION_OFFSET..)?.first_chunk::<16>()?).into(),
         _ => return None,
     };
+
     // Some interfaces pad short frames.
     received.starts_with(&probe_frame(address, own, sender)?).then_some((address, sender))
 }

@@ -233,6 +233,7 @@ impl DrainProtocol {
         if request.attempts == REQUEST_ATTEMPTS {
             return None;
         }
+
         let messages = unanswered.into_iter().filter_map(|address| {
             let body = match request.kind {
                 RequestKind::HolderQuery { .. } => DrainMessageBody::HolderQuery,
@@ -243,6 +244,7 @@ impl DrainProtocol {
             Some(DrainMessage { address, body })
         });
         self.send(None, messages.collect());
+
         let timeout = match request.kind {
             RequestKind::HolderQuery { .. } => HOLDER_QUERY_TIMEOUT,
             RequestKind::ForwardRequest => FORWARD_REQUEST_TIMEOUT,
@@ -257,7 +259,7 @@ impl DrainProtocol {
             RequestKind::HolderQuery { peers } => {
                 let non_holders = self.non_holders.get(&address);
                 let has_no_holder =
-                    peers.iter().all(|peer| non_holders.is_some_and(|all| all.contains(peer)));
+                    peers.iter().all(|peer| non_holders.is_some_and(|answered| answered.contains(peer)));
                 has_no_holder
                     || self.forward_requests.contains_key(&address)
                     || self.path_probes.has_failed(address, now)
@@ -275,49 +277,71 @@ impl DrainProtocol {
         now: Time,
     ) {
         let mut replies = Vec::new();
-        for &DrainMessage { address, body } in messages {
-            let Some(drain_timeout) = host.drain_timeout(address) else { continue };
-            let mut reply = None;
-            match body {
-                DrainMessageBody::HolderQuery => {
-                    let mac = host.device_holding(address).map(|device| device.mac);
-                    reply = Some(mac.map_or(DrainMessageBody::NotHolder, DrainMessageBody::ForwardRequest));
+        for &message in messages {
+            if let Some(body) = self.handle_message(from, message, host, now) {
+                replies.push(DrainMessage { address: message.address, body });
+            }
+        }
+        self.send(Some(from), replies);
+    }
+
+    /// Returns the reply, if the message needs one.
+    fn handle_message(
+        &mut self,
+        from: usize,
+        message: DrainMessage,
+        host: &dyn DrainHost,
+        now: Time,
+    ) -> Option<DrainMessageBody> {
+        let DrainMessage { address, body } = message;
+        // Messages about an address without `finish` are ignored.
+        let drain_timeout = host.drain_timeout(address)?;
+
+        match body {
+            DrainMessageBody::HolderQuery => match host.device_holding(address) {
+                Some(device) => Some(DrainMessageBody::ForwardRequest(device.mac)),
+                None => Some(DrainMessageBody::NotHolder),
+            },
+            DrainMessageBody::NotHolder => {
+                if let Some(non_holders) = self.non_holders.get_mut(&address) {
+                    non_holders.insert(from);
                 }
-                DrainMessageBody::NotHolder => {
-                    if let Some(non_holders) = self.non_holders.get_mut(&address) {
-                        non_holders.insert(from);
-                    }
-                }
-                DrainMessageBody::ForwardRequest(to) => {
-                    let request = ForwardRequest { from, address, to, drain_timeout };
-                    reply = self.on_forward_request(request, host, now);
-                }
-                DrainMessageBody::ProbeAck(prober) if host.has_mac(prober) => {
+                None
+            }
+            DrainMessageBody::ForwardRequest(to) => {
+                let request = ForwardRequest { from, address, to, drain_timeout };
+                self.on_forward_request(request, host, now)
+            }
+            DrainMessageBody::ProbeAck(prober) => {
+                // `ProbeAck` is broadcast, so it may be for another server's probe.
+                if host.has_mac(prober) {
                     for request in self.path_probes.on_acknowledged(from, address.is_ipv6(), now) {
                         self.accept_forward_request(request, host, now);
                     }
                 }
-                // `ProbeAck` is broadcast, and this one is for another server's probe.
-                DrainMessageBody::ProbeAck(_) => {}
-                DrainMessageBody::ForwardConfirmed(mac) => {
-                    self.refused.remove(&address);
-                    self.confirmed.insert(address);
-                    // This server is the middle one of a chain, and has to count the hops.
-                    if self.forwardings.contains_key(&address) {
-                        let ttl = drain_timeout + KERNEL_EXPIRY_MARGIN;
-                        self.actions.push_back(DrainAction::AddSender { address, mac, ttl });
-                    }
-                }
-                DrainMessageBody::ForwardRefused => {
-                    self.refused.insert(address);
-                    self.expire_now(address, now);
-                }
-                DrainMessageBody::Report(report) => reply = self.on_report(address, from, report, host, now),
-                DrainMessageBody::Terminate => self.expire_now(address, now),
+                None
             }
-            replies.extend(reply.map(|body| DrainMessage { address, body }));
+            DrainMessageBody::ForwardConfirmed(mac) => {
+                self.refused.remove(&address);
+                self.confirmed.insert(address);
+                // This server is the middle one of a chain, and has to count the hops.
+                if self.forwardings.contains_key(&address) {
+                    let ttl = drain_timeout + KERNEL_EXPIRY_MARGIN;
+                    self.actions.push_back(DrainAction::AddSender { address, mac, ttl });
+                }
+                None
+            }
+            DrainMessageBody::ForwardRefused => {
+                self.refused.insert(address);
+                self.expire_now(address, now);
+                None
+            }
+            DrainMessageBody::Report(report) => self.on_report(address, from, report, host, now),
+            DrainMessageBody::Terminate => {
+                self.expire_now(address, now);
+                None
+            }
         }
-        self.send(Some(from), replies);
     }
 
     /// Terminates the connections that a server is draining; `None` is this server.
@@ -328,6 +352,7 @@ impl DrainProtocol {
             }
             return;
         };
+
         let reported = self.reports.keys().filter(|(_, from)| *from == server);
         let messages =
             reported.map(|&(address, _)| DrainMessage { address, body: DrainMessageBody::Terminate });
@@ -370,6 +395,7 @@ impl DrainProtocol {
                  filters source addresses"
             );
         }
+
         let (mut request, accepted_at) = self.forward_requests.remove(&address)?;
         if now.since(accepted_at) >= HANDOVER_TIMEOUT {
             return None;
@@ -392,12 +418,15 @@ impl DrainProtocol {
         if is_here && former_holder == Some(request.from) {
             return Some(DrainMessageBody::ForwardConfirmed(device.mac));
         }
+
         if self.path_probes.verify_or_enqueue(request, now) {
             self.accept_forward_request(request, host, now);
             return None;
         }
+
         self.actions.push_back(DrainAction::ProbePath(request.path(device)));
-        (is_here && self.path_probes.has_failed(address, now)).then_some(DrainMessageBody::ForwardRefused)
+        let has_failed = is_here && self.path_probes.has_failed(address, now);
+        has_failed.then_some(DrainMessageBody::ForwardRefused)
     }
 
     /// Acts on a request whose path is verified.
@@ -466,12 +495,14 @@ impl DrainProtocol {
     ) -> Option<DrainMessageBody> {
         let DrainReport { connections, time_left, report_timeout, mac, next_hop } = report;
         let report_deadline = now + report_timeout;
+
         if connections == 0 {
             self.reports.remove(&(address, from));
         } else {
-            let report = PeerDrainReport { connections, until: now + time_left, mac, report_deadline };
-            self.reports.insert((address, from), report);
+            let stored = PeerDrainReport { connections, until: now + time_left, mac, report_deadline };
+            self.reports.insert((address, from), stored);
         }
+
         if let Some(session) = self.forwardings.get_mut(&address)
             && session.former_holder == from
         {
@@ -487,6 +518,7 @@ impl DrainProtocol {
         if connections == 0 {
             return None;
         }
+
         // The sender is draining, and this server does not forward to it directly.
         let device = host.device_holding(address)?;
         let request = ForwardRequest { from, address, to: mac, drain_timeout: time_left };
@@ -513,14 +545,19 @@ impl DrainProtocol {
         let Some(session) = self.forwardings.get_mut(&address) else { return };
         let mut reports = self.reports.iter();
         let next = reports.find(|((of, _), report)| *of == address && Some(report.mac) == session.next_hop);
-        let Some((&(_, server), report)) = next else { return self.stop_forwarding(address) };
+        let Some((&(_, server), report)) = next else {
+            self.stop_forwarding(address);
+            return;
+        };
+
         session.former_holder = server;
         session.path.to = report.mac;
         session.report_deadline = report.report_deadline;
         session.next_hop = None;
         session.unanswered_probes = 0;
-        self.actions
-            .push_back(DrainAction::Redirect { path: session.path.clone(), ttl: session.until.since(now) });
+
+        let ttl = session.until.since(now);
+        self.actions.push_back(DrainAction::Redirect { path: session.path.clone(), ttl });
     }
 
     /// Returns the former holders that are not among the members that are `up`, each with the local
@@ -553,11 +590,13 @@ impl DrainProtocol {
         self.reports.retain(|_, report| report.report_deadline > now);
         let silent = self.forwardings.iter().filter(|(_, session)| session.report_deadline <= now);
         let silent: Vec<_> = silent.map(|(address, _)| *address).collect();
+
         for address in &silent {
             tracing::info!(%address, "the former holder stopped sending drain reports: its connections are \
                 lost");
             self.bypass_former_holder(*address, now);
         }
+
         // After a restart, the table is in use before the first reports arrive.
         let is_unused = self.forwardings.is_empty() && now.since(self.recovered_at) >= REPORT_TIMEOUT;
         if self.table_may_exist && is_unused {
@@ -618,6 +657,7 @@ impl DrainProtocol {
                 messages.push(self.final_report(address));
             }
         }
+
         if !self.draining.is_empty() {
             self.actions.push_back(DrainAction::RestoreRouting);
         }
@@ -629,8 +669,13 @@ impl DrainProtocol {
     /// and reports with a timeout that is long enough for a restart.
     pub(super) fn on_shutdown(&mut self, held: &[(IpAddr, Mac)], now: Time) {
         self.shutting_down = true;
-        let request = |&(address, mac)| DrainMessage { address, body: DrainMessageBody::ForwardRequest(mac) };
-        self.send(None, held.iter().map(request).chain(self.own_reports(now)).collect());
+
+        let mut messages = Vec::new();
+        for &(address, mac) in held {
+            messages.push(DrainMessage { address, body: DrainMessageBody::ForwardRequest(mac) });
+        }
+        messages.extend(self.own_reports(now));
+        self.send(None, messages);
     }
 
     fn expire_now(&mut self, address: IpAddr, now: Time) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use flip_core::Time;
 
+use super::driver::{FIRST_POLL_DELAY, POLL_INTERVAL};
 use super::forwarder::EthernetDevice;
 use super::hidden_address::HiddenAddress;
 use super::message::{self, DrainMessage, DrainMessageBody, DrainReport};
@@ -12,7 +13,6 @@ use super::protocol::{
     DrainAction, DrainHost, DrainProtocol, DrainingAddress, FORWARD_REQUEST_TIMEOUT, ForwardingSession,
     HOLDER_QUERY_TIMEOUT, PendingRequest, REPORT_TIMEOUT,
 };
-use super::{FIRST_POLL_DELAY, POLL_INTERVAL};
 use crate::linux::mac::Mac;
 use crate::linux::sockdiag::TcpConnection;
 

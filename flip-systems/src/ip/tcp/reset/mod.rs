@@ -35,13 +35,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
-use flip_core::config::{IP_FINISH, IP_KILL_CONNECTIONS, IP_TICKLE, IsolationPolicy, Item, read_finish};
+use flip_core::config::{
+    IP_FINISH, IP_KILL_CONNECTIONS, IP_TICKLE, IsolationPolicy, Item, System, read_finish,
+};
 use rustix::io::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::Semaphore;
 
 use self::page::{ClientPage, TcpClient};
-use self::publisher::{ClientPublisher, SCAN_INTERVAL, SEND_RATE};
+use self::publisher::{ClientPublisher, SCAN_INTERVAL, SEND_INTERVAL};
 use self::table::PeerClientTable;
 use crate::ip::BackgroundTask;
 use crate::linux::nftables::Nftables;
@@ -55,9 +57,10 @@ use flip_runtime::os::lock;
 /// window. The first packet may be sent before the neighbours know the new holder.
 const TICKLE_ROUNDS: [(Duration, u32); 3] =
     [(Duration::ZERO, 0), (Duration::from_secs(1), 1 << 31), (Duration::from_secs(3), 0)];
-/// How many tickle ACKs are sent at once, and the pause after them: 2,000 a second, for all
-/// addresses together.
-const TICKLE_BURST: (usize, Duration) = (20, Duration::from_millis(10));
+/// How many tickle ACKs are sent at once.
+const TICKLE_BURST_LEN: usize = 20;
+/// The pause after each burst. That allows 2,000 a second, for all addresses together.
+const TICKLE_BURST_INTERVAL: Duration = Duration::from_millis(10);
 /// How often connections are listed again, to find those that were opened meanwhile.
 const KILL_ROUNDS: usize = 3;
 /// How long an address may be away before its connections are killed. After a change of its
@@ -78,33 +81,46 @@ pub(crate) struct ConnectionPolicy {
 }
 
 /// Returns the addresses of these items, according to the settings of their system.
-pub(crate) fn connection_policy(system: &flip_core::config::System, items: &[&Item]) -> ConnectionPolicy {
-    let is_enabled = |key| system.config.get(key).and_then(serde_json::Value::as_bool) == Some(true);
-    let addresses_of = |items: &mut dyn Iterator<Item = &&Item>| -> BTreeSet<IpAddr> {
-        let ips = items.filter_map(|item| item.ip.as_ref());
-        ips.flat_map(|ip| &ip.parts).map(|part| part.net.addr()).collect()
-    };
-    let addresses = addresses_of(&mut items.iter());
+pub(crate) fn connection_policy(system: &System, items: &[&Item]) -> ConnectionPolicy {
+    let kills = is_enabled(system, IP_KILL_CONNECTIONS);
+    let tickles = is_enabled(system, IP_TICKLE);
     let finish = system.config.get(IP_FINISH).and_then(read_finish).filter(|finish| !finish.is_zero());
-    // An item that must never be on two servers is not served by two either.
-    let drainable =
-        addresses_of(&mut items.iter().filter(|item| item.policy.isolated != IsolationPolicy::Drop));
-    ConnectionPolicy {
-        finish: drainable.into_iter().filter_map(|address| Some((address, finish?))).collect(),
-        kill: if is_enabled(IP_KILL_CONNECTIONS) { addresses.clone() } else { BTreeSet::new() },
-        tickle: if is_enabled(IP_TICKLE) { addresses } else { BTreeSet::new() },
+
+    let mut policy = ConnectionPolicy::default();
+    for item in items {
+        let Some(ip) = &item.ip else { continue };
+        // An item that must never be on two servers is not served by two either.
+        let may_drain = item.policy.isolated != IsolationPolicy::Drop;
+
+        for address in ip.parts.iter().map(|part| part.net.addr()) {
+            if kills {
+                policy.kill.insert(address);
+            }
+            if tickles {
+                policy.tickle.insert(address);
+            }
+            if may_drain && let Some(finish) = finish {
+                policy.finish.insert(address, finish);
+            }
+        }
     }
+    policy
+}
+
+fn is_enabled(system: &System, key: &str) -> bool {
+    system.config.get(key).and_then(serde_json::Value::as_bool) == Some(true)
 }
 
 impl ConnectionPolicy {
     /// Returns the union of several.
     pub(crate) fn union<'a>(all: impl Iterator<Item = &'a Self>) -> Self {
-        all.fold(Self::default(), |mut sum, policy| {
-            sum.kill.extend(&policy.kill);
-            sum.tickle.extend(&policy.tickle);
-            sum.finish.extend(&policy.finish);
-            sum
-        })
+        let mut union = Self::default();
+        for policy in all {
+            union.kill.extend(&policy.kill);
+            union.tickle.extend(&policy.tickle);
+            union.finish.extend(&policy.finish);
+        }
+        union
     }
 }
 
@@ -160,6 +176,7 @@ impl ConnectionResetter {
             Ok(diag) => inner.diag = Mutex::new(Some(diag)),
             Err(error) => inner.warn_once(ResetOperation::List, &error),
         }
+
         let this = Self(Arc::new(inner));
         this.set_policy(policy);
         this
@@ -174,12 +191,13 @@ impl ConnectionResetter {
         if is_scheduled || departed.is_empty() {
             return;
         }
+
         let inner = Arc::downgrade(&self.0);
         tokio::spawn(async move {
             tokio::time::sleep(SWEEP_DELAY).await;
             if let Some(inner) = inner.upgrade() {
                 // An error means that the runtime has shut down.
-                drop(tokio::task::spawn_blocking(move || inner.sweep()).await);
+                let _ = tokio::task::spawn_blocking(move || inner.sweep()).await;
             }
         });
     }
@@ -187,14 +205,20 @@ impl ConnectionResetter {
     /// Changes the addresses to handle.
     pub(crate) fn set_policy(&self, policy: ConnectionPolicy) {
         for (v6, slot) in [false, true].into_iter().zip(&self.0.raw_sockets) {
-            if slot.get().is_none() && policy.tickle.iter().any(|address| address.is_ipv6() == v6) {
-                match raw_socket(v6) {
+            let is_needed =
+                slot.get().is_none() && policy.tickle.iter().any(|address| address.is_ipv6() == v6);
+            if !is_needed {
+                continue;
+            }
+            match raw_socket(v6) {
+                Ok(socket) => {
                     // No other code sets it.
-                    Ok(socket) => drop(slot.set(socket)),
-                    Err(error) => self.0.warn_once(ResetOperation::Send, &error),
+                    let _ = slot.set(socket);
                 }
+                Err(error) => self.0.warn_once(ResetOperation::Send, &error),
             }
         }
+
         *self.0.policy.write().unwrap_or_else(PoisonError::into_inner) = policy;
     }
 
@@ -224,6 +248,7 @@ impl ConnectionResetter {
         let Some(diag) = diag.as_mut() else {
             return addresses.iter().map(|address| (*address, Vec::new())).collect();
         };
+
         let translated = dnat_connections(addresses);
         let mut lists = Vec::new();
         for &address in addresses {
@@ -258,16 +283,11 @@ impl ConnectionResetter {
     ) {
         let mut publisher = ClientPublisher::new(generation);
         loop {
-            let next = tokio::time::Instant::now() + SCAN_INTERVAL;
+            let next_scan = tokio::time::Instant::now() + SCAN_INTERVAL;
             let Some(addresses) = held() else { return };
-            let inner = Arc::clone(&self.0);
-            // Listing many connections takes longer than the loop may wait.
-            let listed = match addresses.is_empty() {
-                true => Ok(Some(BTreeMap::new())),
-                false => tokio::task::spawn_blocking(move || inner.clients(addresses)).await,
-            };
+
             // A list that could not be read is not an empty one.
-            if let Ok(Some(lists)) = listed {
+            if let Some(lists) = self.list_clients(addresses).await {
                 for address in publisher.update(lists, clock::now()) {
                     tracing::warn!(
                         %address,
@@ -277,15 +297,27 @@ impl ConnectionResetter {
                     );
                 }
             }
+
             while publisher.has_queued() {
                 for page in publisher.next_batch() {
                     // If too many messages are waiting, the next version repeats this one.
                     let _ = self.0.bus.send(None, topic::CONNECTIONS, page);
                 }
-                tokio::time::sleep(SEND_RATE.0).await;
+                tokio::time::sleep(SEND_INTERVAL).await;
             }
-            tokio::time::sleep_until(next).await;
+            tokio::time::sleep_until(next_scan).await;
         }
+    }
+
+    /// Returns the clients of each of these addresses; `None` if they cannot be listed.
+    async fn list_clients(&self, addresses: Vec<IpAddr>) -> Option<BTreeMap<IpAddr, Vec<TcpClient>>> {
+        if addresses.is_empty() {
+            return Some(BTreeMap::new());
+        }
+
+        // Listing many connections takes longer than the loop may wait.
+        let inner = Arc::clone(&self.0);
+        tokio::task::spawn_blocking(move || inner.clients(addresses)).await.ok()?
     }
 
     /// Handles another server's message about [`topic::CONNECTIONS`].
@@ -295,8 +327,8 @@ impl ConnectionResetter {
         lock(&self.0.peer_clients).receive(from, page, clock::now());
     }
 
-    /// Sends tickle ACKs to the clients of the former holder of an address, which is now here on the
-    /// interface with this index. Must be called within a runtime.
+    /// Sends tickle ACKs to the clients of the former holder of an address, which is now here on
+    /// the interface with this index. Must be called within a runtime.
     pub(crate) fn start_tickling(&self, address: IpAddr, index: u32) {
         if !self.is_shared(address) {
             return;
@@ -305,6 +337,7 @@ impl ConnectionResetter {
         if clients.is_empty() {
             return;
         }
+
         tracing::info!(%address, clients = clients.len(), "resetting client connections to the former holder");
         let task = BackgroundTask::spawn(Arc::clone(&self.0).tickle_rounds(address, index, clients));
         lock(&self.0.tickle_tasks).insert(address, task);
@@ -326,25 +359,34 @@ impl ConnectionResetter {
         if addresses.is_empty() {
             return;
         }
+
         let inner = Arc::clone(&self.0);
         let deadline = Instant::now() + limit;
         let shown = addresses.clone();
-        let killed = tokio::task::spawn_blocking(move || inner.kill(&addresses, SocketEnd::Any, deadline));
+        let task = tokio::task::spawn_blocking(move || inner.kill(&addresses, SocketEnd::Any, deadline));
         // An error means that the runtime has shut down.
-        if let Ok(killed @ 1..) = killed.await {
+        if let Ok(killed @ 1..) = task.await {
             tracing::info!(addresses = ?shown, connections = killed, "connections ended");
         }
     }
 }
 
-/// Returns the connections to these addresses that this host forwards by DNAT, as to a container. They
-/// have no socket here.
+/// Returns the connections to these addresses that this host forwards by DNAT, as to a container.
+/// They have no socket here.
 fn dnat_connections(addresses: &[IpAddr]) -> Vec<TcpConnection> {
-    let families = [false, true].into_iter().filter(|v6| addresses.iter().any(|it| it.is_ipv6() == *v6));
-    // The kernel may have no connection tracking, and then there is no DNAT.
-    let all =
-        families.flat_map(|v6| Nftables::open().and_then(|mut it| conntrack::dnat_connections(&mut it, v6)));
-    all.flatten().filter(|connection| addresses.contains(&connection.local.0)).collect()
+    let mut found = Vec::new();
+    for v6 in [false, true] {
+        if !addresses.iter().any(|address| address.is_ipv6() == v6) {
+            continue;
+        }
+
+        let listed =
+            Nftables::open().and_then(|mut netfilter| conntrack::dnat_connections(&mut netfilter, v6));
+        // The kernel may have no connection tracking, and then there is no DNAT.
+        let Ok(connections) = listed else { continue };
+        found.extend(connections.into_iter().filter(|connection| addresses.contains(&connection.local.0)));
+    }
+    found
 }
 
 impl ResetterState {
@@ -356,22 +398,33 @@ impl ResetterState {
         end: SocketEnd,
         states: u32,
     ) -> Option<Vec<TcpConnection>> {
-        let chunks = ips.chunks(sockdiag::MAX_FILTER_ADDRESSES);
-        let lists: io::Result<Vec<_>> = chunks.map(|chunk| diag.connections(chunk, end, states)).collect();
-        Some(lists.inspect_err(|error| self.warn_once(ResetOperation::List, error)).ok()?.concat())
+        let mut found = Vec::new();
+        for chunk in ips.chunks(sockdiag::MAX_FILTER_ADDRESSES) {
+            match diag.connections(chunk, end, states) {
+                Ok(connections) => found.extend(connections),
+                Err(error) => {
+                    self.warn_once(ResetOperation::List, &error);
+                    return None;
+                }
+            }
+        }
+        Some(found)
     }
 
     /// Returns the clients that are connected to each of these addresses; `None` if the kernel does
     /// not list them.
     fn clients(&self, addresses: Vec<IpAddr>) -> Option<BTreeMap<IpAddr, Vec<TcpClient>>> {
         let mut lists: BTreeMap<_, Vec<_>> = addresses.iter().map(|address| (*address, Vec::new())).collect();
+
         let mut diag = lock(&self.diag);
         let found = self.list(diag.as_mut()?, &addresses, SocketEnd::Local, sockdiag::ESTABLISHED_STATES)?;
-        for TcpConnection { local, remote, .. } in found.into_iter().chain(dnat_connections(&addresses)) {
+
+        for connection in found.into_iter().chain(dnat_connections(&addresses)) {
+            let (address, server_port) = connection.local;
+            let (ip, port) = connection.remote;
             // A connection from the address to itself dies with this host.
-            if remote.0 != local.0 {
-                let client = TcpClient { ip: remote.0, port: remote.1, server_port: local.1 };
-                lists.entry(local.0).or_default().push(client);
+            if ip != address {
+                lists.entry(address).or_default().push(TcpClient { ip, port, server_port });
             }
         }
         Some(lists)
@@ -381,13 +434,13 @@ impl ResetterState {
         let start = tokio::time::Instant::now();
         for (after, sequence) in TICKLE_ROUNDS {
             tokio::time::sleep_until(start + after).await;
-            for chunk in clients.chunks(TICKLE_BURST.0) {
+            for chunk in clients.chunks(TICKLE_BURST_LEN) {
                 // Bursts for several addresses take turns. The semaphore is never closed.
                 let _turn = self.send_permit.acquire().await;
                 for client in chunk {
                     self.tickle(address, index, *client, sequence);
                 }
-                tokio::time::sleep(TICKLE_BURST.1).await;
+                tokio::time::sleep(TICKLE_BURST_INTERVAL).await;
             }
         }
     }
@@ -396,6 +449,7 @@ impl ResetterState {
         let packet = packet::tickle((address, client.server_port), (client.ip, client.port), sequence);
         let Some(packet) = packet else { return };
         let Some(socket) = self.raw_sockets[usize::from(address.is_ipv6())].get() else { return };
+
         let to: SocketAddr = match client.ip {
             IpAddr::V4(v4) => (v4, 0).into(),
             IpAddr::V6(v6) => {
@@ -403,6 +457,7 @@ impl ResetterState {
                 SocketAddrV6::new(v6, 0, 0, scope).into()
             }
         };
+
         match socket.send_to(&packet, &to.into()) {
             Ok(_) => {}
             // The queue is full; the next round repeats this.
@@ -418,9 +473,10 @@ impl ResetterState {
         if departed.is_empty() {
             return;
         }
+
         let Ok(present) = interfaces::addresses() else { return };
-        let departed: Vec<_> = departed.difference(&present).copied().collect();
-        let killed = self.kill(&departed, SocketEnd::Local, Instant::now() + SWEEP_TIMEOUT);
+        let absent: Vec<_> = departed.difference(&present).copied().collect();
+        let killed = self.kill(&absent, SocketEnd::Local, Instant::now() + SWEEP_TIMEOUT);
         if killed > 0 {
             tracing::info!(connections = killed, "closed connections to released addresses");
         }
@@ -431,11 +487,13 @@ impl ResetterState {
         let mut killed = 0;
         let mut diag = lock(&self.diag);
         let Some(diag) = diag.as_mut() else { return 0 };
+
         for _ in 0..KILL_ROUNDS {
             let found = self.list(diag, addresses, end, sockdiag::OPEN_STATES).unwrap_or_default();
             if found.is_empty() {
                 return killed;
             }
+
             for connection in found {
                 if Instant::now() >= deadline {
                     let first = addresses.first();
@@ -457,6 +515,7 @@ impl ResetterState {
         if self.logged[operation as usize].swap(true, Ordering::Relaxed) {
             return;
         }
+
         let (cannot, missing, effect) = match operation {
             ResetOperation::List => (
                 "list TCP connections",
@@ -475,6 +534,7 @@ impl ResetterState {
                 "idle clients will not detect a failover until they time out",
             ),
         };
+
         let why = match Errno::from_io_error(error) {
             Some(Errno::OPNOTSUPP | Errno::NOENT | Errno::PROTONOSUPPORT) => missing.to_owned(),
             Some(Errno::PERM) if matches!(operation, ResetOperation::Send) => {

@@ -33,6 +33,7 @@ pub(crate) fn tickle(holder: TcpEndpoint, client: TcpEndpoint, sequence: u32) ->
     // The pseudo-headers of both families have the same sum (RFC 9293 §3.1, RFC 8200 §8.1).
     let sum = internet_checksum(&[&addresses, &[0, IPPROTO_TCP, 0, TCP_HEADER_LEN as u8], &segment]);
     segment[16..18].copy_from_slice(&sum.to_be_bytes());
+
     let header = match (holder.0, client.0) {
         (IpAddr::V4(_), IpAddr::V4(_)) => ipv4_header(&addresses),
         // RFC 8200 §3.
@@ -58,7 +59,8 @@ fn segment(holder: TcpEndpoint, client: TcpEndpoint, sequence: u32) -> [u8; TCP_
     segment
 }
 
-/// Builds the part of the IPv4 header (RFC 791 §3.1) that precedes the source and destination address.
+/// Builds the part of the IPv4 header (RFC 791 §3.1) that precedes the source and destination
+/// address.
 fn ipv4_header(addresses: &[u8]) -> Vec<u8> {
     let length = (IPV4_HEADER_LEN + TCP_HEADER_LEN) as u8;
     let mut header = vec![0x45, 0, 0, length, 0, 0, 0, 0, HOP_LIMIT, IPPROTO_TCP];

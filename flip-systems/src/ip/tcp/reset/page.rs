@@ -66,12 +66,17 @@ pub(crate) fn encode_pages(
     version: u32,
     clients: &[TcpClient],
 ) -> Vec<Vec<u8>> {
-    let clients: Vec<_> =
-        clients.iter().filter(|c| c.ip.is_ipv4() == address.is_ipv4()).take(MAX_REPORTED_CLIENTS).collect();
+    let clients: Vec<_> = clients
+        .iter()
+        .filter(|client| client.ip.is_ipv4() == address.is_ipv4())
+        .take(MAX_REPORTED_CLIENTS)
+        .collect();
     let mut parts: Vec<_> = clients.chunks(per_page(address)).collect();
     if parts.is_empty() {
+        // An empty list is sent too, because it replaces the previous one.
         parts.push(&[]);
     }
+
     let count = u8::try_from(parts.len()).unwrap_or(u8::MAX);
     let mut pages = Vec::new();
     for (number, part) in parts.into_iter().enumerate() {
@@ -98,10 +103,12 @@ impl ClientPage {
         let generation = u32::from_be_bytes(take(&mut rest)?);
         let version = u32::from_be_bytes(take(&mut rest)?);
         let address = take_ip(&mut rest, family)?;
+
         let max_pages = MAX_REPORTED_CLIENTS.div_ceil(per_page(address));
         if page >= pages || usize::from(pages) > max_pages || bytes.len() > limits::MAX_USER_MESSAGE_LEN {
             return None;
         }
+
         let mut clients = Vec::with_capacity(rest.len() / (address_len(address) + 4));
         while !rest.is_empty() {
             let ip = take_ip(&mut rest, family)?;

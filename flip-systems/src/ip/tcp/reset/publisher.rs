@@ -1,6 +1,7 @@
 //! Schedules the client lists that the holder of an address sends to the other servers, so that the
-//! next holder can reset those clients. A list is sent when it changes, and repeated periodically for
-//! servers that missed it. Lists are split into pages, which are queued and sent at a limited rate.
+//! next holder can reset those clients. A list is sent when it changes, and repeated periodically
+//! for servers that missed it. Lists are split into pages, which are queued and sent at a limited
+//! rate.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -14,9 +15,10 @@ use super::page::{self, MAX_REPORTED_CLIENTS, TcpClient};
 pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// How long until an unchanged list is repeated.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(30);
-/// How often waiting pages are sent, and how many at a time: 40 a second, of the 200 that others
-/// accept.
-pub(super) const SEND_RATE: (Duration, usize) = (Duration::from_millis(100), 4);
+/// How often waiting pages are sent.
+pub(super) const SEND_INTERVAL: Duration = Duration::from_millis(100);
+/// How many pages are sent at a time: 40 a second, of the 200 that others accept.
+const PAGES_PER_BATCH: usize = 4;
 /// How many pages may wait. A list that does not fit is reported after a later scan.
 const MAX_QUEUED_PAGES: usize = 256;
 
@@ -45,6 +47,7 @@ impl ClientPublisher {
     /// have more than are reported, each only once.
     pub(super) fn update(&mut self, held: BTreeMap<IpAddr, Vec<TcpClient>>, now: Time) -> Vec<IpAddr> {
         self.published.retain(|address, _| held.contains_key(address));
+
         let mut newly_truncated = Vec::new();
         for (address, mut clients) in held {
             clients.sort_unstable();
@@ -53,6 +56,7 @@ impl ClientPublisher {
                 newly_truncated.push(address);
             }
             clients.truncate(MAX_REPORTED_CLIENTS);
+
             let last = self.published.get(&address);
             let is_current = last.is_some_and(|last| {
                 last.clients == clients && now.since(last.published_at) < REPUBLISH_INTERVAL
@@ -60,6 +64,7 @@ impl ClientPublisher {
             if is_current {
                 continue;
             }
+
             let version = last.map_or(1, |last| last.version.wrapping_add(1));
             let pages = page::encode_pages(address, self.generation, version, &clients);
             if self.queue.len() + pages.len() <= MAX_QUEUED_PAGES {
@@ -72,7 +77,7 @@ impl ClientPublisher {
 
     /// Returns the pages to send now.
     pub(super) fn next_batch(&mut self) -> Vec<Vec<u8>> {
-        let count = self.queue.len().min(SEND_RATE.1);
+        let count = self.queue.len().min(PAGES_PER_BATCH);
         self.queue.drain(..count).collect()
     }
 
@@ -104,7 +109,7 @@ mod tests {
         let mut sent = Vec::new();
         while publisher.has_queued() {
             let pages = publisher.next_batch();
-            assert!((1..=SEND_RATE.1).contains(&pages.len()));
+            assert!((1..=PAGES_PER_BATCH).contains(&pages.len()));
             for page in pages {
                 let page = ClientPage::decode(&page).unwrap();
                 assert_eq!(page.generation, 7);

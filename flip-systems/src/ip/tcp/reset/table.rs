@@ -2,7 +2,8 @@
 //! and resets its clients.
 //!
 //! Each server sends the list of an address's clients in pages (the module `page`). A list has a
-//! *version*, which grows with each change, and a *generation*, which differs after a daemon's restart.
+//! *version*, which grows with each change, and a *generation*, which differs after a daemon's
+//! restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use flip_core::Time;
 
-use super::page::{ClientPage, TcpClient};
+use super::page::{ClientPage, MAX_REPORTED_CLIENTS, TcpClient};
 
 /// How long a list is valid. Its holder repeats it every half minute.
 const CLIENT_LIST_TTL: Duration = Duration::from_secs(600);
@@ -42,6 +43,28 @@ impl ClientList {
         Self { from, generation, version, page_count, pages, previous_clients, received_at }
     }
 
+    /// Takes a further page from the same run of the same server.
+    fn update(&mut self, page: ClientPage, now: Time) {
+        // Versions wrap around, so half of all numbers count as newer.
+        let ahead = page.version.wrapping_sub(self.version);
+        let is_newer = (1..1 << 31).contains(&ahead);
+
+        if ahead == 0 && page.pages == self.page_count {
+            self.pages.insert(page.page, page.clients);
+            if self.is_complete() {
+                self.previous_clients = Vec::new();
+            }
+            self.received_at = now;
+        } else if is_newer {
+            let previous_clients = if page.pages == 1 {
+                Vec::new()
+            } else {
+                self.clients().into_iter().take(MAX_REPORTED_CLIENTS).collect()
+            };
+            *self = Self::new(self.from, page, previous_clients, now);
+        }
+    }
+
     fn is_complete(&self) -> bool {
         self.pages.len() == usize::from(self.page_count)
     }
@@ -62,29 +85,21 @@ impl PeerClientTable {
     pub(super) fn receive(&mut self, from: usize, page: ClientPage, now: Time) {
         let address = page.address;
         match self.lists.get_mut(&address) {
-            Some(list) if list.from == from && list.generation == page.generation => {
-                let ahead = page.version.wrapping_sub(list.version);
-                if ahead == 0 && page.pages == list.page_count {
-                    list.pages.insert(page.page, page.clients);
-                    if list.is_complete() {
-                        list.previous_clients = Vec::new();
-                    }
-                    list.received_at = now;
-                } else if (1..1 << 31).contains(&ahead) {
-                    let previous = list.clients().into_iter().take(super::page::MAX_REPORTED_CLIENTS);
-                    let previous = if page.pages == 1 { Vec::new() } else { previous.collect() };
-                    *list = ClientList::new(from, page, previous, now);
-                }
-            }
+            Some(list) if list.from == from && list.generation == page.generation => list.update(page, now),
             // A new holder does not know the connections of the previous one.
-            _ => drop(self.lists.insert(address, ClientList::new(from, page, Vec::new(), now))),
+            _ => {
+                self.lists.insert(address, ClientList::new(from, page, Vec::new(), now));
+            }
         }
-        while self.lists.values().map(ClientList::len).sum::<usize>() > MAX_STORED_CLIENTS
-            && self.lists.len() > 1
-        {
-            let oldest =
-                self.lists.iter().filter(|(at, _)| **at != address).min_by_key(|(_, list)| list.received_at);
-            let Some(oldest) = oldest.map(|(at, _)| *at) else { return };
+
+        self.evict_oldest(address);
+    }
+
+    /// Drops lists until at most [`MAX_STORED_CLIENTS`] are stored, but never that of `kept`.
+    fn evict_oldest(&mut self, kept: IpAddr) {
+        while self.lists.values().map(ClientList::len).sum::<usize>() > MAX_STORED_CLIENTS {
+            let others = self.lists.iter().filter(|(address, _)| **address != kept);
+            let Some((&oldest, _)) = others.min_by_key(|(_, list)| list.received_at) else { return };
             self.lists.remove(&oldest);
         }
     }
@@ -92,8 +107,11 @@ impl PeerClientTable {
     /// Returns the clients to reset, in order, when this server has taken an address. The list is
     /// removed.
     pub(super) fn take(&mut self, address: IpAddr, now: Time) -> Vec<TcpClient> {
-        let list = self.lists.remove(&address).filter(|list| now.since(list.received_at) <= CLIENT_LIST_TTL);
-        list.map(|list| list.clients().into_iter().collect()).unwrap_or_default()
+        let Some(list) = self.lists.remove(&address) else { return Vec::new() };
+        if now.since(list.received_at) > CLIENT_LIST_TTL {
+            return Vec::new();
+        }
+        list.clients().into_iter().collect()
     }
 }
 

@@ -1,0 +1,112 @@
+//! Exchanges MAC addresses with the other members, so that conflict detection can tell their frames
+//! from those of foreign hosts.
+
+use std::collections::BTreeSet;
+use std::sync::Weak;
+use std::time::Duration;
+
+use super::decision::{MAX_REPORTED_MACS, encode_mac_report};
+use crate::ip::{AddressState, IpManager};
+use crate::linux::interfaces::Mac;
+use crate::system::bus::topic;
+
+/// How often members that have not sent their MAC addresses are asked for them, if they are up.
+const MAC_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// After how many of these rounds all members get ours again: one may have lost them since.
+const MAC_REPORT_REFRESH_ROUNDS: u32 = 60;
+
+impl IpManager {
+    /// Handles a member's report of its MAC addresses.
+    pub(crate) fn handle_mac_report(&self, from: usize, report: &[u8]) {
+        let wants_reply = self.lock().conflicts.member_macs.receive_report(from, report);
+        self.reprobe_inconclusive();
+        if wants_reply {
+            self.report_macs(Some(from), false);
+        }
+    }
+
+    /// Sends our MAC addresses to members that may not know them or have not reported theirs, and
+    /// asks for theirs.
+    pub(super) fn request_missing_macs(&self) {
+        let to: BTreeSet<_> = {
+            let mut state = self.lock();
+            let up = self.peers_up(&state);
+            let before = std::mem::replace(&mut state.conflicts.members_up, up.clone());
+
+            let members = &mut state.conflicts.member_macs;
+            // Reports that were sent while it was unreachable are lost.
+            members.mark_outdated(up.iter().copied().filter(|server| !before.contains(server)));
+            members.unreported_members().chain(members.outdated_members(&up)).collect()
+        };
+
+        for server in to {
+            self.report_macs(Some(server), true);
+        }
+    }
+
+    /// Reports our MAC addresses if a card was added or changed: until members know them, they take
+    /// its frames for those of a foreign host.
+    pub(crate) fn report_macs_if_changed(&self, state: &mut AddressState) {
+        let report = encode_mac_report(state.macs_to_report(), false);
+        if report == state.conflicts.last_mac_report {
+            return;
+        }
+        state.conflicts.last_mac_report.clone_from(&report);
+
+        // The network may have gone with the previous card, so this is repeated until the members
+        // confirm it.
+        let up = self.peers_up(state);
+        state.conflicts.member_macs.mark_outdated(up);
+        self.send_mac_report(None, report);
+    }
+
+    /// Reports this host's MAC addresses to one member, or to all.
+    fn report_macs(&self, to: Option<usize>, wants_reply: bool) {
+        let report = encode_mac_report(self.lock().macs_to_report(), wants_reply);
+        self.send_mac_report(to, report);
+    }
+
+    pub(super) fn send_mac_report(&self, to: Option<usize>, report: Vec<u8>) {
+        if let Some(bus) = &self.bus {
+            // A lost report is repeated after a while.
+            let _ = bus.send(to, topic::MACS, report);
+        }
+    }
+}
+
+impl AddressState {
+    /// Returns the MAC addresses to report. A host with many containers has more than fit into a
+    /// report, so those that answer for the addresses of items come first.
+    pub(super) fn macs_to_report(&self) -> impl Iterator<Item = Mac> {
+        let parts = if self.links.len() > MAX_REPORTED_MACS { &self.addresses[..] } else { &[] };
+        parts.iter().filter_map(|part| self.arp_link_of(part)?.mac).chain(self.local_macs())
+    }
+}
+
+/// Keeps members informed of this host's MAC addresses until the manager is dropped. A member that
+/// comes up gets them at once.
+pub(crate) async fn run_mac_exchange(manager: Weak<IpManager>) {
+    let bus = manager.upgrade().and_then(|manager| manager.bus.clone());
+    let Some(bus) = bus else { return };
+
+    let mut rounds = tokio::time::interval(MAC_REQUEST_INTERVAL);
+    let mut round = 0_u32;
+    loop {
+        let is_new_round = tokio::select! {
+            _ = rounds.tick() => true,
+            () = bus.members_changed() => false,
+        };
+
+        let Some(manager) = manager.upgrade() else { return };
+        manager.request_missing_macs();
+        if is_new_round {
+            // A member that was asked may have gone down.
+            manager.reprobe_inconclusive();
+            round = round.wrapping_add(1);
+            if round.is_multiple_of(MAC_REPORT_REFRESH_ROUNDS) {
+                manager.report_macs(None, false);
+            }
+        }
+    }
+}

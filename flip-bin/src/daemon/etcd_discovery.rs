@@ -101,49 +101,67 @@ pub fn discover(file: &Path, args: &DaemonArgs) -> anyhow::Result<Option<EtcdDis
         }
         None => None,
     };
-    let text = |key: &HexKey| server.config(key.clone().into(), password.as_deref());
-    let address = SocketAddr::new(server.ip, DEFAULT_PORT);
-    let stored = state.read(CLUSTER_FILE, MAX_FILE_BYTES)?;
-    let stored = stored.map(|bytes| serde_json::from_slice::<DiscoveredCluster>(&bytes)).transpose();
-    let stored = stored.with_context(|| format!("cannot read {}", dir.join(CLUSTER_FILE).display()))?;
-    let (cluster, registration) = match stored {
+
+    let (cluster, registration) = match read_stored_cluster(&state, &dir)? {
         Some(cluster) => (cluster, None),
         None => {
             let key = keys::random()?;
-            let text = text(&key);
-            let source = ConfigSource { file: "yaim.yml", text: &text };
-            let overrides = ConfigOverrides { id: Some(&server.id), ..ConfigOverrides::default() };
-            let loaded = config::load(&source, &overrides).map_err(|problems| {
-                let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
-                anyhow!("{}: {}", file.display(), problems.join("\n"))
-            })?;
-            let pool = loaded.config.pools.first().context("yaim.yml specifies no etcd endpoint")?;
+            let pool = load_pool(file, &server, &server.config(key.clone().into(), password.as_deref()))?;
+
+            let address = SocketAddr::new(server.ip, DEFAULT_PORT);
             let bootstrap = BootstrapEntry { key, server: server.id.clone(), address };
             let timeout = args.join_timeout.map_or(DISCOVERY_TIMEOUT, Duration::from_secs);
-            let cluster = find_or_bootstrap(pool, &bootstrap, timeout)?;
-            let id = server.id.clone();
+            let cluster = find_or_bootstrap(&pool, &bootstrap, timeout)?;
+
             let registration =
-                PendingRegistration { id, address, pool: Arc::clone(pool), cluster: cluster.clone() };
+                PendingRegistration { id: server.id.clone(), address, pool, cluster: cluster.clone() };
             (cluster, Some(registration))
         }
     };
+
     let text = if cluster.members.is_empty() {
-        text(&cluster.key)
+        server.config(cluster.key.into(), password.as_deref())
     } else {
-        let mut own = json!({
-            "id": server.id,
-            "key": cluster.key,
-            "bind": server.ip,
-            "join": cluster.members,
-            "systems": ["ip"],
-        });
-        if server.interface != "auto" {
-            own["interface"] = server.interface.as_str().into();
-        }
-        own.to_string()
+        joining_config(&server, &cluster)
     };
     state.write(CONFIG_FILE, text.as_bytes())?;
     Ok(Some(EtcdDiscovery { config: dir.join(CONFIG_FILE), dir, registration }))
+}
+
+/// Reads the cluster that an earlier run has discovered.
+fn read_stored_cluster(state: &StateDir, dir: &Path) -> anyhow::Result<Option<DiscoveredCluster>> {
+    let Some(bytes) = state.read(CLUSTER_FILE, MAX_FILE_BYTES)? else { return Ok(None) };
+    let cluster = serde_json::from_slice(&bytes)
+        .with_context(|| format!("cannot read {}", dir.join(CLUSTER_FILE).display()))?;
+    Ok(Some(cluster))
+}
+
+/// Returns the etcd pool of `text`, the config that was generated from `file`.
+fn load_pool(file: &Path, server: &YaimServer, text: &str) -> anyhow::Result<Arc<EtcdPool>> {
+    let source = ConfigSource { file: "yaim.yml", text };
+    let overrides = ConfigOverrides { id: Some(&server.id), ..ConfigOverrides::default() };
+    let loaded = config::load(&source, &overrides).map_err(|problems| {
+        let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
+        anyhow!("{}: {}", file.display(), problems.join("\n"))
+    })?;
+
+    let pool = loaded.config.pools.first().context("yaim.yml specifies no etcd endpoint")?;
+    Ok(Arc::clone(pool))
+}
+
+/// Returns the config of a server that joins the members of `cluster`.
+fn joining_config(server: &YaimServer, cluster: &DiscoveredCluster) -> String {
+    let mut config = json!({
+        "id": server.id,
+        "key": cluster.key,
+        "bind": server.ip,
+        "join": cluster.members,
+        "systems": ["ip"],
+    });
+    if server.interface != "auto" {
+        config["interface"] = server.interface.as_str().into();
+    }
+    config.to_string()
 }
 
 impl EtcdDiscovery {
@@ -155,15 +173,17 @@ impl EtcdDiscovery {
         let Some(PendingRegistration { id, address, pool, cluster }) = self.registration else {
             return Ok(());
         };
+
         if cluster.members.is_empty() {
-            // Ignore a closed standard error.
             let others = "servers that use the same etcd key prefix will join it";
+            // Ignore a closed standard error.
             let _ = writeln!(std::io::stderr(), "server {id} is creating a new cluster; {others}");
         } else {
             let name = format!("flip/servers/{id}");
             let registered = runtime()?.block_on(Etcd::new(pool).set(&name, &address.to_string()));
             registered.map_err(|why| anyhow!("cannot register this server in etcd: {why}"))?;
         }
+
         // The daemon has locked the state dir by now.
         replace_file(&self.dir, CLUSTER_FILE, &serde_json::to_vec(&cluster)?)?;
         Ok(())
@@ -179,6 +199,7 @@ fn find_or_bootstrap(
     let mut etcd = Etcd::new(Arc::clone(pool));
     let deadline = Instant::now() + timeout;
     let value = serde_json::to_string(own)?;
+
     runtime()?.block_on(async {
         loop {
             let lookup = async {
@@ -187,8 +208,9 @@ fn find_or_bootstrap(
             };
             match lookup.await {
                 Ok((bootstrap, joined)) => {
-                    let invalid = || format!("invalid cluster entry in etcd at {}flip/cluster", pool.service);
-                    let bootstrap = serde_json::from_str(&bootstrap).with_context(invalid)?;
+                    let bootstrap = serde_json::from_str(&bootstrap).with_context(|| {
+                        format!("invalid cluster entry in etcd at {}flip/cluster", pool.service)
+                    })?;
                     let joined = joined.into_iter().filter_map(|(id, at)| Some((id, at.parse().ok()?)));
                     return Ok(cluster_to_join(bootstrap, joined.collect(), &own.server));
                 }

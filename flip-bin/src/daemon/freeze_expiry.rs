@@ -42,15 +42,15 @@ pub async fn watch(node: Handle) {
 /// Waits until the current freeze expires, and lifts it. Never returns if there is none, or it has
 /// no expiry.
 async fn unfreeze_at_expiry(node: &Handle) {
-    let frozen = node.config().frozen.clone();
-    let Some((since_ms, until_ms)) = frozen.and_then(|frozen| Some((frozen.since_ms, frozen.until_ms?)))
-    else {
+    let Some(ClusterFreeze { since_ms, until_ms: Some(until_ms), .. }) = node.config().frozen.clone() else {
         return std::future::pending().await;
     };
+
     // The wall clock may be set meanwhile, so it is read again from time to time.
     while let remaining @ 1.. = until_ms.saturating_sub(clock::wall_millis()) {
         tokio::time::sleep(Duration::from_millis(remaining).min(Duration::from_secs(60))).await;
     }
+
     let edits = vec![Edit::Unfreeze { since_ms: Some(since_ms) }];
     match node.command(Command::Edit { edits, local: true, force: false, timeout: UNFREEZE_TIMEOUT }).await {
         Ok(_) => tracing::info!("the freeze has expired"),

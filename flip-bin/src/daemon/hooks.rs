@@ -1,5 +1,5 @@
-//! The daemon's callbacks for the event loop. They connect the node to the log, plugins, the service
-//! manager and status watchers.
+//! The daemon's callbacks for the event loop. They connect the node to the log, plugins, the
+//! service manager and status watchers.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -65,7 +65,8 @@ pub struct OutdatedConfig {
 /// State that the hooks keep from one turn (iteration) of the event loop to the next.
 #[derive(Default)]
 pub struct TurnState {
-    /// The status that watchers got last, as [`without_volatile_fields`] leaves it, and its pool hints.
+    /// The status that watchers got last, as [`without_volatile_fields`] leaves it, and its pool
+    /// hints.
     last_published: Option<(Status, Vec<PoolHint>)>,
     throttle: StatusThrottle,
     log: EventLogger,
@@ -85,6 +86,7 @@ impl DaemonHooks {
         self.picture(&mut status);
         let pool_hints = self.pool_problems.hints();
         let stable = (without_volatile_fields(status.clone()), pool_hints.clone());
+
         if self.turns.last_published.as_ref() == Some(&stable) {
             return;
         }
@@ -97,20 +99,37 @@ impl DaemonHooks {
     fn outdated_config_hint(&self, status: &Status) -> Option<String> {
         let OutdatedConfig { file_version: own, cluster_version: running } = self.outdated_config?;
         let is_still_ignored = status.catalog.as_ref().is_some_and(|catalog| catalog.version == running);
-        is_still_ignored.then(|| {
-            format!(
-                "the local config file is ignored: it has version {own}, but the cluster runs version \
-                 {running}. To apply the file, set `\"version\": {}` in it and run `flip reload`",
-                running + 1
-            )
-        })
+        if !is_still_ignored {
+            return None;
+        }
+
+        Some(format!(
+            "the local config file is ignored: it has version {own}, but the cluster runs version \
+             {running}. To apply the file, set `\"version\": {}` in it and run `flip reload`",
+            running + 1
+        ))
+    }
+
+    /// Updates the hint about privileges that a new config needs, and logs it if it has changed.
+    fn check_privileges(&mut self, node: &Node) {
+        let missing = self.privileges.missing_for(node.config());
+        if missing != self.turns.missing_privileges_hint
+            && let Some(missing) = &missing
+        {
+            tracing::warn!("{missing}");
+        }
+        self.turns.missing_privileges_hint = missing;
     }
 }
 
 /// Returns the id of the server that has replaced this one at its address.
 fn renamed_to(node: &Node) -> Option<&str> {
     let config = node.config();
-    let me = Some(config.my()).filter(|me| me.retired)?;
+    let me = config.my();
+    if !me.retired {
+        return None;
+    }
+
     let successor = config.servers.iter().find(|server| !server.retired && server.place() == me.place())?;
     Some(&successor.id)
 }
@@ -122,6 +141,7 @@ impl Program for DaemonHooks {
         {
             lock(plugins).notify(&event);
         }
+
         self.turns.config_changed |= matches!(event, Event::ConfigChanged { .. });
         self.recorder.handle_event(record);
         self.turns.log.record(record, now);
@@ -153,18 +173,28 @@ impl Program for DaemonHooks {
                 key.in_config = key.id == *id;
             }
         }
-        let frozen = status.frozen.as_ref();
-        let frozen =
-            frozen.map(|frozen| freeze_expiry::hint(frozen, self.turns.checks_paused, clock::wall_millis()));
-        let mut others: Vec<String> = self.turns.missing_privileges_hint.iter().cloned().collect();
-        others.extend(self.outdated_config_hint(status));
-        others.extend(self.storage_problems.hints());
-        others.extend(self.host_monitor.hints());
-        others.extend(self.federation.iter().flat_map(FederationHandle::hints));
-        let others = others.into_iter().map(OperatorHint::new);
-        for hint in frozen.into_iter().chain(others) {
+
+        let mut hints = Vec::new();
+        if let Some(missing) = &self.turns.missing_privileges_hint {
+            hints.push(missing.clone());
+        }
+        if let Some(outdated) = self.outdated_config_hint(status) {
+            hints.push(outdated);
+        }
+        hints.extend(self.storage_problems.hints());
+        hints.extend(self.host_monitor.hints());
+        if let Some(federation) = &self.federation {
+            hints.extend(federation.hints());
+        }
+
+        if let Some(frozen) = &status.frozen {
+            let hint = freeze_expiry::hint(frozen, self.turns.checks_paused, clock::wall_millis());
             status.add_hint(&hint);
         }
+        for hint in hints {
+            status.add_hint(&OperatorHint::new(hint));
+        }
+
         status.federation = self.federation.as_ref().and_then(FederationHandle::sites);
     }
 
@@ -173,29 +203,29 @@ impl Program for DaemonHooks {
         if let Some(id) = renamed_to(node) {
             self.new_id.get_or_init(|| id.to_owned());
         }
+
         if let Some(service) = &mut self.service {
             service.tick(node, now);
         }
+
         self.turns.log.report_suppressed(now);
         if node.is_leaving() {
             self.turns.shutdown_progress.tick(node, now);
         }
+
         if std::mem::take(&mut self.turns.config_changed) {
-            let missing = self.privileges.missing_for(node.config());
-            if missing != self.turns.missing_privileges_hint
-                && let Some(missing) = &missing
-            {
-                tracing::warn!("{missing}");
-            }
-            self.turns.missing_privileges_hint = missing;
+            self.check_privileges(node);
         }
+
         self.turns.checks_paused = node.config().checks_pause;
+
         // The API itself keeps one receiver.
         if self.status_updates.receiver_count() <= 1 {
             self.turns.last_published = None;
             self.turns.throttle = StatusThrottle::default();
             return;
         }
+
         let began = clock::now();
         if self.turns.throttle.try_acquire(began) {
             self.publish_status(node, now);
@@ -225,6 +255,7 @@ fn without_volatile_fields(mut status: Status) -> Status {
     status.refused.clear();
     status.sent_datagrams = 0;
     status.sent_bytes = 0;
+
     for member in &mut status.members {
         member.since_ms = 0;
         member.loss = 0.0;
@@ -233,19 +264,23 @@ fn without_volatile_fields(mut status: Status) -> Status {
             case.since_ms = 0;
         }
     }
+
     for site in status.federation.iter_mut().flat_map(|federation| &mut federation.sites) {
         site.since_ms = 0;
     }
     for hint in &mut status.hint_details {
         hint.ends_ms = hint.ends_ms.map(|_| 0);
     }
+
     for item in &mut status.items {
         item.lease_ms = item.lease_ms.map(|_| 0);
         for draining in &mut item.older {
             draining.left_ms = 0;
         }
         for check in &mut item.checks {
-            (check.since_ms, check.failures, check.error_ms) = (0, 0, None);
+            check.since_ms = 0;
+            check.failures = 0;
+            check.error_ms = None;
         }
         if let Some(failure) = &mut item.failure {
             failure.retry_ms = failure.retry_ms.map(|_| 0);

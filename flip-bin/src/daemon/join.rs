@@ -1,5 +1,5 @@
-//! Gets this server into its cluster before its node starts. flip-runtime does that; this module tells the
-//! operator what the server waits for, and completes the config with the cluster's.
+//! Gets this server into its cluster before its node starts. flip-runtime does that; this module
+//! tells the operator what the server waits for, and completes the config with the cluster's.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -30,8 +30,8 @@ pub fn is_local(addr: SocketAddr) -> bool {
     is_local_address(addr.ip())
 }
 
-/// Locks the state dir, joins the cluster or waits for an address if necessary, and completes `bundle` with
-/// the cluster's config. Returns `None` if a signal stopped the wait.
+/// Locks the state dir, joins the cluster or waits for an address if necessary, and completes
+/// `bundle` with the cluster's config. Returns `None` if a signal stopped the wait.
 ///
 /// This runs before the log or any other thread starts: privileges are dropped later, and which
 /// ones depends on the cluster's config.
@@ -48,7 +48,7 @@ pub fn enter_cluster(
     for note in &notes {
         journal::log(SyslogPriority::Warning, note);
     }
-    // They have the addresses of the host names now.
+    // These two now have the stored addresses of the host names.
     bundle.config.clone_from(&server.server().file.config);
     bundle.local.clone_from(&server.server().file.local);
 
@@ -58,7 +58,9 @@ pub fn enter_cluster(
         return Ok(None);
     }
 
-    if let Some(catalog) = server.server().stored.catalog.as_ref().filter(|_| bundle.joining.is_some()) {
+    if bundle.joining.is_some()
+        && let Some(catalog) = &server.server().stored.catalog
+    {
         if is_joining {
             print_voter_status(catalog, bundle);
         }
@@ -75,7 +77,9 @@ fn server_file(bundle: &ConfigBundle, args: &DaemonArgs) -> anyhow::Result<Serve
     }
 
     let mut entry = bundle.joining.clone();
-    if let Some(entry) = entry.as_mut().filter(|_| args.empty) {
+    if args.empty
+        && let Some(entry) = &mut entry
+    {
         entry.remove("systems");
     }
     let seeds = if args.join.is_empty() { bundle.members.clone() } else { args.join.clone() };
@@ -115,8 +119,8 @@ fn wait(
     }
 }
 
-/// The daemon while it waits. Its node binds the ports anew, because the cluster may list it at another
-/// address than its file.
+/// The daemon while it waits. Its node binds the ports anew, because the cluster may list it at
+/// another address than its file.
 struct DaemonHost<'a> {
     bundle: &'a ConfigBundle,
     reporter: &'a WaitReporter,
@@ -164,8 +168,10 @@ fn print_voter_status(catalog: &Catalog, bundle: &ConfigBundle) {
     let Some(me) = config.servers.get(config.me) else { return };
     let voters: Vec<_> = config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect();
     let id = &me.id;
+
     let line = if config.voters.contains(&config.me) {
-        let (quorum, count) = (config.quorum, voters.len());
+        let quorum = config.quorum;
+        let count = voters.len();
         format!("server {id} has joined as a voter: the quorum is {quorum} of {count} voters")
     } else if catalog.promises_vote(id) {
         format!("server {id} has joined, and will become a voter in a few seconds")
@@ -183,6 +189,7 @@ fn adopt_cluster_config(bundle: &mut ConfigBundle, catalog: &Catalog) -> anyhow:
     bundle.known = bundle.local.resolved_scripts().to_vec();
     let startup = catalog::load_at_start(&bundle.file, &bundle.local, Some(catalog.clone()));
     let config = startup.context("cannot use the cluster config on this server")?.config;
+
     let own = bundle.config.my().addr;
     let known = config.my().addr;
     let id = &config.my().id;
@@ -195,6 +202,7 @@ fn adopt_cluster_config(bundle: &mut ConfigBundle, catalog: &Catalog) -> anyhow:
         let problem = ConfigProblem::at(&source, Severity::Warning, &[BIND], &message, Some(&help));
         bundle.warnings.push(problem);
     }
+
     bundle.config = config;
     Ok(())
 }

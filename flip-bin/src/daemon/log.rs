@@ -27,6 +27,7 @@ pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
         .buffered_lines_limit(MAX_BUFFERED_LINES)
         .thread_name("flip-log")
         .finish(std::io::stderr());
+
     let level = match level {
         LogLevel::Debug => LevelFilter::DEBUG,
         LogLevel::Info => LevelFilter::INFO,
@@ -35,11 +36,13 @@ pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
         // `main` prints fatal errors itself.
         LogLevel::Fatal => LevelFilter::OFF,
     };
+
     let ours = ["flip", "flip_core", "flip_systems"].map(|target| (target, level));
     let filter = Targets::new().with_default(level.min(LevelFilter::WARN)).with_targets(ours);
     let registry = tracing_subscriber::registry().with(filter);
     let colour = std::io::stderr().is_terminal() && !crate::shared::no_color();
     let layer = tracing_subscriber::fmt::layer().with_target(false).with_ansi(colour).with_writer(writer);
+
     // Only a second call in the same process could fail.
     let _ = match format {
         LogFormat::Text if journal::is_journal() => {

@@ -22,6 +22,7 @@ mod privileges;
 mod problems;
 mod reload;
 mod shutdown_progress;
+mod signals;
 mod startup_wait;
 mod status_throttle;
 mod stop_signals;
@@ -33,18 +34,15 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use flip_core::Time;
 use flip_core::catalog::{self, StartupState};
-use flip_core::config::{LogLevel, Severity};
+use flip_core::config::{Config, LogLevel, Severity};
 use flip_core::wire::ring::key_id;
 use flip_runtime::environment::Host;
 use flip_runtime::internal::{StartingServer, StateStore};
-use flip_systems::Handle;
 use flip_systems::flip::files::ConfigBundle;
 use flip_systems::flip::{Error, Flip, NodeExit};
 use flip_systems::internal::{children, clock};
-use flip_systems::lua::Plugins;
-use tokio::signal::unix::{SignalKind, signal};
+use flip_systems::lua::{Engine, Plugins};
 use tokio::sync::watch;
 use tracing_appender::non_blocking::WorkerGuard;
 
@@ -60,11 +58,7 @@ use federation::FederationHandle;
 use hooks::{DaemonHooks, OutdatedConfig, TurnState};
 use outages::OutageRecorder;
 use privileges::RetainedPrivileges;
-use reload::{ConfigReloader, ReloadOptions};
-use stop_signals::StopSignals;
-
-/// A supervisor may signal the process and its group. Signals within this time count as one.
-const SIGNAL_DEBOUNCE_WINDOW: Duration = Duration::from_millis(500);
+use reload::ConfigReloader;
 
 /// The exit code if the config cannot be used.
 const EXIT_INVALID_CONFIG: u8 = 2;
@@ -83,15 +77,18 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
     let config_file = discovery.as_ref().map_or(config_file, |discovery| discovery.config.clone());
     let config_args = ConfigArgs { config: config_file, id: args.id.clone() };
     let Some(mut bundle) = read_config(&config_args) else { return Ok(ExitCode::from(EXIT_INVALID_CONFIG)) };
+
     let paths = DaemonPaths::new(&args.state, &bundle.config.my().id)?;
     let file_address = bundle.config.my().addr;
     let Some(server) = join::enter_cluster(&mut bundle, &args, &paths)? else {
         return Ok(ExitCode::SUCCESS);
     };
+
     if let Some(discovery) = discovery {
         discovery.register()?;
     }
     paths::record_config_path(&paths.server_dir, &config_args.config);
+
     let last_address = server.server().stored.address;
     let mut daemon = Daemon::prepare(bundle, paths, server)?;
     let log = daemon.start_log(&args);
@@ -100,6 +97,7 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
     if !own_name::resolve_listen_address(startup, &bundle.local, known_addresses, &paths.socket)? {
         return Ok(ExitCode::SUCCESS);
     }
+
     let runtime = crate::shared::runtime()?;
     let config_dir = config_args.config.parent().unwrap_or(Path::new(""));
     let result = runtime.block_on(daemon.run(config_dir));
@@ -117,10 +115,12 @@ fn read_config(args: &ConfigArgs) -> Option<ConfigBundle> {
             Ok(bundle) => return Some(bundle),
             Err(error) => error,
         };
+
         if !lacks_only_host_name(args) {
             journal::log(SyslogPriority::Error, &errors);
             return None;
         }
+
         if !is_waiting {
             journal::log(SyslogPriority::Warning, &format!("{errors}\nwaiting for the host name to be set"));
             is_waiting = true;
@@ -129,7 +129,8 @@ fn read_config(args: &ConfigArgs) -> Option<ConfigBundle> {
     }
 }
 
-/// Returns whether the config is valid, but this host has no name yet by which to find itself in it.
+/// Returns whether the config is valid, but this host has no name yet by which to find itself in
+/// it.
 fn lacks_only_host_name(args: &ConfigArgs) -> bool {
     let uname = rustix::system::uname();
     PLACEHOLDER_HOST_NAMES.iter().any(|name| uname.nodename().to_bytes() == name.as_bytes())
@@ -151,8 +152,8 @@ struct Daemon {
 }
 
 impl Daemon {
-    /// Merges the file with the stored catalog, and drops privileges. Call it before any other thread
-    /// starts, because that thread would keep them.
+    /// Merges the file with the stored catalog, and drops privileges. Call it before any other
+    /// thread starts, because that thread would keep them.
     fn prepare(
         mut bundle: ConfigBundle,
         paths: DaemonPaths,
@@ -163,18 +164,21 @@ impl Daemon {
         // If the file has changed, only the stored catalog has the items of the previous run.
         let previous = stored.as_ref().filter(|stored| !file.is_empty() && stored.file() != file);
         let previous_config = previous.and_then(|stored| catalog::config(stored, local).ok());
+
         // The exit code tells the service manager that a restart would fail too.
         let startup = server
             .server()
             .startup(local, &join::is_local)
             .map_err(|invalid| Failure { code: EXIT_INVALID_CONFIG, error: invalid.into() })?;
         let watched_items = outages::watched_item_names(previous_config.as_ref().unwrap_or(&startup.config));
-        let cluster_version = startup.catalog.file().version;
-        let outdated_config = (!file.is_empty() && !local.merges_file() && file.version < cluster_version)
-            .then_some(OutdatedConfig { file_version: file.version, cluster_version });
 
-        // The cluster's config may need more privileges than the file alone, and the reverse holds for a
-        // file that is yet to be merged.
+        let cluster_version = startup.catalog.file().version;
+        let is_outdated = !file.is_empty() && !local.merges_file() && file.version < cluster_version;
+        let outdated_config =
+            is_outdated.then_some(OutdatedConfig { file_version: file.version, cluster_version });
+
+        // The cluster's config may need more privileges than the file alone, and the reverse holds
+        // for a file that is yet to be merged.
         let mut plan = startup.config.privilege_plan();
         if bundle.local.merges_file() {
             plan = privileges::combine(plan, bundle.config.privilege_plan());
@@ -188,16 +192,16 @@ impl Daemon {
         let level = args.log_level.map_or(self.startup.config.log_level, LogLevel::from);
         let guard = log::start(args.log, level);
 
+        let mut warnings = self.bundle.warnings.clone();
         // Earlier releases started in spite of these errors.
-        let errors = self.bundle.script_errors().into_iter();
-        let tolerated = errors.map(|mut error| {
+        for mut error in self.bundle.script_errors() {
             error.severity = Severity::Warning;
-            error
-        });
-        let warnings = &Vec::from_iter(self.bundle.warnings.iter().cloned().chain(tolerated));
+            warnings.push(error);
+        }
+
         match args.log {
             LogFormat::Text if warnings.is_empty() || level > LogLevel::Warning => {}
-            LogFormat::Text => config::print_problems(warnings),
+            LogFormat::Text => config::print_problems(&warnings),
             LogFormat::Json => warnings.iter().for_each(log::warning),
         }
         guard
@@ -239,13 +243,7 @@ impl Daemon {
         };
         let builder = builder.scripts(bundle.scripts)?;
         let engine = builder.engine().cloned().context("the script engine is not initialized")?;
-        let plugins = match config.lua.plugins.as_slice() {
-            [] => None,
-            names => {
-                let started = Plugins::start(&engine, names, config.timing.hook_timeout);
-                Some(Arc::new(Mutex::new(started.map_err(|name| anyhow!("script {name} not found"))?)))
-            }
-        };
+        let plugins = start_plugins(&engine, &config)?;
 
         let builder = builder.restored(restored).kept(privileges.plan.clone());
         if config.is_urgent() {
@@ -292,7 +290,7 @@ impl Daemon {
         tokio::spawn(recorder.clone().run(watched_items));
         let flip = builder.program(hooks).start().await?;
         // Before the API answers: a client may send a signal as soon as it does.
-        let signals = handle_signals(node.clone(), Arc::clone(&reloader))?;
+        let signals = signals::handle(node.clone(), Arc::clone(&reloader))?;
 
         // The tasks that need a started node.
         tokio::spawn(freeze_expiry::watch(node.clone()));
@@ -317,6 +315,7 @@ impl Daemon {
             error = signals => return Err(error.into()),
             exit = flip.run() => exit,
         };
+
         match exit {
             Ok(NodeExit::Left | NodeExit::Aborted) => {
                 recorder.record_shutdown();
@@ -338,6 +337,18 @@ impl Daemon {
     }
 }
 
+/// Starts the plugins of the config; `None` if it has none.
+fn start_plugins(engine: &Arc<Engine>, config: &Config) -> anyhow::Result<Option<Arc<Mutex<Plugins>>>> {
+    let names = &config.lua.plugins;
+    if names.is_empty() {
+        return Ok(None);
+    }
+
+    let plugins = Plugins::start(engine, names, config.timing.hook_timeout)
+        .map_err(|name| anyhow!("script {name} not found"))?;
+    Ok(Some(Arc::new(Mutex::new(plugins))))
+}
+
 fn raise_priority() {
     let priority = clock::raise_priority();
     tracing::debug!(?priority, "raised the scheduling priority as required by the timing profile");
@@ -346,49 +357,4 @@ fn raise_priority() {
             "cannot raise the scheduling priority without CAP_SYS_NICE; high load may delay failover"
         );
     }
-}
-
-/// Listens for the signals of a running daemon from now on. The future handles them, and ends if a second
-/// signal to stop forces an exit.
-fn handle_signals(
-    node: Handle,
-    reloader: Arc<ConfigReloader>,
-) -> std::io::Result<impl Future<Output = anyhow::Error>> {
-    let mut stop = StopSignals::install()?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    let mut announce = signal(SignalKind::user_defined1())?;
-    let mut first_signal_at: Option<Time> = None;
-    Ok(async move {
-        loop {
-            tokio::select! {
-                biased;
-                Some(()) = stop.recv() => match first_signal_at {
-                    None => {
-                        tracing::info!("shutting down: releasing all items and leaving the cluster");
-                        first_signal_at = Some(clock::now());
-                        node.leave();
-                    }
-                    Some(first) if clock::now().since(first) < SIGNAL_DEBOUNCE_WINDOW => {}
-                    Some(_) => {
-                        return anyhow!("second signal received, exiting now: items may remain active on \
-                            this host");
-                    }
-                },
-                Some(()) = hangup.recv() => {
-                    let reloader = Arc::clone(&reloader);
-                    // The reloader logs the result.
-                    tokio::spawn(async move { drop(reloader.run(ReloadOptions::default()).await) });
-                }
-                Some(()) = announce.recv() => {
-                    let node = node.clone();
-                    tokio::spawn(async move {
-                        match node.announce(None).await {
-                            Ok(done) => tracing::info!("SIGUSR1: {done}"),
-                            Err(why) => tracing::warn!("SIGUSR1: {why}"),
-                        }
-                    });
-                }
-            }
-        }
-    })
 }

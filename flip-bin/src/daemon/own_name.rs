@@ -34,9 +34,28 @@ pub fn resolve_listen_address(
 ) -> anyhow::Result<bool> {
     let config = &startup.config;
     let Some(host) = config.my().host.clone() else { return Ok(true) };
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let first_try = runtime.block_on(own_address(&host, config, previous));
-    let wait = async |reporter: &startup_wait::WaitReporter| loop {
+    let address = match runtime.block_on(own_address(&host, config, previous)) {
+        Some(address) => Some(address),
+        None => startup_wait::serve_while_waiting(config, socket, async |reporter| {
+            wait_for_own_address(&host, config, previous, reporter).await
+        })?,
+    };
+    let Some(address) = address else { return Ok(false) };
+
+    local.answers().clone().at(address).apply(&mut startup.config);
+    Ok(true)
+}
+
+/// Retries [`own_address`] until it succeeds.
+async fn wait_for_own_address(
+    host: &HostName,
+    config: &Config,
+    previous: [Option<SocketAddr>; 2],
+    reporter: &startup_wait::WaitReporter,
+) -> IpAddr {
+    loop {
         reporter.report(&format!(
             "server {} is waiting for its address: {} does not resolve to a local address, and none can be \
              selected automatically; correct the name in DNS or in /etc/hosts, or configure an IP address \
@@ -45,17 +64,10 @@ pub fn resolve_listen_address(
             host.name
         ));
         sleep(RESOLVE_RETRY_INTERVAL).await;
-        if let Some(address) = own_address(&host, config, previous).await {
-            break address;
+        if let Some(address) = own_address(host, config, previous).await {
+            return address;
         }
-    };
-    let address = match first_try {
-        Some(address) => Some(address),
-        None => startup_wait::serve_while_waiting(config, socket, wait)?,
-    };
-    let Some(address) = address else { return Ok(false) };
-    local.answers().clone().at(address).apply(&mut startup.config);
-    Ok(true)
+    }
 }
 
 /// Returns the address at which the others reach this host.
@@ -65,6 +77,7 @@ async fn own_address(host: &HostName, config: &Config, previous: [Option<SocketA
     let limit = if previous.is_some() { CACHED_RESOLVE_TIMEOUT } else { RESOLVE_TIMEOUT };
     let lookup = timeout(limit, resolve_host(&host.name)).await;
     let lookup = lookup.unwrap_or_else(|_| Err("the resolver does not answer".to_owned()));
+
     if let Ok(ips) = &lookup {
         let mut own = config.clone();
         let mut resolved = ResolvedHosts::default();
@@ -74,23 +87,28 @@ async fn own_address(host: &HostName, config: &Config, previous: [Option<SocketA
             return Some(own.my().addr.ip());
         }
     }
+
     let address = match previous {
         Some(address) => address,
         None => source_address_to_peers(host, config).await.or_else(|| sole_local_address(AUTO))?,
     };
+
     let why = match &lookup {
         Ok(ips) => {
             let ips: Vec<_> = ips.iter().map(ToString::to_string).collect();
-            let (name, found) = (&host.name, ips.join(", "));
+            let name = &host.name;
+            let found = ips.join(", ");
             format!("{name} resolves to {found}, which no other server can use to reach this host")
         }
         Err(why) => format!("cannot resolve {}: {why}", host.name),
     };
+
     let message = format!("{why}; server {} listens on {address}", config.my().id);
     // Debian maps a host's own name to a loopback address, so that is normal.
-    match lookup.is_ok_and(|ips| ips.iter().all(IpAddr::is_loopback)) {
-        true => tracing::info!("{message}"),
-        false => tracing::warn!("{message}"),
+    if lookup.is_ok_and(|ips| ips.iter().all(IpAddr::is_loopback)) {
+        tracing::info!("{message}");
+    } else {
+        tracing::warn!("{message}");
     }
     Some(address)
 }

@@ -10,9 +10,11 @@ use flip_systems::lua::reason;
 /// its kind.
 pub fn plugin_event(event: &Event, record: &Record) -> Option<PluginEvent> {
     let item_event = |up, phase, why: Reason, error| {
-        let (system, item) = (record.system.clone()?, record.item.clone()?);
+        let system = record.system.clone()?;
+        let item = record.item.clone()?;
         Some(PluginEvent::Item { up, phase, system, item, reason: reason(why).to_owned(), error })
     };
+
     match event {
         Event::Item { from, to, reason, .. } => match (from, to) {
             (_, ItemState::Acquiring) => item_event(true, HookPhase::Will, *reason, None),

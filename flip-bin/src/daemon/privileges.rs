@@ -80,14 +80,16 @@ fn create_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
 
 /// Returns the privileges of the daemon as `flip status` shows them.
 fn status(plan: &PrivilegePlan, held: ProcessPrivileges) -> PrivilegeStatus {
-    let why = || match &plan.programs {
-        Some(programs) => {
-            format!("{programs}; to restrict privileges, set `user` or \"privileges\": \"least\"")
+    let kept_everything = match (&plan.keep, &plan.programs) {
+        (Some(_), _) => None,
+        (None, Some(programs)) => {
+            Some(format!("{programs}; to restrict privileges, set `user` or \"privileges\": \"least\""))
         }
-        None => "the config sets \"privileges\": \"keep\"".to_owned(),
+        (None, None) => Some("the config sets \"privileges\": \"keep\"".to_owned()),
     };
+
     let ProcessPrivileges { user, capabilities, no_new_privileges } = held;
-    PrivilegeStatus { kept_everything: plan.keep.is_none().then(why), user, capabilities, no_new_privileges }
+    PrivilegeStatus { kept_everything, user, capabilities, no_new_privileges }
 }
 
 /// Writes the privileges to the log.
@@ -107,26 +109,36 @@ pub fn log(status: &PrivilegeStatus) {
 fn chown_server_dir(paths: &DaemonPaths, identity: Option<&Identity>) -> anyhow::Result<()> {
     let dir = &paths.server_dir;
     create_dir(dir, 0o700)?;
+
     let (uid, gid) = identity.map_or((0, 0), |identity| (identity.uid, identity.gid));
     // Binding the socket reports any error later.
     let _ = paths::create_read_only_socket_dir(&paths.state_dir, uid, gid);
-    let chown = |path: &Path| -> io::Result<()> {
-        if path.symlink_metadata()?.uid() != uid {
-            lchown(path, Some(uid), Some(gid))?;
-        }
-        Ok(())
-    };
-    let chown_all = || -> io::Result<()> {
-        // Change the content first: until the new user owns the directory, it cannot plant anything
-        // there.
-        for entry in fs::read_dir(dir)? {
-            chown(&entry?.path())?;
-        }
-        chown(dir)
-    };
+
     let name = identity.map_or("root", |identity| &identity.name);
-    chown_all().with_context(|| format!("cannot chown the state dir {} to user {name}", dir.display()))?;
-    identity.map_or(Ok(()), |identity| check_dir_reachable(dir, identity))
+    chown_dir(dir, uid, gid)
+        .with_context(|| format!("cannot chown the state dir {} to user {name}", dir.display()))?;
+
+    if let Some(identity) = identity {
+        check_dir_reachable(dir, identity)?;
+    }
+    Ok(())
+}
+
+/// Changes the owner of a directory and of its entries.
+fn chown_dir(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
+    // Change the content first: until the new user owns the directory, it cannot plant anything
+    // there.
+    for entry in fs::read_dir(dir)? {
+        chown_if_needed(&entry?.path(), uid, gid)?;
+    }
+    chown_if_needed(dir, uid, gid)
+}
+
+fn chown_if_needed(path: &Path, uid: u32, gid: u32) -> io::Result<()> {
+    if path.symlink_metadata()?.uid() != uid {
+        lchown(path, Some(uid), Some(gid))?;
+    }
+    Ok(())
 }
 
 /// Returns an error if `identity` cannot reach its folder.
@@ -141,8 +153,11 @@ fn check_dir_reachable(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
         } else {
             Mode::XOTH
         };
+
         if metadata.mode() & needed.bits() == 0 {
-            let (user, dir, ancestor) = (&identity.name, dir.display(), ancestor.display());
+            let user = &identity.name;
+            let dir = dir.display();
+            let ancestor = ancestor.display();
             anyhow::bail!(
                 "user {user} cannot access the state dir {dir}: no search permission on {ancestor}; run \
                  `chmod a+x {ancestor}`, or choose another directory with --state-dir"

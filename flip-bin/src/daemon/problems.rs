@@ -1,7 +1,7 @@
 //! Publishes this server's problems to its peers, and reports items that no server could take over.
 //!
-//! A problem is a short text that says why an item fails on this server. An item is exposed if no other
-//! server could take it over.
+//! A problem is a short text that says why an item fails on this server. An item is exposed if no
+//! other server could take it over.
 //!
 //! ```text
 //!  events ─▶ pause ─▶ status ─┬▶ texts for the other servers, when they change
@@ -14,7 +14,9 @@ use std::time::Duration;
 use flip_core::config::{Check, Config};
 use flip_core::event::ItemState;
 use flip_core::record::Record;
-use flip_core::status::{ExposureCause, POOL_PROBLEM_PREFIX, PREFLIGHT_CHECK, PROBLEMS_FACT, Status};
+use flip_core::status::{
+    ExposureCause, ItemStatus, POOL_PROBLEM_PREFIX, PREFLIGHT_CHECK, PROBLEMS_FACT, Status,
+};
 use flip_systems::Handle;
 use flip_systems::internal::clock;
 use flip_systems::lua::Host;
@@ -45,12 +47,14 @@ pub async fn watch(node: Handle, pools: PoolProblems) {
         let config = node.config();
         let Some(status) = node.status().await else { return };
         let took = clock::now().since(began);
+
         let shared = config.clone();
         let programs = tokio::task::spawn_blocking(move || missing_programs(&shared));
         let mut problems = item_problems(&status, &config);
         problems.extend(programs.await.unwrap_or_default());
         // Only its key makes the cluster `degraded`, so a pool comes first if space is short.
         let problems = truncate_problems(pool_problems(&pools, &config).into_iter().chain(problems));
+
         if problems != published {
             let text = if problems.is_empty() { None } else { serde_json::to_string(&problems).ok() };
             // If scripts need all the space, the others show no reasons.
@@ -59,12 +63,14 @@ pub async fn watch(node: Handle, pools: PoolProblems) {
             }
             published = problems;
         }
+
         for hint in hints.update(&status, Instant::now()) {
             tracing::warn!("{hint}");
         }
         if let Some(record) = standby.update(&status, Instant::now()) {
             node.report(record).await;
         }
+
         sleep_until(Instant::now() + MIN_CHECK_INTERVAL.max(took * BACKOFF_FACTOR)).await;
         // Coalesce the events that arrived meanwhile into one check.
         let mut has_events = false;
@@ -74,20 +80,21 @@ pub async fn watch(node: Handle, pools: PoolProblems) {
         if has_events {
             continue;
         }
-        let next = async {
-            tokio::select! {
-                event = events.recv() => event,
-                () = pools.failed() => Err(RecvError::Lagged(0)),
-            }
-        };
+
         // The reason of a problem may change without an event.
         let refresh = (!published.is_empty()).then(Instant::now);
-        let event =
-            match [standby.next_deadline(), hints.next_deadline(), refresh].into_iter().flatten().min() {
-                Some(due) => timeout_at(due, next).await.unwrap_or(Err(RecvError::Lagged(0))),
-                None => next.await,
-            };
-        if matches!(event, Err(RecvError::Closed)) {
+        let deadline = [standby.next_deadline(), hints.next_deadline(), refresh].into_iter().flatten().min();
+        let wait = async {
+            tokio::select! {
+                event = events.recv() => !matches!(event, Err(RecvError::Closed)),
+                () = pools.failed() => true,
+            }
+        };
+        let is_running = match deadline {
+            Some(deadline) => timeout_at(deadline, wait).await.unwrap_or(true),
+            None => wait.await,
+        };
+        if !is_running {
             return;
         }
     }
@@ -114,10 +121,14 @@ impl StandbyMonitor {
         let exposed = status.exposed.as_ref()?.iter().filter(|exposed| exposed.by != ExposureCause::Config);
         let is_failure = exposed.clone().any(|exposed| exposed.by == ExposureCause::Trouble);
         let text = exposed.map(|exposed| exposed.text.as_str()).collect::<Vec<_>>().join("; ");
+
         if self.current.as_ref().is_none_or(|(before, _)| *before != text) {
             self.current = Some((text.clone(), now));
         }
-        self.next_deadline().filter(|due| *due <= now)?;
+        if self.next_deadline()? > now {
+            return None;
+        }
+
         self.reported.clone_from(&text);
         Some(Record::standby(text, is_failure))
     }
@@ -126,23 +137,34 @@ impl StandbyMonitor {
 /// The hints that suggest a command, each with when it appeared and whether it was logged. They are
 /// logged so that the remedy can still be found afterwards.
 #[derive(Default)]
-struct PersistentHints(BTreeMap<String, (Instant, bool)>);
+struct PersistentHints(BTreeMap<String, HintState>);
+
+#[derive(Clone, Copy)]
+struct HintState {
+    since: Instant,
+    is_logged: bool,
+}
 
 impl PersistentHints {
     fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().filter(|(_, logged)| !logged).map(|(since, _)| *since + REPORT_DELAY).min()
+        self.0.values().filter(|hint| !hint.is_logged).map(|hint| hint.since + REPORT_DELAY).min()
     }
 
     /// Returns the hints that have lasted long enough, once each.
     fn update(&mut self, status: &Status, now: Instant) -> Vec<String> {
-        let hints = status.hints.iter().zip(&status.hint_details);
-        let hints = hints.filter(|(_, hint)| hint.steps.iter().any(|step| step.command.is_some()));
-        let hints = hints.map(|(text, _)| (text.clone(), *self.0.get(text).unwrap_or(&(now, false))));
-        self.0 = hints.collect();
+        let mut current = BTreeMap::new();
+        for (text, hint) in status.hints.iter().zip(&status.hint_details) {
+            if hint.steps.iter().any(|step| step.command.is_some()) {
+                let state = self.0.get(text).copied().unwrap_or(HintState { since: now, is_logged: false });
+                current.insert(text.clone(), state);
+            }
+        }
+        self.0 = current;
+
         let mut due = Vec::new();
-        for (text, (since, logged)) in &mut self.0 {
-            if !*logged && *since + REPORT_DELAY <= now {
-                *logged = true;
+        for (text, hint) in &mut self.0 {
+            if !hint.is_logged && hint.since + REPORT_DELAY <= now {
+                hint.is_logged = true;
                 due.push(text.clone());
             }
         }
@@ -153,27 +175,19 @@ impl PersistentHints {
 /// Returns why items fail on this server, and their address conflicts, keyed by system or
 /// `system/item`.
 fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
+    // The items that fail, by system and reason.
     let mut systems: BTreeMap<&str, BTreeMap<String, Vec<&str>>> = BTreeMap::new();
     let mut problems = BTreeMap::new();
     for item in &status.items {
         if let Some(conflict) = item.conflict() {
             problems.insert(format!("{}/{}", item.system, item.item), conflict);
         }
-        let failing = item.holders.iter().any(|h| h.server == status.node && h.state == ItemState::Failing);
-        if !failing && item.checks.iter().all(|check| check.check != PREFLIGHT_CHECK) {
-            continue;
-        }
-        let spec = config.systems.iter().find(|system| system.name == item.system);
-        let own = spec.and_then(|system| system.items.iter().find(|one| one.name == item.item));
-        let mut checks =
-            spec.iter().flat_map(|system| &system.checks).chain(own.iter().flat_map(|i| &i.checks));
-        // A failing role check is normal, for example on a database standby.
-        let mut without_roles = item.clone();
-        without_roles.checks.retain(|_| !checks.next().is_some_and(Check::looks_for_role));
-        if let Some(why) = without_roles.local_problem() {
+
+        if let Some(why) = failure_reason(item, &status.node, config) {
             systems.entry(&item.system).or_default().entry(why).or_default().push(&item.item);
         }
     }
+
     for (system, reasons) in systems {
         let has_one_reason = reasons.len() == 1;
         for (why, items) in reasons {
@@ -184,6 +198,27 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
         }
     }
     problems
+}
+
+/// Returns why an item fails on this server, whose id is `me`; `None` if it does not.
+fn failure_reason(item: &ItemStatus, me: &str, config: &Config) -> Option<String> {
+    let is_failing =
+        item.holders.iter().any(|holder| holder.server == me && holder.state == ItemState::Failing);
+    let has_preflight = item.checks.iter().any(|check| check.check == PREFLIGHT_CHECK);
+    if !is_failing && !has_preflight {
+        return None;
+    }
+
+    // The configured checks are matched with those of the status by their position.
+    let system = config.systems.iter().find(|system| system.name == item.system);
+    let spec = system.and_then(|system| system.items.iter().find(|spec| spec.name == item.item));
+    let system_checks = system.iter().flat_map(|system| &system.checks);
+    let mut configured = system_checks.chain(spec.iter().flat_map(|spec| &spec.checks));
+
+    // A failing role check is normal, for example on a database standby.
+    let mut without_roles = item.clone();
+    without_roles.checks.retain(|_| !configured.next().is_some_and(Check::looks_for_role));
+    without_roles.local_problem()
 }
 
 /// Returns the errors of the scripts of pools that have been failing for a while.

@@ -91,8 +91,8 @@ impl ConfigReloader {
         }
     }
 
-    /// Reads the files and returns what [`ConfigReloader::run`] would do with the config, and changes
-    /// nothing.
+    /// Reads the files and returns what [`ConfigReloader::run`] would do with the config, and
+    /// changes nothing.
     pub async fn preview(&self, scope: MergeScope) -> Result<String, CommandError> {
         let files = self.files.clone();
         let read =
@@ -128,8 +128,10 @@ impl ConfigReloader {
         let read = read.await.map_err(|error| CommandError::Refused(format!("internal error: {error}")))?;
         let ConfigReload { text, file, scripts, known, other_key, key_id } =
             read.map_err(|problems| refused(&problems.join("; ")))?;
+
         self.reload_access().await.map_err(|why| refused(&why))?;
         let restarted = self.reload_plugins(&scripts).await.map_err(|why| refused(&why))?;
+
         let before = self.engine.scripts();
         // Scripts that were deleted may still have to take down their items.
         self.engine.replace(scripts.clone().or(&applied.scripts));
@@ -145,6 +147,7 @@ impl ConfigReloader {
                 self.replace_file(file, command, is_same, applied).await
             }
         };
+
         let is_late = matches!(result, Err(CommandError::Late(_)));
         let done = match result {
             Ok(done) | Err(CommandError::Late(done)) => done,
@@ -160,24 +163,21 @@ impl ConfigReloader {
         };
 
         *applied = AppliedFiles { text, known_scripts: known, scripts };
-        let key = key_id.map(|id| to_hex(&[id]));
-        let is_known = match &key {
-            Some(id) if other_key => {
-                self.node.status().await.is_some_and(|status| status.keys.iter().any(|key| key.id == *id))
+
+        let mut answer = format!("{script_changes}{done}");
+        if let Some(id) = key_id {
+            let id = to_hex(&[id]);
+            if other_key && !self.cluster_has_key(&id).await {
+                answer += "; the config has a new key: all servers receive it after the next restart, but the \
+                           current key stays in use until you run `flip key use`";
             }
-            Some(_) | None => true,
-        };
-        if key.is_some() {
-            *lock(&self.config_key_id) = key;
+            *lock(&self.config_key_id) = Some(id);
         }
-        let key_note = if is_known {
-            ""
-        } else {
-            "; the config has a new key: all servers receive it after the next restart, but the current key \
-             stays in use until you run `flip key use`"
-        };
-        let answer = format!("{script_changes}{done}{key_note}");
         if is_late { Err(CommandError::Late(answer)) } else { Ok(answer) }
+    }
+
+    async fn cluster_has_key(&self, id: &str) -> bool {
+        self.node.status().await.is_some_and(|status| status.keys.iter().any(|key| key.id == id))
     }
 
     /// Passes a file with `"reload": "replace"` to the node, unless it `is_same` as the one in use.
@@ -213,14 +213,13 @@ impl ConfigReloader {
     async fn restart_note(&self, applied: &AppliedFiles) -> Result<String, CommandError> {
         let at_start = self.local.clone().with_scripts(applied.known_scripts.clone());
         let text = applied.text.clone();
-        let read = move || {
-            let (_, local) = at_start.read(&ConfigSource { file: "the config file", text: &text }).ok()?;
-            Some(local.restart_note())
-        };
 
         // A large config would hold up the loop.
-        let note = tokio::task::spawn_blocking(read).await.map_err(|_| CommandError::Ended)?;
-        Ok(note.unwrap_or_default())
+        let note = tokio::task::spawn_blocking(move || {
+            let (_, local) = at_start.read(&ConfigSource { file: "the config file", text: &text }).ok()?;
+            Some(local.restart_note())
+        });
+        Ok(note.await.map_err(|_| CommandError::Ended)?.unwrap_or_default())
     }
 
     /// Restarts the plugins whose scripts have changed, and returns their names.
@@ -236,7 +235,8 @@ impl ConfigReloader {
     }
 }
 
-/// Returns what a reload would do with a file, as the end of a sentence that begins with `flip reload`.
+/// Returns what a reload would do with a file, as the end of a sentence that begins with
+/// `flip reload`.
 fn preview_file(
     reloaded: ConfigReload,
     running_local: LocalSettings,
@@ -279,10 +279,11 @@ fn describe_script_changes(before: &Scripts, after: &Scripts, restarted: &[Strin
         ([], _) => "no script changed".to_owned(),
         (names, all) => format!("{} of {all} scripts changed: {}", names.len(), names.join(", ")),
     };
-    for (script_changes, names) in [("gone", gone.as_slice()), ("plugins restarted", restarted)] {
-        if !names.is_empty() {
-            text += &format!("; {script_changes}: {}", names.join(", "));
-        }
+    if !gone.is_empty() {
+        text += &format!("; gone: {}", gone.join(", "));
+    }
+    if !restarted.is_empty() {
+        text += &format!("; plugins restarted: {}", restarted.join(", "));
     }
     text + "; "
 }

@@ -30,10 +30,14 @@ impl ShutdownProgress {
         if self.report_at.take_if(|due| *due <= now).is_none() {
             return;
         }
+
         let remaining = RemainingItems::of(&node.status(now), &node.config().my().id);
-        let waits =
-            remaining.moving.iter().take(MAX_EXPLAINED_ITEMS).filter_map(|item| node.explain(item, now).ok());
-        for why in waits.filter(|why| !why.waits.is_empty()) {
+        for item in remaining.moving.iter().take(MAX_EXPLAINED_ITEMS) {
+            let Ok(why) = node.explain(item, now) else { continue };
+            if why.waits.is_empty() {
+                continue;
+            }
+
             let reasons = explain::describe_waits(&why).join("; ");
             tracing::warn!("shutdown is waiting for {}: {reasons}", why.item);
         }

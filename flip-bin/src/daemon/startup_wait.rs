@@ -55,6 +55,7 @@ pub fn serve_while_waiting<T>(
         let mut socket = UnixApiListener::bind(socket)?;
         let state = StartupApiState { config: Arc::new(config.clone()), wait_reason: wait_reason.clone() };
         let router = Router::new().route("/v1/status", get(status)).fallback(refuse).with_state(state);
+
         let mut stop = StopSignals::install()?;
         let reporter = WaitReporter(reporter);
         let mut wait = pin!(wait(&reporter));

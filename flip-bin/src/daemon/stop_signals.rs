@@ -1,7 +1,8 @@
 //! SIGTERM and SIGINT, across the runtimes that the daemon uses one after the other.
 //!
-//! Once tokio handles a signal, it does so for the rest of the process, and drops it if nobody listens.
-//! So the listeners outlive the wait for a cluster, and keep a signal that comes before the node runs.
+//! Once tokio handles a signal, it does so for the rest of the process, and drops it if nobody
+//! listens. So the listeners outlive the wait for a cluster, and keep a signal that comes before
+//! the node runs.
 
 use std::sync::Mutex;
 

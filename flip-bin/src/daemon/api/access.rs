@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::SystemTime;
 
-use crate::shared::certificates::read_certificates;
 use anyhow::{Context, bail};
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderValue};
@@ -24,6 +23,7 @@ use rustls::{RootCertStore, ServerConfig};
 use zeroize::Zeroizing;
 
 use super::readers::Redact;
+use crate::shared::certificates::read_certificates;
 
 const MAX_TOKEN_FILE_BYTES: u64 = 64 * 1024;
 /// The shortest token. A shorter one could be guessed.
@@ -116,6 +116,7 @@ impl AccessControl {
     pub fn tls(&self) -> Option<Arc<ServerConfig>> {
         let files = self.admin.tls.as_ref()?;
         let mtimes = tls_file_mtimes(files, &self.dir);
+
         if self.credentials().tls_mtimes != mtimes {
             let tls = tls_server_config(files, &self.dir);
             let mut credentials = self.credentials.write().unwrap_or_else(PoisonError::into_inner);
@@ -129,6 +130,7 @@ impl AccessControl {
                 }
             }
         }
+
         self.credentials().tls.clone()
     }
 
@@ -139,18 +141,28 @@ impl AccessControl {
         if let Some(token) = headers.get(TOKEN_HEADER).filter(|token| !token.is_empty()) {
             return self.verify_token(token.as_bytes());
         }
+
         let Some(header) = headers.get(AUTHORIZATION) else { return AuthResult::Missing };
         parse_authorization(header).map_or(AuthResult::Invalid, |token| self.verify_token(token.as_bytes()))
     }
 
     fn verify_token(&self, token: &[u8]) -> AuthResult {
         let given = blake3::hash(token);
+
         // Compare with every token, so that the timing reveals nothing. Hashes compare in constant
         // time.
         let credentials = self.credentials();
-        let tokens = credentials.tokens.iter();
-        let found = tokens.fold(None, |found, token| if token.hash == given { Some(token) } else { found });
-        found.map_or(AuthResult::Invalid, |token| AuthResult::Valid(token.name.clone(), token.role))
+        let mut found = None;
+        for token in &credentials.tokens {
+            if token.hash == given {
+                found = Some(token);
+            }
+        }
+
+        match found {
+            Some(token) => AuthResult::Valid(token.name.clone(), token.role),
+            None => AuthResult::Invalid,
+        }
     }
 
     fn credentials(&self) -> std::sync::RwLockReadGuard<'_, ApiCredentials> {
@@ -164,9 +176,11 @@ fn parse_authorization(header: &HeaderValue) -> Option<Zeroizing<String>> {
     if scheme.eq_ignore_ascii_case("bearer") {
         return Some(Zeroizing::new(given.to_owned()));
     }
+
     if !scheme.eq_ignore_ascii_case("basic") {
         return None;
     }
+
     let pair = Zeroizing::new(String::from_utf8(BASE64.decode(given).ok()?).ok()?);
     let (_, password) = pair.split_once(':')?;
     Some(Zeroizing::new(password.to_owned()))
@@ -175,10 +189,13 @@ fn parse_authorization(header: &HeaderValue) -> Option<Zeroizing<String>> {
 impl ApiCredentials {
     fn read(admin: &AdminConfig, dir: &Path) -> anyhow::Result<Self> {
         let mut tokens = Vec::new();
-        let files = [(&admin.token_file, ClientRole::Admin), (&admin.read_token_file, ClientRole::Read)];
-        for (file, role) in files.into_iter().filter_map(|(file, role)| Some((file.as_ref()?, role))) {
-            tokens.extend(read_tokens(&dir.join(file), role)?);
+        if let Some(file) = &admin.token_file {
+            tokens.extend(read_tokens(&dir.join(file), ClientRole::Admin)?);
         }
+        if let Some(file) = &admin.read_token_file {
+            tokens.extend(read_tokens(&dir.join(file), ClientRole::Read)?);
+        }
+
         let mtimes = admin.tls.as_ref().map_or_else(Vec::new, |tls| tls_file_mtimes(tls, dir));
         let tls = admin.tls.as_ref().map(|tls| tls_server_config(tls, dir)).transpose()?;
         Ok(Self { tokens, tls: tls.map(Arc::new), tls_mtimes: mtimes })
@@ -193,34 +210,43 @@ fn tls_file_mtimes(tls: &AdminTls, dir: &Path) -> Vec<Option<SystemTime>> {
 
 /// Reads a token file. Each line is `TOKEN` or `NAME TOKEN`.
 fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
-    let (shown, quoted) = (path.display(), shell_path(path));
-    let mut text = Zeroizing::new(String::new());
-    let file = std::fs::File::open(path);
-    let file = file.with_context(|| {
+    let shown = path.display();
+    let quoted = shell_path(path);
+
+    let file = std::fs::File::open(path).with_context(|| {
         format!("cannot read the tokens in {shown}; create a token with: flip keygen --out {quoted}")
     })?;
     let mode = file.metadata().with_context(|| format!("cannot stat {shown}"))?.permissions().mode() & 0o777;
     if mode & 0o007 != 0 {
         bail!("token file {shown} is world-accessible (mode {mode:03o}); run: chmod 600 {quoted}");
     }
+
+    let mut text = Zeroizing::new(String::new());
     file.take(MAX_TOKEN_FILE_BYTES)
         .read_to_string(&mut text)
         .with_context(|| format!("cannot read the tokens in {shown}"))?;
+
+    let default_name = if role == ClientRole::Admin { "admin" } else { "read" };
     let mut tokens = Vec::new();
-    let lines = text.lines().zip(1_usize..);
-    for (line, number) in lines.filter(|(line, _)| !line.trim().is_empty() && !line.starts_with('#')) {
+    for (line, number) in text.lines().zip(1_usize..) {
+        if line.trim().is_empty() || line.starts_with('#') {
+            continue;
+        }
+
         let words: Vec<_> = line.split_whitespace().collect();
-        let default = if role == ClientRole::Admin { "admin" } else { "read" };
         let (name, token) = match words.as_slice() {
-            [token] => (default, *token),
+            [token] => (default_name, *token),
             [name, token] => (*name, *token),
             _ => bail!("{shown}:{number}: expected TOKEN or NAME TOKEN"),
         };
+
         if token.len() < MIN_TOKEN_LEN {
             bail!("{shown}:{number}: a token must have at least {MIN_TOKEN_LEN} characters; use flip keygen");
         }
+
         tokens.push(ApiToken { name: name.to_owned(), role, hash: blake3::hash(token.as_bytes()) });
     }
+
     if tokens.is_empty() {
         bail!("no token found in {shown}; create a token with: flip keygen --out {quoted}");
     }
@@ -236,6 +262,7 @@ fn tls_server_config(tls: &AdminTls, dir: &Path) -> anyhow::Result<ServerConfig>
     let private = PrivateKeyDer::from_pem_file(&key).map_err(|error| {
         anyhow::anyhow!("cannot use the private key in {}: {}", key.display(), describe_pem_error(&error))
     })?;
+
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13])?;
     let builder = match &tls.client_ca {
@@ -251,6 +278,7 @@ fn tls_server_config(tls: &AdminTls, dir: &Path) -> anyhow::Result<ServerConfig>
             builder.with_client_cert_verifier(verifier.with_context(unusable)?)
         }
     };
+
     let mut server = builder
         .with_single_cert(chain, private)
         .with_context(|| format!("{} and {} do not match", cert.display(), key.display()))?;

@@ -65,8 +65,10 @@ pub struct EditRequestBody {
 pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequestBody>) -> ApiResult {
     let EditRequestBody { edits, local, force, timeout_ms } = body;
     let invalid = |message: String| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", message);
+
     if edits.is_empty() || edits.len() > MAX_EDITS_PER_COMMAND {
-        let (found, max) = (edits.len(), MAX_EDITS_PER_COMMAND);
+        let found = edits.len();
+        let max = MAX_EDITS_PER_COMMAND;
         return Err(invalid(format!("invalid number of edits: found {found}, expected 1 to {max}")));
     }
     let timeout = timeout_ms.map_or(DEFAULT_EDIT_TIMEOUT, Duration::from_millis);
@@ -74,17 +76,20 @@ pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequ
         let max_ms = MAX_EDIT_TIMEOUT.as_millis();
         return Err(invalid(format!("timeout_ms: found {}, expected 1 to {max_ms}", timeout.as_millis())));
     }
+
     if let Some(federation) = &api.federation
         && let Some(why) = federation.refusal_reason(&edits).await
     {
         return Err(ApiError::new(StatusCode::CONFLICT, "refused", why));
     }
+
     let config = api.node.config();
     let me = &config.my().id;
     let warning = missing_interfaces(&edits, me) + &missing_files(&edits, me);
+
     let command = Command::Edit { edits, local, force, timeout };
-    let command = async { api.node.command(command).await.map(|done| done + &warning) };
-    await_command(timeout + EDIT_TIMEOUT_MARGIN, command).await
+    let result = async { api.node.command(command).await.map(|done| done + &warning) };
+    await_command(timeout + EDIT_TIMEOUT_MARGIN, result).await
 }
 
 /// Warns about interfaces that edits name and that this host does not have, as `flip check` does.
@@ -93,12 +98,14 @@ fn missing_interfaces(edits: &[Edit], me: &str) -> String {
     if named.is_empty() {
         return String::new();
     }
+
     // Without a list, there is nothing to warn about.
     let Ok(host) = flip_systems::internal::host::read() else { return String::new() };
     let missing: Vec<_> = named.into_iter().filter(|name| host.nic(name).is_none()).collect();
     if missing.is_empty() {
         return String::new();
     }
+
     let present: Vec<_> = host.nics.iter().map(|nic| nic.name.as_str()).collect();
     format!("; warning: {me} has no interface {}; available: {}", missing.join(" and "), present.join(", "))
 }
@@ -107,14 +114,24 @@ fn missing_interfaces(edits: &[Edit], me: &str) -> String {
 fn missing_files(edits: &[Edit], me: &str) -> String {
     // Serializing edits cannot fail.
     let edits = serde_json::to_value(edits).unwrap_or_default();
-    let warnings = |keys: &[&str], check: fn(&Path) -> Result<(), String>| -> String {
-        let mut files = BTreeSet::new();
-        find_files(&edits, keys, &mut files);
-        let errors = files.iter().filter_map(|path| Some((path, check(Path::new(path)).err()?)));
-        errors.map(|(path, why)| format!("; warning: on {me}, {path} {why}")).collect()
-    };
-    warnings(&["alive", "down", "notify", "command"], check_executable)
-        + &warnings(&["ca_file", "cert_file", "key_file", "password_file"], check_readable)
+    let programs = ["alive", "down", "notify", "command"];
+    let files = ["ca_file", "cert_file", "key_file", "password_file"];
+    file_warnings(&edits, &programs, check_executable, me)
+        + &file_warnings(&edits, &files, check_readable, me)
+}
+
+/// Warns about the paths under these keys that fail `check`.
+fn file_warnings(edits: &Value, keys: &[&str], check: fn(&Path) -> Result<(), String>, me: &str) -> String {
+    let mut paths = BTreeSet::new();
+    find_files(edits, keys, &mut paths);
+
+    let mut warnings = String::new();
+    for path in paths {
+        if let Err(why) = check(Path::new(&path)) {
+            warnings += &format!("; warning: on {me}, {path} {why}");
+        }
+    }
+    warnings
 }
 
 fn check_readable(path: &Path) -> Result<(), String> {
@@ -127,8 +144,11 @@ fn find_files(value: &Value, under: &[&str], found: &mut BTreeSet<String>) {
         Value::Object(keys) => {
             for (key, value) in keys {
                 let first = value.as_array().and_then(|words| words.first()).unwrap_or(value);
-                if under.contains(&key.as_str()) {
-                    found.extend(first.as_str().filter(|path| path.starts_with('/')).map(str::to_owned));
+                if under.contains(&key.as_str())
+                    && let Some(path) = first.as_str()
+                    && path.starts_with('/')
+                {
+                    found.insert(path.to_owned());
                 }
                 find_files(value, under, found);
             }

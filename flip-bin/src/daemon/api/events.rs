@@ -55,25 +55,17 @@ pub async fn events(
     QueryParams(query): QueryParams<EventsQuery>,
     headers: HeaderMap,
 ) -> ApiResult {
-    let last = headers.get("last-event-id").map(|id| id.to_str().ok().and_then(|id| id.parse::<u64>().ok()));
-    let from = match last {
-        Some(Some(last)) => last.saturating_add(1),
-        Some(None) => {
-            let message = "the Last-Event-ID header must be an event number";
-            return Err(ApiError::bad_request("bad_header", message)
-                .hint("omit the header, or send the id of the last event received"));
-        }
+    let from = match last_event_id(&headers)? {
+        Some(last) => last.saturating_add(1),
         None => query.from.unwrap_or_else(|| api.node.newest() + 1),
     };
     let follow = query.follow.unwrap_or(true);
     let mut reader = api.node.history(from);
     let (writer, response) = SseWriter::open(api.stream_slots(role))?;
+
     tokio::spawn(async move {
         loop {
-            let entry = match follow {
-                true => writer.with_keepalive(reader.next()).await,
-                false => Ok(reader.ready()),
-            };
+            let entry = if follow { writer.with_keepalive(reader.next()).await } else { Ok(reader.ready()) };
             let (id, kind, line) = match entry {
                 Ok(Some(HistoryEntry::Record(record))) => {
                     (Some(record.seq), None, serde_json::to_string(&role.redacted((*record).clone())))
@@ -91,4 +83,15 @@ pub async fn events(
         }
     });
     Ok(response)
+}
+
+/// Parses the header `Last-Event-ID`; `None` if the request has none.
+fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
+    let Some(header) = headers.get("last-event-id") else { return Ok(None) };
+    let Some(id) = header.to_str().ok().and_then(|id| id.parse().ok()) else {
+        let message = "the Last-Event-ID header must be an event number";
+        return Err(ApiError::bad_request("bad_header", message)
+            .hint("omit the header, or send the id of the last event received"));
+    };
+    Ok(Some(id))
 }

@@ -2,7 +2,6 @@
 
 use axum::Extension;
 use axum::extract::State;
-
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use flip_core::internal::outages::FullOutageReport;
@@ -71,8 +70,11 @@ pub struct MovesResponse {
     responses((status = 200, body = MovesResponse, description = "item moves, oldest first"), ErrorResponses),
 )]
 pub async fn moves(State(api): State<ApiState>) -> ApiResult {
-    let response = |moves| MovesResponse { wall_ms: clock::wall_millis(), moves };
-    query_response(async { api.node.moves().await.map(response).ok_or(CommandError::Ended) }).await
+    query_response(async {
+        let moves = api.node.moves().await.ok_or(CommandError::Ended)?;
+        Ok(MovesResponse { wall_ms: clock::wall_millis(), moves })
+    })
+    .await
 }
 
 /// Hypothetical changes to plan for.

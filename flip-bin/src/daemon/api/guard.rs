@@ -68,32 +68,29 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
         // Cannot happen: every listener adds the peer.
         return ApiError::forbidden("cannot identify the client").into_response();
     };
+
     let method = request.method().clone();
     let what = format!("{method} {}", request.uri().path());
     let full_path = request.uri().path();
     let path = full_path.strip_prefix(FEDERATION_PREFIX).unwrap_or(full_path);
+
     // A federation request may be forwarded to another server.
     let cost = readers::cost_if_allowed(&method, path)
         .map(|cost| if path == full_path { cost } else { RequestCost::Peers });
+
     // `flip run` changes nothing. It uses POST only because it has a body.
     let is_change =
         cost.is_none() && !matches!(method, Method::GET | Method::HEAD) && !path.starts_with("/v1/run/");
+
     let (client, role) = match authorize(&peer, &request, cost) {
         Ok(client) => client,
         Err(error) => {
-            // The page asks without a token first, to see whether one is needed.
-            let is_page_probe = request.headers().get(TOKEN_HEADER).is_some_and(HeaderValue::is_empty);
-            if !is_page_probe {
-                let refused = api.refused_requests.fetch_add(1, Ordering::Relaxed);
-                // A few refusals point to a mistake, many to an attack. Neither may fill the disk.
-                if refused < MAX_LOGGED_REFUSALS || refused.is_multiple_of(1000) {
-                    tracing::warn!(from = %describe_peer(&peer), %what, refused = refused + 1, "API: {}", error.message);
-                }
-            }
+            log_refusal(&api, &peer, &what, &error, request.headers());
             return with_security_headers(add_auth_challenge(error.into_response(), request.headers()));
         }
     };
     request.extensions_mut().insert(role);
+
     let _in_flight = if is_change { Some(api.in_flight_changes.read().await) } else { None };
     let result = match (role, cost, &peer) {
         (ClientRole::Read, Some(cost), _) => run_reader_request(&api, cost, request, next).await,
@@ -105,16 +102,37 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
         }
     };
     let mut response = result.unwrap_or_else(IntoResponse::into_response);
+
     if is_change {
-        let status = response.status();
-        let result = match response.extensions_mut().remove::<AuditResult>() {
-            Some(AuditResult(result)) => result,
-            None if status.is_success() => Ok(status.to_string()),
-            None => Err(status.to_string()),
-        };
+        let result = take_audit_result(&mut response);
         api.node.asked(client, describe_peer(&peer), what, result).await;
     }
     with_security_headers(response)
+}
+
+/// Counts an unauthorized request, and logs it unless there have been too many.
+fn log_refusal(api: &ApiState, peer: &ApiPeer, what: &str, error: &ApiError, headers: &HeaderMap) {
+    // The page asks without a token first, to see whether one is needed.
+    let is_page_probe = headers.get(TOKEN_HEADER).is_some_and(HeaderValue::is_empty);
+    if is_page_probe {
+        return;
+    }
+
+    let refused = api.refused_requests.fetch_add(1, Ordering::Relaxed);
+    // A few refusals point to a mistake, many to an attack. Neither may fill the disk.
+    if refused < MAX_LOGGED_REFUSALS || refused.is_multiple_of(1000) {
+        tracing::warn!(from = %describe_peer(peer), %what, refused = refused + 1, "API: {}", error.message);
+    }
+}
+
+/// Takes the result that the handler attached to a response. Without one, the status is the result.
+fn take_audit_result(response: &mut Response) -> Result<String, String> {
+    let status = response.status();
+    match response.extensions_mut().remove::<AuditResult>() {
+        Some(AuditResult(result)) => result,
+        None if status.is_success() => Ok(status.to_string()),
+        None => Err(status.to_string()),
+    }
 }
 
 /// Runs a reader's request through the queue for its cost.
@@ -193,12 +211,15 @@ fn authorize(
         }
         ApiPeer::Remote { tls, access, .. } => (*tls, access),
     };
+
     let headers = request.headers();
     let host = check_host(headers, access)?;
     check_origin(headers, host, tls)?;
+
     if is_read && request.uri().path() == "/" {
         return anybody();
     }
+
     let unauthorized = |message: &str| {
         ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", message)
             .hint("send the header Authorization: Bearer TOKEN, with a token from admin.token_file")
@@ -211,7 +232,8 @@ fn authorize(
             let message = format!("token {name} is read-only and has no access to the settings");
             Err(ApiError::forbidden(message).hint("use a token from admin.token_file"))
         }
-        // No token is configured, so an invalid one is not meant for flip: it is a proxy's password.
+        // No token is configured, so an invalid one is not meant for flip: it is a proxy's
+        // password.
         _ if is_read && access.allows_anonymous_read() => anybody(),
         _ if !is_read && !access.has_admin_token() => {
             let message = "admin access is disabled on this address, because admin.token_file is not set";
@@ -240,10 +262,13 @@ fn check_host<'h>(headers: &'h HeaderMap, access: &AccessControl) -> Result<&'h 
     let Some((host, authority)) = host.and_then(|host| Some((host, host.parse::<Authority>().ok()?))) else {
         return Err(refuse("expected exactly one Host header with the name of this server".to_owned()));
     };
+
     let name = authority.host().trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
     let own = flip_systems::flip::files::host_name().to_ascii_lowercase();
     let is_own = name == own || own.split('.').next() == Some(&name);
-    if name.parse::<IpAddr>().is_ok() || name == "localhost" || is_own || access.admin.hosts.contains(&name) {
+    let is_known =
+        name.parse::<IpAddr>().is_ok() || name == "localhost" || is_own || access.admin.hosts.contains(&name);
+    if is_known {
         return Ok(host);
     }
     Err(refuse(format!("the requested host {name:?} is not a known name of this server"))

@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use flip_core::event::ItemState;
-use flip_core::status::{MemberState, Status};
+use flip_core::status::{ItemStatus, MemberState, Status};
 use serde::Serialize;
 use tokio::time::timeout;
 use utoipa::ToSchema;
@@ -72,12 +72,24 @@ pub async fn readyz(State(api): State<ApiState>) -> ApiResult {
 fn readiness(status: &Status) -> ReadinessResponse {
     let own = status.members.iter().find(|member| member.is_self);
     let joined = own.is_some_and(|own| own.state == MemberState::Up && own.immature_ms.is_none());
-    let fails = status.items.iter().any(|item| {
-        let bad = |state| matches!(state, ItemState::Failing | ItemState::Unclean);
-        let here = item.holders.iter().any(|holder| holder.server == status.node && bad(holder.state));
-        here || item.failure.is_some() && !item.is_deferred(&status.node)
-    });
-    let reasons = [(!status.has_quorum, "alone"), (!joined, "not_joined"), (fails, "failing")];
-    let reasons: Vec<_> = reasons.into_iter().filter_map(|(applies, why)| applies.then_some(why)).collect();
+
+    let mut reasons = Vec::new();
+    if !status.has_quorum {
+        reasons.push("alone");
+    }
+    if !joined {
+        reasons.push("not_joined");
+    }
+    if status.items.iter().any(|item| fails_on(item, &status.node)) {
+        reasons.push("failing");
+    }
     ReadinessResponse { ready: reasons.is_empty(), reasons }
+}
+
+/// Returns whether `server`, whose status lists `item`, cannot take or release it.
+fn fails_on(item: &ItemStatus, server: &str) -> bool {
+    let has_bad_state = item.holders.iter().any(|holder| {
+        holder.server == server && matches!(holder.state, ItemState::Failing | ItemState::Unclean)
+    });
+    has_bad_state || (item.failure.is_some() && !item.is_deferred(server))
 }

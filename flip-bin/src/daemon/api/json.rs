@@ -72,10 +72,12 @@ pub async fn read_body(request: Request) -> Result<Bytes, ApiError> {
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message)
             .hint("send fewer changes at a time")
     };
+
     let length = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     if length.is_some_and(|length: u64| length > MAX_BODY_BYTES as u64) {
         return Err(too_large());
     }
+
     let body = Limited::<Body>::new(request.into_body(), MAX_BODY_BYTES).collect();
     match tokio::time::timeout(BODY_READ_TIMEOUT, body).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
@@ -106,6 +108,7 @@ pub fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, ApiError> {
             ApiError::bad_request("bad_json", format!("the body is not JSON: {error}"))
         }
     })?;
+
     source.end().map_err(|error| {
         ApiError::bad_request("bad_json", format!("unexpected data after the JSON body: {error}"))
     })?;

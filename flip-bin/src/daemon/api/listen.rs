@@ -84,8 +84,11 @@ pub fn serve_readers(
     if let Some(tcp) = tcp {
         runtime.spawn(tcp.serve(router));
     }
-    let run = move || runtime.block_on(std::future::pending::<()>());
-    std::thread::Builder::new().name("api".to_owned()).spawn(run).map(drop)
+
+    std::thread::Builder::new()
+        .name("api".to_owned())
+        .spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+    Ok(())
 }
 
 /// A Unix socket, removed when this is dropped.
@@ -145,21 +148,25 @@ impl UnixApiListener {
                 Ok(listener) => listener,
                 Err(error) => return tracing::error!(%error, "cannot serve {}", path.display()),
             };
+
             let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-            while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-                match listener.accept().await {
-                    Ok((stream, _)) => {
-                        let peer = stream.peer_cred().map(|cred| match read_only {
-                            true => ApiPeer::ReadOnly { uid: cred.uid() },
-                            false => ApiPeer::Local { uid: cred.uid(), pid: cred.pid() },
-                        });
-                        // Changes by an unknown peer could not be attributed to anybody.
-                        let Ok(peer) = peer else { continue };
-                        let slot = ConnectionSlot::new(slot);
-                        tokio::spawn(serve_connection(stream, peer, router.clone(), slot));
+            while let Ok(permit) = Arc::clone(&slots).acquire_owned().await {
+                let stream = match listener.accept().await {
+                    Ok((stream, _)) => stream,
+                    Err(error) => {
+                        back_off_after_accept_error(&error).await;
+                        continue;
                     }
-                    Err(error) => back_off_after_accept_error(&error).await,
-                }
+                };
+
+                // Changes by an unknown peer could not be attributed to anybody.
+                let Ok(credentials) = stream.peer_cred() else { continue };
+                let peer = if read_only {
+                    ApiPeer::ReadOnly { uid: credentials.uid() }
+                } else {
+                    ApiPeer::Local { uid: credentials.uid(), pid: credentials.pid() }
+                };
+                tokio::spawn(serve_connection(stream, peer, router.clone(), ConnectionSlot::new(permit)));
             }
         }
     }
@@ -167,10 +174,12 @@ impl UnixApiListener {
 
 /// Creates a socket in place of an old one.
 fn bind_unix(path: &Path, mode: u32) -> io::Result<std::os::unix::net::UnixListener> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+    if let Err(error) = std::fs::remove_file(path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
     }
+
     let listener = UnixListener::bind(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
     listener.into_std()
@@ -216,6 +225,7 @@ impl TcpApiListener {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "cannot serve {}", self.access.admin.listen),
         };
+
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let is_full = watch::Sender::new(false);
         loop {
@@ -226,9 +236,12 @@ impl TcpApiListener {
                     continue;
                 }
             };
+
+            // While this client waits for a slot, older connections are evicted.
             is_full.send_replace(slots.available_permits() == 0);
             let Ok(permit) = Arc::clone(&slots).acquire_owned().await else { return };
             is_full.send_replace(false);
+
             let slot = ConnectionSlot::new(permit);
             let evicted = slot.clone().evicted(is_full.subscribe());
             let served = handshake_and_serve(stream, Arc::clone(&self.access), router.clone(), slot);
@@ -257,6 +270,7 @@ async fn handshake_and_serve(
     let Ok(addr) = stream.peer_addr() else { return };
     // Responses are small, and the client waits for each.
     let _ = stream.set_nodelay(true);
+
     let tls = access.tls();
     let peer = ApiPeer::Remote { addr, tls: tls.is_some(), access };
     let Some(tls) = tls else { return serve_connection(stream, peer, router, slot).await };
@@ -280,6 +294,7 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         request.extensions_mut().insert(slot.clone());
         inner.call(request)
     });
+
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_READ_TIMEOUT)

@@ -130,7 +130,7 @@ impl ApiContext {
     /// Waits briefly for pending responses to changes: one of them may have stopped the daemon.
     pub async fn wait_for_in_flight_changes(&self) {
         const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-        drop(tokio::time::timeout(ANSWER_TIMEOUT, self.in_flight_changes.write()).await);
+        let _ = timeout(ANSWER_TIMEOUT, self.in_flight_changes.write()).await;
     }
 
     fn stream_slots(&self, role: ClientRole) -> &Arc<Semaphore> {

@@ -14,8 +14,8 @@ const BACKOFF_FACTOR: u32 = 2;
 /// The longest pause. A request also seems slow if the process was suspended meanwhile.
 const MAX_QUEUE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The load that a request puts on the daemon. Each cost has its own queue, so that a load balancer's probe
-/// never waits behind a plan, nor a status behind an unreachable peer.
+/// The load that a request puts on the daemon. Each cost has its own queue, so that a load
+/// balancer's probe never waits behind a plan, nor a status behind an unreachable peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestCost {
     /// Does not involve the event loop.
@@ -46,10 +46,12 @@ impl ReaderQueues {
             RequestCost::Liveness | RequestCost::Peers => 0,
             RequestCost::Readiness | RequestCost::Loop => BACKOFF_FACTOR,
         };
+
         let mut not_before = Arc::clone(&self.0[cost as usize]).lock_owned().await;
         if let Some(time) = not_before.filter(|time| *time > Instant::now()) {
             sleep_until(time).await;
         }
+
         // Spawned, because the event loop does the work even if the client disconnects.
         let task = tokio::spawn(async move {
             let began = Instant::now();

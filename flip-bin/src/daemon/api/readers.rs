@@ -46,10 +46,7 @@ const PUBLIC_ERRORS: [&str; 3] = ["usable", "same_mac", "catalog_not_stored"];
 
 /// Returns the cost of a request that readers may send; `None` if they may not.
 pub fn cost_if_allowed(method: &Method, path: &str) -> Option<RequestCost> {
-    let covers = |route: &str| {
-        path.strip_prefix(route).is_some_and(|rest| rest.is_empty() || route != "/" && rest.starts_with('/'))
-    };
-    let (_, cost) = READER_ROUTES.into_iter().find(|(route, _)| covers(route))?;
+    let (_, cost) = READER_ROUTES.into_iter().find(|(route, _)| route_covers(route, path))?;
     let is_probe = matches!(cost, RequestCost::Liveness | RequestCost::Readiness);
     match *method {
         Method::GET | Method::HEAD => Some(cost),
@@ -57,6 +54,12 @@ pub fn cost_if_allowed(method: &Method, path: &str) -> Option<RequestCost> {
         Method::POST if path == "/v1/plan" => Some(cost),
         _ => None,
     }
+}
+
+/// Returns whether `path` is `route` or below it. The route `/` covers only itself.
+fn route_covers(route: &str, path: &str) -> bool {
+    let Some(rest) = path.strip_prefix(route) else { return false };
+    rest.is_empty() || (route != "/" && rest.starts_with('/'))
 }
 
 /// Removes what readers may not see from a part of a response.
@@ -107,15 +110,22 @@ impl Redact for Status {
             item.checks.redact();
             item.failure.redact();
         }
-        // Other texts in the status quote these. Replace the longest first, since one may contain
-        // another.
+
         let problems = self.members.iter_mut().flat_map(|member| member.troubles.values_mut());
         let invalid = self.catalog.iter_mut().flat_map(|catalog| &mut catalog.invalid);
-        let mut quoted: Vec<_> =
-            problems.chain(invalid).map(|text| std::mem::replace(text, REDACTED.to_owned())).collect();
-        quoted.retain(|text| !text.is_empty());
+        let mut quoted = Vec::new();
+        for text in problems.chain(invalid) {
+            let original = std::mem::replace(text, REDACTED.to_owned());
+            if !original.is_empty() {
+                quoted.push(original);
+            }
+        }
+
+        // Other texts in the status quote these. Replace the longest first, since one may contain
+        // another.
         quoted.sort_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
         quoted.dedup();
+
         let exposed = self.exposed.iter_mut().flatten().map(|exposed| &mut exposed.text);
         let details = self.hint_details.iter_mut().map(|hint| &mut hint.trouble);
         for sentence in exposed.chain(details).chain(&mut self.hints) {

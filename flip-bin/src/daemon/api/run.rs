@@ -58,11 +58,15 @@ pub async fn run(
     if !matches!(peer, ApiPeer::Local { .. }) {
         return Err(ApiError::forbidden("`flip run` requires a local daemon").hint("use the Unix socket"));
     }
+
     let (writer, response) = SseWriter::open(&api.run_streams)?;
     // Commands can wait for days, so they do not count against the connection limit.
-    if let Some(ConnectionSlot { permit, .. }) = request.extensions().get() {
-        drop(permit.lock().ok().and_then(|mut permit| permit.take()));
+    if let Some(ConnectionSlot { permit, .. }) = request.extensions().get()
+        && let Ok(mut permit) = permit.lock()
+    {
+        *permit = None;
     }
+
     let progress = if query.ready { PrerequisiteProgress::Ready } else { PrerequisiteProgress::Waits };
     let registration = CommandRegistration {
         grace: Duration::from_millis(query.grace_ms),
@@ -70,6 +74,7 @@ pub async fn run(
         until: query.until_ns.map(Time::from_nanos),
         first: query.first.then_some(progress),
     };
+
     let command = with_timeout(NODE_RESPONSE_TIMEOUT, api.node.seat(&item, registration)).await;
     let command = command.map_err(|error| match error.status {
         StatusCode::CONFLICT => ApiError::not_found(error.message),
@@ -82,27 +87,32 @@ pub async fn run(
 /// Streams the lease status to a client until its command has exited or it disconnects.
 async fn stream_lease_status(mut command: CommandHandle, query: RunQuery, writer: SseWriter, body: Body) {
     let mut reports = RunReportReader { body, buffer: Vec::new() };
-    let mut first = command.first();
+    let mut must_send_prerequisites = command.first().is_some();
     let mut status = command.now();
     loop {
-        if let (LeaseStatus::Here(_), Some(_)) = (status, &first) {
+        if must_send_prerequisites && matches!(status, LeaseStatus::Here(_)) {
+            must_send_prerequisites = false;
             // Read the commands again: the config may have changed while the client waited.
-            first = None;
             let Ok(data) = serde_json::to_string(&command.first().as_deref()) else { return };
             if writer.send(None, Some("first"), &data).await.is_err() {
                 return;
             }
         }
+
         let (kind, deadline) = match status {
             LeaseStatus::Unknown => ("unknown", None),
             LeaseStatus::Away | LeaseStatus::Coming(_) => ("away", None),
             LeaseStatus::Here(deadline) => ("here", Some(RunDeadline::from(deadline))),
             LeaseStatus::Leaving(deadline) => ("leaving", Some(RunDeadline::from(deadline))),
         };
-        let running = query.token.filter(|_| query.until_ns > Some(clock::now().as_nanos()));
+        let has_lease_left = query.token.is_some() && query.until_ns > Some(clock::now().as_nanos());
+        let running = if has_lease_left { query.token } else { None };
         let deadline =
             deadline.map(|deadline| RunDeadline { token: command.fencing_token(running), ..deadline });
         let Ok(data) = serde_json::to_string(&deadline) else { return };
+
+        // Send the event and wait for the next status. Reports are handled meanwhile, and each one
+        // cancels `next`, which must then not send the event twice.
         let mut is_sent = false;
         status = loop {
             let next = async {

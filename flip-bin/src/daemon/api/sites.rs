@@ -30,21 +30,29 @@ async fn forward_to_leader(
         let message = "this cluster is not a site: `federation` is not set in its config";
         return Err(ApiError::not_found(message).hint("see docs/federation.md to set up a federation"));
     };
+
     let request = match role {
         ClientRole::Admin => FederationRequest::new(method, path, body),
         ClientRole::Read => FederationRequest::new_read_only(method, path, body),
     };
-    let unreachable = |why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no_voice", why);
-    let FederationResponse { status, body } = federation.request(request).await.map_err(unreachable)?;
+    let FederationResponse { status, body } = federation
+        .request(request)
+        .await
+        .map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no_voice", why))?;
+
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
-    let parsed: Option<serde_json::Value> = serde_json::from_str(&body).ok();
-    let text = |value: &serde_json::Value| value.as_str().map(str::to_owned);
-    let audit = parsed.and_then(|parsed| match status.is_success() {
-        true => text(&parsed["done"]).map(Ok),
-        false => text(&parsed["error"]["message"]).map(Err),
-    });
-    let audit = audit.map(|audit| Extension(AuditResult(audit)));
+    let audit = audit_result(status, &body).map(Extension);
     Ok((audit, json::raw_response((status, body))).into_response())
+}
+
+/// Extracts the result of a change from the leader's response.
+fn audit_result(status: StatusCode, body: &str) -> Option<AuditResult> {
+    let body: serde_json::Value = serde_json::from_str(body).ok()?;
+    if status.is_success() {
+        Some(AuditResult(Ok(body["done"].as_str()?.to_owned())))
+    } else {
+        Some(AuditResult(Err(body["error"]["message"].as_str()?.to_owned())))
+    }
 }
 
 /// The sites of the federation, as this site sees them.
@@ -102,6 +110,7 @@ impl ApiContext {
             .extension(if read_only { ClientRole::Read } else { ClientRole::Admin })
             .header("content-type", "application/json")
             .body(axum::body::Body::from(body));
+
         let response = match request {
             Ok(request) if !is_stream => {
                 let Ok(response) = TowerToHyperService::new(self.routes()).call(request).await;
@@ -109,6 +118,7 @@ impl ApiContext {
             }
             _ => ApiError::not_found(format!("{path} is not available for the federation")).into_response(),
         };
+
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
         FederationResponse { status, body: String::from_utf8_lossy(&body).into_owned() }

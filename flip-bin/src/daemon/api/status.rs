@@ -73,12 +73,12 @@ impl StatusSnapshot {
             ClientRole::Admin => &self.for_admins,
             ClientRole::Read => &self.for_readers,
         };
-        let serialize = || {
+        let event = cached.get_or_init(|| {
             // Serializing a status cannot fail.
             let line = serde_json::to_string(&StatusResponse::new(&self.for_role(role))).unwrap_or_default();
             stream::format_event(None, None, &line)
-        };
-        cached.get_or_init(serialize).clone()
+        });
+        event.clone()
     }
 }
 
@@ -93,8 +93,11 @@ where
     F: FnOnce(&Status) -> Result<T, ApiError> + Send + 'static,
 {
     let snapshot = StatusSnapshot::current(api).await?;
-    let render = move || part(&snapshot.for_role(role)).map(|part| json::response(&part));
-    json::render_blocking(render).await
+    json::render_blocking(move || {
+        let part = part(&snapshot.for_role(role))?;
+        Ok(json::response(&part))
+    })
+    .await
 }
 
 /// The whole status.
@@ -123,8 +126,10 @@ pub async fn watch(State(api): State<ApiState>, Extension(role): Extension<Clien
     // Subscribe before the first status is made, so that no change is lost in between.
     let mut changes = api.status_updates.clone();
     changes.mark_unchanged();
+
     let (writer, response) = SseWriter::open(api.stream_slots(role))?;
     let mut next = Some(StatusSnapshot::current(&api).await?);
+
     tokio::spawn(async move {
         while let Some(snapshot) = next {
             let Ok(event) = tokio::task::spawn_blocking(move || snapshot.event(role)).await else { return };
@@ -191,6 +196,10 @@ impl ItemFilter {
     fn items_of_system<'a>(&'a self, status: &'a Status) -> impl Iterator<Item = &'a ItemStatus> {
         status.items.iter().filter(|item| self.system.as_ref().is_none_or(|system| item.system == *system))
     }
+
+    fn matches_holder(&self, item: &ItemStatus) -> bool {
+        self.holder.as_ref().is_none_or(|id| item.holders.iter().any(|holder| holder.server == *id))
+    }
 }
 
 /// Items, in listed order.
@@ -212,10 +221,8 @@ pub async fn items(
     QueryParams(filter): QueryParams<ItemFilter>,
 ) -> ApiResult {
     respond_with_part(&api, role, move |status| {
-        let is_held = |item: &&ItemStatus| {
-            filter.holder.as_ref().is_none_or(|id| item.holders.iter().any(|holder| holder.server == *id))
-        };
-        Ok(ItemsResponse { items: filter.items_of_system(status).filter(is_held).cloned().collect() })
+        let items = filter.items_of_system(status).filter(|item| filter.matches_holder(item));
+        Ok(ItemsResponse { items: items.cloned().collect() })
     })
     .await
 }

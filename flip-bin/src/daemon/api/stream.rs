@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -45,9 +45,11 @@ impl SseWriter {
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "too_many_streams", message)
                 .hint("close a stream, or poll instead")
         })?;
+
         let (chunks, inbox) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let final_chunk = Arc::new(Mutex::new(None));
         let body = SseBody { inbox, final_chunk: Arc::clone(&final_chunk) };
+
         let mut response = Body::new(body).into_response();
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
         // Without this header, nginx buffers some kilobytes before it forwards them.
@@ -116,9 +118,9 @@ impl hyper::body::Body for SseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        self.inbox
-            .poll_recv(cx)
-            .map(|chunk| chunk.or_else(|| lock(&self.final_chunk).take()).map(|chunk| Ok(Frame::data(chunk))))
+        // The final chunk follows once the writer is gone and the queue is empty.
+        let chunk = ready!(self.inbox.poll_recv(cx)).or_else(|| lock(&self.final_chunk).take());
+        Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 }
 

@@ -34,6 +34,7 @@ impl<S> WriteTimeoutStream<S> {
             self.timer = None;
             return result;
         }
+
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(self.timeout)));
         ready!(timer.as_mut().poll(cx));
         let message = format!("write timed out: the peer read nothing for {:?}", self.timeout);

@@ -1,8 +1,8 @@
-//! Adds and removes the sites (clusters) of a federation, and prepares edits of global items, which can
-//! move between sites.
+//! Adds and removes the sites (clusters) of a federation, and prepares edits of global items, which
+//! can move between sites.
 //!
-//! In the federation's config each site appears as a server. [`SiteAddition`] decides the steps of an
-//! addition and their rollback; this module carries them out.
+//! In the federation's config each site appears as a server. [`SiteAddition`] decides the steps of
+//! an addition and their rollback; this module carries them out.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -41,6 +41,7 @@ impl SiteLeader {
     pub async fn add_site(&self, name: &str, address: SocketAddr) -> Result<String, String> {
         let _guard = self.change_lock.try_lock().map_err(|_| "another site change is in progress")?;
         self.apply_step(&SiteTransition::Found).await?;
+
         let node = self.node.clone();
         let config = node.config();
         if config.servers.iter().any(|site| site.id == name && !site.retired) {
@@ -49,10 +50,12 @@ impl SiteLeader {
         if let Some(site) = config.servers.iter().find(|site| site.addr == address && !site.retired) {
             return Err(format!("{address} is the address of site {}", site.id));
         }
+
         let own = config.my().id.clone();
         let others = config.servers.iter().filter(|site| site.id != own && !site.retired);
-        let members: Vec<_> =
-            std::iter::once(own.clone()).chain(others.map(|site| site.id.clone())).collect();
+        let mut members = vec![own.clone()];
+        members.extend(others.map(|site| site.id.clone()));
+
         let mut addition = SiteAddition::new(name.to_owned(), members.clone(), clock::wall_millis());
         loop {
             let result = match addition.next() {
@@ -81,22 +84,10 @@ impl SiteLeader {
                 }
                 AdditionAction::Dismiss(step) => self.send_step(address, step).await,
                 AdditionAction::Enter => {
-                    let systems: Vec<_> = config.systems.iter().map(|system| system.name.as_str()).collect();
-                    let value = json!({
-                        "ip": address.ip(), "port": address.port(), "systems": systems, "votes": true,
-                    });
-                    let value = value.as_object().cloned().unwrap_or_default();
-                    let enter = vec![Edit::SetServer { id: name.to_owned(), value, new: true }];
-                    edit_voters(&node, enter, addition.until_ms.saturating_sub(SITE_JOIN_TIMEOUT_MS)).await
+                    let edits = vec![new_site_edit(name, address, &config)];
+                    edit_voters(&node, edits, addition.until_ms.saturating_sub(SITE_JOIN_TIMEOUT_MS)).await
                 }
-                AdditionAction::Arrive => {
-                    let left = addition.until_ms.saturating_sub(clock::wall_millis());
-                    let is_up = |status: &Status| is_up(status, name);
-                    let arrived = wait_for_status(&node, Duration::from_millis(left), is_up).await;
-                    let late =
-                        format!("site {name} was added to the federation but did not come online in time");
-                    if arrived { Ok(()) } else { Err(late) }
-                }
+                AdditionAction::Arrive => wait_for_arrival(&node, name, addition.until_ms).await,
                 AdditionAction::Remove => remove_voter(&node, name).await,
             };
             addition.done(result);
@@ -108,6 +99,7 @@ impl SiteLeader {
         let _guard = self.change_lock.try_lock().map_err(|_| "another site change is in progress")?;
         let node = self.node.clone();
         let config = node.config();
+
         let sites: Vec<_> = config.servers.iter().filter(|site| !site.retired).collect();
         let Some(site) = sites.iter().find(|site| site.id == name) else {
             let known: Vec<_> = sites.iter().map(|site| site.id.as_str()).collect();
@@ -116,30 +108,35 @@ impl SiteLeader {
         if sites.len() == 1 {
             return Err(format!("{name} is the only site and cannot be removed"));
         }
+
         let index = config.servers.iter().position(|other| other.id == name);
-        let items = config.systems.iter().flat_map(|system| &system.items);
-        if let Some(item) = items.into_iter().find(|item| item.prefer == index && !item.retired) {
-            let (item, operand) = (&item.name, shell_operand(&item.name));
+        let mut items = config.systems.iter().flat_map(|system| &system.items);
+        if let Some(item) = items.find(|item| item.prefer == index && !item.retired) {
+            let item = &item.name;
+            let operand = shell_operand(item);
             return Err(format!(
                 "the preferred site of {item} is {name}: choose another site with `flip item set --global \
                  SYSTEM {operand} prefer=SITE`, or clear the preference with prefer=null"
             ));
         }
+
         if site.id == config.my().id {
             return self.request_own_removal(&sites).await;
         }
         if let Some(why) = node.status().await.and_then(|status| no_majority_hint(&status)) {
             return Err(format!("nothing was changed: {why}"));
         }
+
         // A site that does not answer cannot refuse to leave.
         let _ = self.send_step(site.addr, SiteTransition::Leave).await;
         node.drain(name).await.map_err(|refusal| refusal.to_string())?;
-        let is_empty = |status: &Status| {
+        let emptied = wait_for_status(&node, HANDOVER_TIMEOUT, |status| {
             let mut holders = status.items.iter().flat_map(|item| &item.holders);
             !is_up(status, name) || !holders.any(|holder| holder.server == name)
-        };
-        let emptied = wait_for_status(&node, HANDOVER_TIMEOUT, is_empty).await;
+        })
+        .await;
         let caveat = if emptied { "" } else { ", although no other site took over its global items" };
+
         if let Err(why) = remove_voter(&node, name).await {
             // Roll back: the site remains a full member.
             let _ = node.undrain(name).await;
@@ -167,6 +164,24 @@ impl SiteLeader {
 
     async fn send_step(&self, to: SocketAddr, step: SiteTransition) -> Result<(), String> {
         self.federation.send_to_leader(to, &SiteMessage::Step(step), STEP_TIMEOUT).await.map(drop)
+    }
+}
+
+/// Returns the edit that adds a site to the federation's catalog, as a voter in all systems.
+fn new_site_edit(name: &str, address: SocketAddr, config: &Config) -> Edit {
+    let systems: Vec<_> = config.systems.iter().map(|system| system.name.as_str()).collect();
+    let value = json!({ "ip": address.ip(), "port": address.port(), "systems": systems, "votes": true });
+    let value = value.as_object().cloned().unwrap_or_default();
+    Edit::SetServer { id: name.to_owned(), value, new: true }
+}
+
+/// Waits until a site that was just added is up, or until `until_ms`.
+async fn wait_for_arrival(node: &Handle, name: &str, until_ms: u64) -> Result<(), String> {
+    let limit = Duration::from_millis(until_ms.saturating_sub(clock::wall_millis()));
+    if wait_for_status(node, limit, |status| is_up(status, name)).await {
+        Ok(())
+    } else {
+        Err(format!("site {name} was added to the federation but did not come online in time"))
     }
 }
 
@@ -212,11 +227,13 @@ pub fn complete_global_edits(edits: Vec<Edit>, config: &Config) -> Vec<Edit> {
             all.push(edit);
             continue;
         };
+
         if !systems.contains(&system) {
             systems.push(system.clone());
             let [alive, down] = HANDLERS;
             let value = Map::from_iter([("alive".into(), alive.into()), ("down".into(), down.into())]);
             all.push(Edit::SetSystem { name: system.clone(), value, new: true });
+
             let sites = config.servers.iter().filter(|site| !site.retired);
             let change = Map::from_iter([("systems".into(), json!(systems))]);
             all.extend(sites.map(|site| Edit::ChangeServer { id: site.id.clone(), change: change.clone() }));

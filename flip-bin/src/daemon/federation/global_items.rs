@@ -79,6 +79,7 @@ impl GlobalItems {
         let system = self.system.clone();
         let name = self.items[item].name.clone();
         let removes = matches!(edit, Edit::RemoveItem { .. });
+
         Box::pin(async move {
             let mut events = node.events();
             let status = node.status().await.ok_or("the daemon is shutting down")?;
@@ -86,13 +87,19 @@ impl GlobalItems {
             if removes && found.is_none() {
                 return Ok(());
             }
+
             // An item that is here already stays as it is.
             if removes || found.is_none_or(|item| item.retired) {
                 super::submit_edits(&node, vec![edit], limit).await?;
             }
+
             loop {
                 let status = node.status().await.ok_or("the daemon is shutting down")?;
-                if find_item(&status, &system, &name).map_or(removes, is_done) {
+                let is_complete = match find_item(&status, &system, &name) {
+                    Some(item) => is_done(item),
+                    None => removes,
+                };
+                if is_complete {
                     return Ok(());
                 }
                 // The hook's timeout bounds this loop.
@@ -113,10 +120,9 @@ impl System for GlobalItems {
         let is_ip = systems.any(|system| system.release == ReleaseMechanism::Kernel);
         let value = self.items[item].catalog_entry(is_ip);
         let edit = Edit::SetItem { system: self.system.clone(), value, new: false };
-        let is_held = |item: &ItemStatus| {
-            !item.retired && item.holders.iter().any(|holder| holder.state == ItemState::Active)
-        };
-        self.edit_and_wait(item, edit, context.timeout, is_held)
+        self.edit_and_wait(item, edit, context.timeout, |status| {
+            !status.retired && status.holders.iter().any(|holder| holder.state == ItemState::Active)
+        })
     }
 
     fn down(&self, item: usize, context: &Context) -> HookFuture {
@@ -131,10 +137,11 @@ impl System for GlobalItems {
         let items = self.items.clone();
         Box::pin(async move {
             let status = node.status().await.ok_or("the daemon is shutting down")?;
-            let is_here = |item: &Arc<GlobalItem>| {
-                find_item(&status, &system, &item.name).is_some_and(|found| !found.retired)
-            };
-            Ok((0..items.len()).filter(|at| is_here(&items[*at])).collect())
+            Ok((0..items.len())
+                .filter(|at| {
+                    find_item(&status, &system, &items[*at].name).is_some_and(|found| !found.retired)
+                })
+                .collect())
         })
     }
 }

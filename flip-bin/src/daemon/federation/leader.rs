@@ -2,24 +2,24 @@
 //! federation.
 //!
 //! Two nodes appear here. The cluster's node, whose members are servers, stores the site's state
-//! ([`SiteStore`]). The site's node, whose members are sites, runs only on the leader ([`SiteLeader`]).
-//! Each run of the site's node is a generation; joining or leaving a federation starts a new one.
+//! ([`SiteStore`]). The site's node, whose members are sites, runs only on the leader
+//! ([`SiteLeader`]). Each run of the site's node is a generation; joining or leaving a federation
+//! starts a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use flip_core::Start;
 use flip_core::catalog::{self, Catalog, CatalogKey, Edit, FileLayer, LocalSettings, ResolvedScript};
 use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, NamedScript, ScriptFileStatus};
-use flip_core::event::{Event, ItemState};
+use flip_core::event::ItemState;
 use flip_core::internal::federation::{SiteMembership, SiteTransition};
 use flip_core::internal::stored::{StoredFlags, StoredKeys};
-use flip_core::record::Record;
 use flip_core::status::{FederationStatus, MemberState, SiteStatus, Status};
-use flip_core::{Start, Time};
-use flip_systems::flip::{NodeExit, Program, ProgramRequest, StoreCallback};
+use flip_systems::flip::NodeExit;
 use flip_systems::internal::{clock, join};
 use flip_systems::{Flip, Handle, Registry};
 use serde::Deserialize;
@@ -28,7 +28,8 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc};
 
 use super::change::{complete_global_edits, with_default_name};
 use super::global_items::{HANDLERS, register};
-use super::stored_state::{Base64Bytes, StoredSiteState};
+use super::site_store::{SiteNodeHooks, SiteStore, is_member};
+use super::stored_state::StoredSiteState;
 use super::{
     FederationHandle, FederationRequest, FederationResponse, STEP_TIMEOUT, SiteMessage, submit_edits,
 };
@@ -63,14 +64,19 @@ async fn holds_site_address(federation: &FederationHandle, node: &Handle) -> Opt
     let status = node.status().await?;
     let config = node.config();
     let address = federation.0.settings.address.ip();
-    let items = config.systems.iter().flat_map(|system| system.items.iter().map(move |item| (system, item)));
-    let mut site_items = items.filter(|(_, item)| item.ip.as_ref().is_some_and(|ip| ip.has(address)));
-    Some(site_items.any(|(system, item)| is_active_on(&status, &system.name, &item.name, &config.my().id)))
+
+    Some(config.systems.iter().any(|system| {
+        system.items.iter().any(|item| {
+            let has_address = item.ip.as_ref().is_some_and(|ip| ip.has(address));
+            has_address && is_active_on(&status, &system.name, &item.name, &config.my().id)
+        })
+    }))
 }
 
 /// Runs the node of the site until this server no longer has its address.
 async fn run_as_leader(federation: &FederationHandle, node: &Handle) {
     tracing::info!("this server is now the leader of site {}", federation.0.settings.site);
+
     let address_lost = async {
         loop {
             tokio::time::sleep(LEADER_TICK_INTERVAL).await;
@@ -83,6 +89,7 @@ async fn run_as_leader(federation: &FederationHandle, node: &Handle) {
         () = address_lost => {}
         () = run_generations(federation, node) => {}
     }
+
     let leader = lock(&federation.0.leader).take();
     if let Some(leader) = leader {
         leader.node.abort();
@@ -106,12 +113,14 @@ async fn run_generations(federation: &FederationHandle, node: &Handle) {
     }
 }
 
+/// Starts the site's node from the stored state, and leads the site until that node stops.
 async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<(), String> {
     let mut stored = StoredSiteState::load(node).await?;
     let now = clock::wall_millis();
     stored.generation = Start::next_generation((stored.generation > 0).then_some(stored.generation), now);
     if !is_member(&stored.site) {
-        // Outside a federation, each generation begins with a new catalog, and founds a new voter set.
+        // Outside a federation, each generation begins with a new catalog, and founds a new voter
+        // set.
         stored.reset_voter_state();
     }
 
@@ -119,13 +128,9 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
     let mut registry = Registry::default();
     register(&mut registry, node);
     let (request_sender, mut requests) = mpsc::unbounded_channel();
-    let state = Arc::new(SiteStore {
-        node: node.clone(),
-        stored: Mutex::new(stored.clone()),
-        write_lock: AsyncMutex::new(()),
-        maybe_removed: AtomicBool::new(false),
-        is_node_obsolete: AtomicBool::new(false),
-    });
+
+    let state = Arc::new(SiteStore::new(node.clone(), stored.clone()));
+
     let longest = Duration::from_millis(stored.lease_ms);
     let builder = Flip::builder(Arc::new(config))
         .registry(registry)
@@ -137,11 +142,13 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
         .voter_state(stored.voter_state())
         .program(SiteNodeHooks { state: Arc::clone(&state), requests: request_sender });
     let flip = builder.start().await.map_err(|error| error.to_string())?;
+
     if is_member(&stored.site) {
         // Store the new generation: the next leader's clock may be behind.
         let state = Arc::clone(&state);
         tokio::spawn(async move { state.store().await });
     }
+
     let leader = Arc::new(SiteLeader {
         federation: federation.clone(),
         state,
@@ -151,6 +158,7 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
         change_lock: AsyncMutex::new(()),
     });
     *lock(&federation.0.leader) = Some(Arc::clone(&leader));
+
     let mut running = tokio::spawn(flip.run());
     let mut ticks = pin!(async {
         loop {
@@ -189,153 +197,34 @@ fn site_node_config(
     let scripts = HANDLERS.map(|name| NamedScript { name, found: ScriptFileStatus::Body });
     let known = scripts.iter().map(ResolvedScript::of).collect();
     let stored_catalog = if is_member(&stored.site) { stored.catalog() } else { None };
-    let file = if stored_catalog.is_some() {
-        FileLayer::default()
-    } else {
-        let text = json!({
-            "id": settings.site,
-            "key": String::from(HexKey(federation.0.key.clone())),
-            "profile": "wan",
-            "lease": LEASE_MS,
-            "servers": { &settings.site: { "ip": settings.address.ip(), "port": settings.address.port() } },
-        })
-        .to_string();
-        let source = ConfigSource { file: "federation", text: &text };
-        let overrides = ConfigOverrides { scripts: &scripts, ..ConfigOverrides::default() };
-        let loaded = config::load(&source, &overrides).map_err(|problems| {
-            problems.iter().map(|problem| problem.message.clone()).collect::<Vec<_>>().join("; ")
-        })?;
-        catalog::open(&text, &loaded.config, &scripts).0
-    };
+
+    let file =
+        if stored_catalog.is_some() { FileLayer::default() } else { standalone_file(federation, &scripts)? };
+
     let local = LocalSettings::alone(&settings.site, federation.0.key.clone()).with_scripts(known);
     let startup =
         catalog::load_at_start(&file, &local, stored_catalog).map_err(|invalid| invalid.to_string())?;
     Ok((startup.catalog, local, startup.config))
 }
 
-/// Returns whether a site is in a federation, and so has a shared catalog to store.
-const fn is_member(site: &SiteMembership) -> bool {
-    matches!(site, SiteMembership::Member | SiteMembership::CandidateReview { .. } | SiteMembership::Leaving)
-}
+/// Returns the config file of a federation whose only site is this one.
+fn standalone_file(federation: &FederationHandle, scripts: &[NamedScript<'_>]) -> Result<FileLayer, String> {
+    let settings = &federation.0.settings;
+    let text = json!({
+        "id": settings.site,
+        "key": String::from(HexKey(federation.0.key.clone())),
+        "profile": "wan",
+        "lease": LEASE_MS,
+        "servers": { &settings.site: { "ip": settings.address.ip(), "port": settings.address.port() } },
+    })
+    .to_string();
 
-/// The state of the site, in memory and in the catalog of its cluster.
-struct SiteStore {
-    node: Handle,
-    stored: Mutex<StoredSiteState>,
-    /// Serializes writes, so that the last one includes all changes.
-    write_lock: AsyncMutex<()>,
-    /// True if a site with a quorum does not know this one.
-    maybe_removed: AtomicBool,
-    /// True once the state is that of the next generation, so that the running node must not write to it.
-    is_node_obsolete: AtomicBool,
-}
-
-impl SiteStore {
-    fn get(&self) -> StoredSiteState {
-        lock(&self.stored).clone()
-    }
-
-    async fn update(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
-        change(&mut lock(&self.stored));
-        self.store().await
-    }
-
-    /// Writes the state as it is when earlier writes have ended.
-    async fn store(&self) -> Result<(), String> {
-        let _guard = self.write_lock.lock().await;
-        lock(&self.stored).revision += 1;
-        self.get().store(&self.node).await
-    }
-
-    /// Replaces the state of the running node, which has to be restarted afterwards.
-    async fn replace(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
-        self.is_node_obsolete.store(true, Ordering::Relaxed);
-        self.update(change).await
-    }
-
-    /// Changes the site's membership, together with the catalog that it starts from, if any.
-    async fn set_site(&self, site: SiteMembership, catalog: Option<&Catalog>) -> Result<(), String> {
-        let change = |stored: &mut StoredSiteState| {
-            stored.site = site;
-            if let Some(catalog) = catalog {
-                stored.set_catalog(catalog);
-            }
-        };
-        self.update(change).await
-    }
-}
-
-/// Persists the state of the site's node, and passes on requests to it.
-struct SiteNodeHooks {
-    state: Arc<SiteStore>,
-    requests: mpsc::UnboundedSender<ProgramRequest>,
-}
-
-impl SiteNodeHooks {
-    /// Changes the state, and stores it in the background. A standalone site keeps it only in memory,
-    /// from where it is stored when the site founds a federation.
-    fn persist(&self, change: impl FnOnce(&mut StoredSiteState), done: StoreCallback) {
-        let mut stored = lock(&self.state.stored);
-        if self.state.is_node_obsolete.load(Ordering::Relaxed) {
-            return done(Err("the site has joined or left a federation".to_owned()));
-        }
-
-        change(&mut stored);
-        if !is_member(&stored.site) {
-            return done(Ok(()));
-        }
-
-        let state = Arc::clone(&self.state);
-        tokio::spawn(async move { done(state.store().await) });
-    }
-}
-
-impl Program for SiteNodeHooks {
-    fn event(&mut self, event: &Event, _: &Config, _: Time) {
-        if *event == Event::Outside {
-            self.state.maybe_removed.store(true, Ordering::Relaxed);
-        }
-    }
-
-    fn record(&mut self, _: &Event, record: &Record, _: Time) {
-        tracing::info!("federation: {}", record.line());
-    }
-
-    fn store_generation(&mut self, generation: u64) {
-        self.persist(move |stored| stored.generation = stored.generation.max(generation), Box::new(drop));
-    }
-
-    fn store_lease(&mut self, lease: Duration) {
-        let lease_ms = lease.as_millis() as u64;
-        self.persist(move |stored| stored.lease_ms = lease_ms, Box::new(drop));
-    }
-
-    fn store_keys(&mut self, keys: &StoredKeys) {
-        let keys = Base64Bytes::encode(&keys.to_bytes());
-        self.persist(move |stored| stored.keys = keys, Box::new(drop));
-    }
-
-    fn store_marks(&mut self, flags: &StoredFlags) {
-        let flags = Base64Bytes::encode(&flags.to_bytes());
-        self.persist(move |stored| stored.marks = flags, Box::new(drop));
-    }
-
-    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
-        self.persist(move |stored| stored.write_catalog(&bytes, whole), done);
-    }
-
-    fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback) {
-        self.persist(|stored| stored.voters = Some(Base64Bytes::encode(&bytes)), done);
-    }
-
-    fn is_global(&self) -> bool {
-        true
-    }
-
-    fn asked(&mut self, request: ProgramRequest) {
-        // If this server is no longer the leader, the request gets no response.
-        let _ = self.requests.send(request);
-    }
+    let source = ConfigSource { file: "federation", text: &text };
+    let overrides = ConfigOverrides { scripts, ..ConfigOverrides::default() };
+    let loaded = config::load(&source, &overrides).map_err(|problems| {
+        problems.iter().map(|problem| problem.message.clone()).collect::<Vec<_>>().join("; ")
+    })?;
+    Ok(catalog::open(&text, &loaded.config, scripts).0)
 }
 
 /// This server's role while it is the site leader.
@@ -370,6 +259,7 @@ impl SiteLeader {
         if site == before {
             return Ok(());
         }
+
         tracing::info!("site {} is {} now", self.federation.0.settings.site, site.name());
         let founds = before == SiteMembership::Standalone && site == SiteMembership::Member;
         let catalog = if founds { self.node.catalog().await.ok() } else { None };
@@ -392,19 +282,9 @@ impl SiteLeader {
                 }
             }
             SiteMembership::CandidateReview { candidate, until_ms } if *until_ms <= now => {
-                // The site that added it may have died.
-                let status = self.node.status().await;
-                let is_lost = status.is_some_and(|status| {
-                    let mut sites = status.members.iter();
-                    sites.any(|site| site.id == *candidate && site.state == MemberState::Unknown)
-                });
-                if is_lost {
-                    let edits = vec![Edit::RemoveServer { id: candidate.clone() }];
-                    // Another site may have done so.
-                    let _ = submit_edits(&self.node, edits, STEP_TIMEOUT).await;
-                }
-                let _ = self.state.set_site(SiteMembership::Member, None).await;
+                self.end_candidate_review(candidate).await;
             }
+            // The invitation has expired.
             SiteMembership::Invited { .. } => {
                 let _ = self.state.set_site(SiteMembership::Standalone, None).await;
             }
@@ -417,18 +297,35 @@ impl SiteLeader {
         }
     }
 
+    /// Ends a review that has expired, and removes the candidate if it was never heard. The site
+    /// that added it may have died.
+    async fn end_candidate_review(&self, candidate: &str) {
+        let status = self.node.status().await;
+        let is_lost = status.is_some_and(|status| {
+            status.members.iter().any(|site| site.id == candidate && site.state == MemberState::Unknown)
+        });
+        if is_lost {
+            let edits = vec![Edit::RemoveServer { id: candidate.to_owned() }];
+            // Another site may have done so.
+            let _ = submit_edits(&self.node, edits, STEP_TIMEOUT).await;
+        }
+
+        let _ = self.state.set_site(SiteMembership::Member, None).await;
+    }
+
     /// Restarts the site's node with the catalog of a federation that has admitted it.
     async fn join_federation(&self, site: SiteMembership, catalog: &Catalog) {
-        let join = |stored: &mut StoredSiteState| {
-            // Nothing of the standalone node may remain: its voter set would compete with the federation's.
+        let joined = self.state.replace(|stored| {
+            // Nothing of the standalone node may remain: its voter set would compete with the
+            // federation's.
             stored.leave();
             stored.reset_voter_state();
             stored.site = site;
             stored.set_catalog(catalog);
-        };
+        });
 
         let name = &self.federation.0.settings.site;
-        match self.state.replace(join).await {
+        match joined.await {
             Ok(()) => tracing::info!("site {name} has joined a federation"),
             Err(why) => tracing::warn!("site {name} cannot store that it has joined a federation: {why}"),
         }
@@ -456,22 +353,26 @@ impl SiteLeader {
     async fn publish_global_items(&self) {
         let Ok(catalog) = self.state.node.catalog().await else { return };
         let config = self.node.config();
-        let is_known = |system: &str, name: &str| {
-            let mut systems = config.systems.iter().filter(|known| known.name == system);
-            systems.any(|system| system.items.iter().any(|item| item.name == name))
-        };
+
         for (system, value) in catalog.global_items() {
             let value = with_default_name(value);
             let Some(name) = value["name"].as_str().map(str::to_owned) else { continue };
-            let known = (system.clone(), name);
-            if is_known(&known.0, &known.1) || !self.published.lock().await.insert(known.clone()) {
+
+            if has_item(&config, &system, &name) {
                 continue;
             }
-            let edits = complete_global_edits(vec![Edit::SetItem { system, value, new: true }], &config);
+            let key = (system.clone(), name.clone());
+            let is_first_attempt = self.published.lock().await.insert(key.clone());
+            if !is_first_attempt {
+                continue;
+            }
+
+            let edit = Edit::SetItem { system: system.clone(), value, new: true };
+            let edits = complete_global_edits(vec![edit], &config);
             if let Err(why) = submit_edits(&self.node, edits, STEP_TIMEOUT).await {
-                tracing::warn!("cannot publish {}/{} to the federation yet: {why}", known.0, known.1);
+                tracing::warn!("cannot publish {system}/{name} to the federation yet: {why}");
                 tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
-                self.published.lock().await.remove(&known);
+                self.published.lock().await.remove(&key);
             }
             // One item per tick: the next may need the system that this edit creates.
             return;
@@ -530,12 +431,14 @@ impl SiteLeader {
     async fn sites(&self) -> FederationStatus {
         let site = self.state.get().site.at(clock::wall_millis());
         let Some(status) = self.node.status().await else { return FederationStatus::default() };
+
         let mut held: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for item in &status.items {
             for holder in item.holders.iter().filter(|holder| holder.state == ItemState::Active) {
                 held.entry(&holder.server).or_default().push(format!("{}/{}", item.system, item.item));
             }
         }
+
         let shown = status.members.iter().filter(|member| !member.retired).map(|member| SiteStatus {
             name: member.id.clone(),
             address: member.address.clone(),
@@ -551,6 +454,11 @@ impl SiteLeader {
             sites: shown.collect(),
         }
     }
+}
+
+fn has_item(config: &Config, system: &str, name: &str) -> bool {
+    let mut systems = config.systems.iter().filter(|known| known.name == system);
+    systems.any(|known| known.items.iter().any(|item| item.name == name))
 }
 
 fn hints(status: &Status) -> Vec<String> {
@@ -572,12 +480,14 @@ fn hints(status: &Status) -> Vec<String> {
 pub fn no_majority_hint(status: &Status) -> Option<String> {
     let away = status.members.iter().filter(|site| site.state != MemberState::Up && !site.retired);
     let away: Vec<_> = away.map(|site| site.id.as_str()).collect();
-    (!status.has_quorum && !away.is_empty()).then(|| {
-        format!(
-            "this site cannot reach a majority of sites, because the following are not responding: {}. \
-             Start them or, if they are permanently lost, run `flip server remove --global {} --force`",
-            away.join(", "),
-            away.join(" ")
-        )
-    })
+    if status.has_quorum || away.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "this site cannot reach a majority of sites, because the following are not responding: {}. \
+         Start them or, if they are permanently lost, run `flip server remove --global {} --force`",
+        away.join(", "),
+        away.join(" ")
+    ))
 }

@@ -14,6 +14,7 @@
 mod change;
 mod global_items;
 mod leader;
+mod site_store;
 mod stored_state;
 
 use std::collections::VecDeque;
@@ -64,8 +65,8 @@ enum SiteMessage {
 /// A request to the API of the federation.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FederationRequest {
-    /// Distinguishes requests, so that a repeated one is carried out once. Zero for those that may be
-    /// carried out again.
+    /// Distinguishes requests, so that a repeated one is carried out once. Zero for those that may
+    /// be carried out again.
     #[serde(default)]
     pub id: u64,
     pub method: String,
@@ -138,14 +139,29 @@ struct FederationInner {
     response_cache: Mutex<VecDeque<(u64, Option<FederationResponse>)>>,
 }
 
+/// The state of a request in the response cache.
+enum RequestState {
+    New,
+    /// A duplicate whose original has no response yet.
+    InProgress,
+    /// A duplicate whose original has this response.
+    Done(FederationResponse),
+}
 /// Returns the sites that went up or down between two polls. A new site counts only once it is up.
 fn changed_sites<'a>(
     before: Option<&FederationStatus>,
     now: Option<&'a FederationStatus>,
 ) -> Vec<&'a SiteStatus> {
     let (Some(before), Some(now)) = (before, now) else { return Vec::new() };
-    let was_up = |name: &str| before.sites.iter().any(|site| site.name == name && site.is_up());
-    now.sites.iter().filter(|site| site.name != now.site && site.is_up() != was_up(&site.name)).collect()
+
+    let mut changed = Vec::new();
+    for site in now.sites.iter().filter(|site| site.name != now.site) {
+        let was_up = before.sites.iter().any(|old| old.name == site.name && old.is_up());
+        if site.is_up() != was_up {
+            changed.push(site);
+        }
+    }
+    changed
 }
 
 /// Makes edits that take effect together, and waits until a majority has them on disk.
@@ -191,6 +207,7 @@ impl FederationHandle {
             let reply = self.request_with_timeout(request, SITES_POLL_INTERVAL).await;
             let current: Option<FederationStatus> =
                 reply.ok().and_then(|reply| serde_json::from_str(&reply.body).ok());
+
             let before = std::mem::replace(&mut *lock(&self.0.last_sites), current.clone());
             // Without a leader the sites are unknown, so compare with the last known state.
             let before = before.or(known);
@@ -210,12 +227,14 @@ impl FederationHandle {
     pub fn metrics(&self) -> String {
         let current = lock(&self.0.last_sites);
         let sites = || current.iter().flat_map(|sites| &sites.sites);
+
         let mut text =
             String::from("# HELP flip_site_up 1 if the site is up, by site\n# TYPE flip_site_up gauge\n");
         // Writing to a string does not fail.
         for site in sites() {
             let _ = writeln!(text, "flip_site_up{{site=\"{}\"}} {}", site.name, u8::from(site.is_up()));
         }
+
         text += "# HELP flip_site_items Global items held, by site\n# TYPE flip_site_items gauge\n";
         for site in sites() {
             let _ = writeln!(text, "flip_site_items{{site=\"{}\"}} {}", site.name, site.items.len());
@@ -231,9 +250,13 @@ impl FederationHandle {
             let ip = address.ip();
             return vec![format!("site {site} has no leader: no server holds the site address {ip}")];
         };
-        let away = sites.sites.iter().filter(|site| site.state != "up");
-        let away = away.map(|site| format!("site {} is {}; see `flip dc status`", site.name, site.state));
-        away.chain(sites.hints.iter().cloned()).collect()
+
+        let mut hints = Vec::new();
+        for site in sites.sites.iter().filter(|site| site.state != "up") {
+            hints.push(format!("site {} is {}; see `flip dc status`", site.name, site.state));
+        }
+        hints.extend_from_slice(&sites.hints);
+        hints
     }
 
     /// Serves a request, or returns the cached response if it is a duplicate.
@@ -242,12 +265,15 @@ impl FederationHandle {
         if id == 0 {
             return leader.serve(request).await;
         }
-        while let Some(response) = self.get_or_register_request(id) {
-            if let Some(reply) = response {
-                return reply;
+
+        loop {
+            match self.register_request(id) {
+                RequestState::New => break,
+                RequestState::InProgress => tokio::time::sleep(RESPONSE_POLL_INTERVAL).await,
+                RequestState::Done(reply) => return reply,
             }
-            tokio::time::sleep(RESPONSE_POLL_INTERVAL).await;
         }
+
         let reply = leader.serve(request).await;
         let mut cache = lock(&self.0.response_cache);
         if let Some((_, response)) = cache.iter_mut().find(|(known, _)| *known == id) {
@@ -256,18 +282,18 @@ impl FederationHandle {
         reply
     }
 
-    /// Registers a new request and returns `None`. For a duplicate, returns its response, which is
-    /// itself `None` while the original is in progress.
-    fn get_or_register_request(&self, id: u64) -> Option<Option<FederationResponse>> {
+    /// Looks up a request in the cache, and adds it if it is new.
+    fn register_request(&self, id: u64) -> RequestState {
         let mut cache = lock(&self.0.response_cache);
-        let known = cache.iter().find(|(known, _)| *known == id).map(|(_, response)| response.clone());
-        if known.is_none() {
-            cache.push_back((id, None));
-            if cache.len() > MAX_CACHED_RESPONSES {
-                cache.pop_front();
-            }
+        if let Some((_, response)) = cache.iter().find(|(known, _)| *known == id) {
+            return response.clone().map_or(RequestState::InProgress, RequestState::Done);
         }
-        known
+
+        cache.push_back((id, None));
+        if cache.len() > MAX_CACHED_RESPONSES {
+            cache.pop_front();
+        }
+        RequestState::New
     }
 
     /// Forwards a request to this site's leader.
@@ -284,6 +310,7 @@ impl FederationHandle {
         if let Some(leader) = leader {
             return Ok(leader.serve(request).await);
         }
+
         let response =
             self.send_to_leader(self.0.settings.address, &SiteMessage::Request(request), timeout).await;
         let response = response.map_err(|why| {

@@ -1,7 +1,7 @@
 //! The state of a site and of its node in the federation: notes in the catalog of its cluster.
 //!
-//! A note is a named text that the catalog replicates to all servers. The state is one JSON text, split
-//! over as many notes as it needs.
+//! A note is a named text that the catalog replicates to all servers. The state is one JSON text,
+//! split over as many notes as it needs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,8 +49,8 @@ pub struct StoredSiteState {
     /// The longest lease that the node may have promised.
     #[serde(default)]
     pub lease_ms: u64,
-    /// The node's state as a voter; empty before its first write. A leader of an older release drops
-    /// the field, which is right, because it may change the voters without updating it.
+    /// The node's state as a voter; empty before its first write. A leader of an older release
+    /// drops the field, which is right, because it may change the voters without updating it.
     #[serde(default)]
     pub voters: Option<Base64Bytes>,
 }
@@ -102,8 +102,12 @@ impl StoredSiteState {
         let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
         // The text is ASCII, including the site names, so it can be split at any byte.
         let parts: Vec<_> = text.as_bytes().chunks(MAX_NOTE_BYTES).map(String::from_utf8_lossy).collect();
-        let set = |at: usize| Edit::SetNote { name: note_name(at), text: Some(parts[at].to_string()) };
-        let mut edits: Vec<_> = (0..parts.len()).map(set).collect();
+
+        let mut edits = Vec::new();
+        for (at, part) in parts.iter().enumerate() {
+            edits.push(Edit::SetNote { name: note_name(at), text: Some(part.to_string()) });
+        }
+        // A reader stops at the first missing note, so this cuts off the rest of a longer state.
         edits.push(Edit::SetNote { name: note_name(parts.len()), text: None });
         submit_edits(node, edits, STORE_TIMEOUT).await
     }
@@ -156,7 +160,8 @@ async fn catalogs_of_voters(node: &Handle) -> Vec<Catalog> {
     for voter in config.voters.iter().filter(|voter| **voter != config.me) {
         let server = &config.servers[*voter];
         if is_up(&status, &server.id) {
-            let (address, config) = (server.addr, Arc::clone(&config));
+            let address = server.addr;
+            let config = Arc::clone(&config);
             fetches.spawn(async move { join::catalog(&[address], &config, FETCH_TIMEOUT).await });
         }
     }

@@ -1,8 +1,9 @@
 //! The outage log: one line of JSON for each change, so that it survives a restart. The older half
 //! is dropped when the file is full.
 //!
-//! Each line opens or closes a span: a period in which one observation held for one item. A `Watched`
-//! span with an empty item is a run of the daemon; a `Blind` span is a period without observations.
+//! Each line opens or closes a span: a period in which one observation held for one item. A
+//! `Watched` span with an empty item is a run of the daemon; a `Blind` span is a period without
+//! observations.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -44,15 +45,16 @@ impl OutageLog {
     pub(super) fn open(dir: &Path, booted: u64, now: u64, clock: impl Fn() -> u64 + Send + 'static) -> Self {
         let path = dir.join(FILE_NAME);
         let text = fs::read_to_string(&path).unwrap_or_default();
-        let last = fs::metadata(&path).and_then(|found| found.modified()).ok();
-        let last =
-            last.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(now, |at| at.as_millis() as u64);
+        let last = modified_millis(&path).unwrap_or(now);
+
         let writer = LogWriter::open(dir, clock);
         let mut log = Self { writer, size: text.len() as u64, closed: Vec::new(), open: BTreeMap::new() };
         // A line that was cut off by a full disk is skipped.
         for line in text.lines().filter_map(|line| serde_json::from_str::<OutageLogLine>(line).ok()) {
             log.apply(line.what, &line.item, line.is, line.at);
         }
+
+        // The previous run ended at its last heartbeat.
         let last = last.min(now);
         log.record(SpanKind::Watched, "", false, last);
         if booted < last {
@@ -72,12 +74,14 @@ impl OutageLog {
             }
             return true;
         }
+
         let key = (what, item.to_owned());
         if is {
             let known = self.open.contains_key(&key);
             self.open.entry(key).or_insert(at);
             return !known;
         }
+
         let Some(from) = self.open.remove(&key) else { return false };
         self.closed.push(ObservedSpan { what, item: key.1, from, to: at.max(from) });
         true
@@ -114,9 +118,14 @@ impl OutageLog {
 
     /// Returns all spans that end after `from`. Open spans end at `now`.
     pub(super) fn spans_since(&self, from: u64, now: u64) -> Vec<ObservedSpan> {
-        let open = self.open.clone().into_iter();
-        let open = open.map(|((what, item), from)| ObservedSpan { what, item, from, to: now.max(from) });
-        self.closed.iter().filter(|span| span.to > from).cloned().chain(open).collect()
+        let closed = self.closed.iter().filter(|span| span.to > from).cloned();
+        let open = self.open.iter().map(|((what, item), start)| ObservedSpan {
+            what: *what,
+            item: item.clone(),
+            from: *start,
+            to: now.max(*start),
+        });
+        closed.chain(open).collect()
     }
 
     /// Waits up to [`FLUSH_TIMEOUT`] for pending writes.
@@ -147,21 +156,34 @@ impl OutageLog {
 
     /// Replaces the file with the remaining spans.
     fn rewrite(&mut self) {
-        let line = |what, item: &String, is, at| OutageLogLine { at, what, item: item.clone(), is };
         let mut lines = Vec::new();
         for ObservedSpan { what, item, from, to } in &self.closed {
-            lines.extend([line(*what, item, true, *from), line(*what, item, false, *to)]);
+            lines.push(OutageLogLine { at: *from, what: *what, item: item.clone(), is: true });
+            lines.push(OutageLogLine { at: *to, what: *what, item: item.clone(), is: false });
         }
-        lines.extend(self.open.iter().map(|((what, item), from)| line(*what, item, true, *from)));
+        for ((what, item), from) in &self.open {
+            lines.push(OutageLogLine { at: *from, what: *what, item: item.clone(), is: true });
+        }
+
         let text = encode_lines(&lines);
         self.size = text.len() as u64;
         self.writer.submit(LogWriterJob::Replace(text));
     }
 }
 
+/// Returns the modification time of a file, in milliseconds since 1970.
+fn modified_millis(path: &Path) -> Option<u64> {
+    let modified = fs::metadata(path).ok()?.modified().ok()?;
+    Some(modified.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64)
+}
+
 fn encode_lines(lines: &[OutageLogLine]) -> Vec<u8> {
-    let line = |line: &OutageLogLine| serde_json::to_vec(line).unwrap_or_default().into_iter().chain([b'\n']);
-    lines.iter().flat_map(line).collect()
+    let mut text = Vec::new();
+    for line in lines {
+        text.extend(serde_json::to_vec(line).unwrap_or_default());
+        text.push(b'\n');
+    }
+    text
 }
 
 #[cfg(test)]

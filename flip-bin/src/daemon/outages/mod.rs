@@ -1,9 +1,9 @@
 //! Records what this server observes about the addresses, and merges that with the logs of the
 //! other servers for `flip outages`.
 //!
-//! The log consists of spans: periods in which one thing was true, such as "this host has the address"
-//! or "this peer is down" (see [`SpanKind`]). In a trial, another tool still moves the addresses, so
-//! they are pinged.
+//! The log consists of spans: periods in which one thing was true, such as "this host has the
+//! address" or "this peer is down" (see [`SpanKind`]). In a trial, another tool still moves the
+//! addresses, so they are pinged.
 //!
 //! ```text
 //!  netlink address notifications ─────────┐
@@ -112,6 +112,7 @@ impl OutageRecorder {
         let now = steady.now();
         let booted = now.saturating_sub(clock::now().since(Time::ZERO).as_millis() as u64);
         let mut log = OutageLog::open(dir, booted, now, move || steady.now());
+
         // This server knows nothing until it sees a quorum.
         log.record(SpanKind::Blind, "", true, now);
         for id in recorded_member_ids(&node.config()) {
@@ -156,6 +157,7 @@ impl OutageRecorder {
             ("quorum_seen", _) => self.record(SpanKind::Blind, "", false, at),
             _ => {}
         }
+
         if let (Some(system), Some(item), Some(to)) = (&record.system, &record.item, record.to) {
             self.record(SpanKind::Flip, &format!("{system}/{item}"), to == ItemState::Active, at);
         }
@@ -174,7 +176,13 @@ impl OutageRecorder {
         let config = self.node.config();
         let Some(server) = config.servers.iter().find(|server| server.id == id) else { return };
         let Ok(connected) = timeout(CONNECT_TIMEOUT, TcpStream::connect(server.addr)).await else { return };
-        if connected.err().is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+
+        // A refusal is an answer too: it comes from the host's kernel.
+        let host_answers = match connected {
+            Ok(_) => true,
+            Err(error) => error.kind() == io::ErrorKind::ConnectionRefused,
+        };
+        if host_answers {
             let item = PeerObservation::HostAnswers.subject_for(&id);
             self.record(SpanKind::Watched, &item, true, since);
             self.record(SpanKind::Watched, &item, false, self.clock.now());
@@ -188,6 +196,7 @@ impl OutageRecorder {
             let config = self.node.config();
             let at = self.clock.now();
             let items = WatchedItem::all(&config);
+
             let before = std::mem::replace(&mut known, watched_item_names(&config));
             for added in known.difference(&before) {
                 lock(&self.log).record_item_added(added, at);
@@ -195,11 +204,13 @@ impl OutageRecorder {
             for removed in before.difference(&known) {
                 self.record(SpanKind::Has, removed, false, at);
             }
+
             let before = std::mem::replace(&mut recorded_members, recorded_member_ids(&config));
             for id in before.symmetric_difference(&recorded_members) {
                 let subject = PeerObservation::Member.subject_for(id);
                 self.record(SpanKind::Watched, &subject, recorded_members.contains(id), at);
             }
+
             let _probes = self.spawn_probes(&items);
             tokio::select! {
                 () = self.config_changed.notified() => {}
@@ -216,6 +227,7 @@ impl OutageRecorder {
             let has = item.addresses.iter().any(|ip| watch.contains(*ip));
             self.record(SpanKind::Has, &item.name, has, self.clock.now());
         };
+
         loop {
             let began = clock::now();
             let opened = AddressWatch::open();
@@ -241,11 +253,13 @@ impl OutageRecorder {
         let Ok(here) = interfaces::addresses() else { return };
         let at = self.clock.now();
         let mut log = lock(&self.log);
+
         for item in WatchedItem::all(&self.node.config()) {
             if !item.addresses.iter().any(|ip| here.contains(ip)) {
                 log.record(SpanKind::Has, &item.name, false, at);
             }
         }
+
         log.set_end_time(at + 1);
         log.flush();
     }
@@ -255,6 +269,7 @@ impl OutageRecorder {
         let mut probes = JoinSet::new();
         let probed: Vec<_> = items.iter().filter(|item| item.trial).take(MAX_PROBED_ADDRESSES).collect();
         let min_interval = Duration::from_secs(1) * probed.len() as u32 / MAX_PROBES_PER_SECOND;
+
         for item in probed {
             let Some(address) = item.addresses.first() else { continue };
             probes.spawn(self.clone().probe_address(item.name.clone(), *address, min_interval));
@@ -269,10 +284,12 @@ impl OutageRecorder {
         for nonce in (0..=u16::MAX).cycle() {
             let at = self.clock.now();
             witness.ping(nonce);
+
             let pause =
                 min_interval.max(if tracker.is_in_doubt() { PROBE_RETRY_INTERVAL } else { PROBE_INTERVAL });
             let wait = sleep(pause);
             let answered = timeout(pause, witness.answered()).await.is_ok_and(|response| response.is_ok());
+
             match tracker.take(answered, at) {
                 Some(ReachabilityChange::First(at)) => self.record(SpanKind::Asks, &item, true, at),
                 Some(ReachabilityChange::Silent(at)) => self.record(SpanKind::Silent, &item, true, at),
@@ -286,15 +303,16 @@ impl OutageRecorder {
     fn spans_since(&self, from: u64) -> OutageLogResponse {
         let wall_ms = self.clock.now();
         let mut spans = lock(&self.log).spans_since(from, wall_ms);
+
         let config = self.node.config();
         let here = interfaces::addresses().unwrap_or_default();
-        let is_here = |server: &&Server| server.addr.ip().is_loopback() || here.contains(&server.addr.ip());
-        spans.extend(config.servers.iter().filter(is_here).map(|server| ObservedSpan {
-            what: SpanKind::Watched,
-            item: PeerObservation::SameHost.subject_for(&server.id),
-            from: wall_ms - 1,
-            to: wall_ms,
-        }));
+        for server in &config.servers {
+            let ip = server.addr.ip();
+            if ip.is_loopback() || here.contains(&ip) {
+                let item = PeerObservation::SameHost.subject_for(&server.id);
+                spans.push(ObservedSpan { what: SpanKind::Watched, item, from: wall_ms - 1, to: wall_ms });
+            }
+        }
         OutageLogResponse { wall_ms, spans }
     }
 
@@ -323,12 +341,14 @@ impl OutageRecorder {
             let config = Arc::clone(&config);
             fetches.spawn(async move { (id, fetch_spans(addr, &config, fetch_since).await) });
         }
+
         let own = self.spans_since(0);
         // Fix the end of the report now, so that waiting for a dead server does not extend it.
         let to_ms = clock::wall_millis();
         let spans = shift_to_clock(own.spans, own.wall_ms, to_ms);
         let spans = spans.into_iter().filter(|span| span.to > fetch_since).collect();
         let mut records = vec![ServerSpans { server: config.my().id.clone(), spans }];
+
         while let Some(response) = fetches.join_next().await {
             match response {
                 Ok((server, Ok(spans))) => records.push(ServerSpans { server, spans }),
@@ -338,13 +358,18 @@ impl OutageRecorder {
         }
         records.sort_by(|a, b| a.server.cmp(&b.server));
         missing.sort();
+
         let first = records.iter().flat_map(|record| &record.spans).map(|span| span.from).min();
         let from_ms = first.unwrap_or(to_ms).max(since);
         let items: Vec<_> =
             WatchedItem::all(&config).into_iter().map(|item| (item.name, item.trial)).collect();
         let servers: Vec<_> = records.iter().map(|record| record.server.clone()).collect();
-        let unrecorded = recorded_member_ids(&config).into_iter().filter(|id| !servers.contains(id));
-        records.extend(unrecorded.map(|server| ServerSpans { server, spans: Vec::new() }));
+        for server in recorded_member_ids(&config) {
+            if !servers.contains(&server) {
+                records.push(ServerSpans { server, spans: Vec::new() });
+            }
+        }
+
         let mut full = FullOutageReport::new(&records, &items, from_ms, to_ms);
         full.report.servers = servers;
         full.report.missing = missing;
@@ -354,25 +379,33 @@ impl OutageRecorder {
 
 /// Returns the ids of the servers that may have an address, and that of this one.
 fn recorded_member_ids(config: &Config) -> BTreeSet<String> {
-    let has_addresses = |system: &System| {
-        system.kind == SystemKind::Shard && system.items.iter().any(|item| item.ip.is_some())
-    };
     let systems: Vec<_> =
-        (0..config.systems.len()).filter(|at| has_addresses(&config.systems[*at])).collect();
-    let counts = |server: &usize| {
-        *server == config.me || systems.iter().any(|system| config.takes_part(*server, *system))
-    };
-    (0..config.servers.len()).filter(counts).map(|server| config.servers[server].id.clone()).collect()
+        (0..config.systems.len()).filter(|at| moves_addresses(&config.systems[*at])).collect();
+
+    let mut ids = BTreeSet::new();
+    for (at, server) in config.servers.iter().enumerate() {
+        if at == config.me || systems.iter().any(|system| config.takes_part(at, *system)) {
+            ids.insert(server.id.clone());
+        }
+    }
+    ids
+}
+
+/// Returns whether a system has addresses, each of which only one server may have.
+fn moves_addresses(system: &System) -> bool {
+    system.kind == SystemKind::Shard && system.items.iter().any(|item| item.ip.is_some())
 }
 
 /// Fetches another server's spans, converted to this server's clock.
 async fn fetch_spans(addr: SocketAddr, config: &Config, since: u64) -> Result<Vec<ObservedSpan>, String> {
     let text = serde_json::to_string(&OutageLogRequest { outages_since: since })
         .map_err(|error| error.to_string())?;
+
     let before = clock::wall_millis();
     let response = join::ask_program(addr, (&config.key, &config.cluster_id), &text, FETCH_TIMEOUT).await?;
     // Assume that the response was made halfway through the round trip.
     let here = before.midpoint(clock::wall_millis());
+
     let OutageLogResponse { wall_ms, spans } =
         serde_json::from_str(&response).map_err(|_| "incompatible flip release".to_owned())?;
     Ok(shift_to_clock(spans, wall_ms, here))
@@ -380,8 +413,11 @@ async fn fetch_spans(addr: SocketAddr, config: &Config, since: u64) -> Result<Ve
 
 /// Converts spans from a clock that reads `there` to one that reads `here` at the same moment.
 fn shift_to_clock(spans: Vec<ObservedSpan>, there: u64, here: u64) -> Vec<ObservedSpan> {
-    let here = |at: u64| (at + here).saturating_sub(there);
-    spans.into_iter().map(|span| ObservedSpan { from: here(span.from), to: here(span.to), ..span }).collect()
+    let shift = |at: u64| (at + here).saturating_sub(there);
+    spans
+        .into_iter()
+        .map(|span| ObservedSpan { from: shift(span.from), to: shift(span.to), ..span })
+        .collect()
 }
 
 /// Returns the names of the items of a config that are recorded.

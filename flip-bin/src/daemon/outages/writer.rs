@@ -34,8 +34,13 @@ impl LogWriter {
     /// milliseconds since 1970.
     pub(super) fn open(dir: &Path, now: impl Fn() -> u64 + Send + 'static) -> Self {
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(dir.join(FILE_NAME));
-        let started = file.and_then(|file| Self::spawn(file, dir.to_owned(), now));
-        Self(started.inspect_err(|error| tracing::warn!(%error, "outages are not recorded on disk")).ok())
+        match file.and_then(|file| Self::spawn(file, dir.to_owned(), now)) {
+            Ok(jobs) => Self(Some(jobs)),
+            Err(error) => {
+                tracing::warn!(%error, "outages are not recorded on disk");
+                Self(None)
+            }
+        }
     }
 
     fn spawn(
@@ -47,23 +52,29 @@ impl LogWriter {
         spawn_writer("outages", HEARTBEAT_INTERVAL, move |job| {
             // Errors are ignored: a later write may succeed, and the reader skips a partial line.
             match job {
-                Some(LogWriterJob::Append(text)) => drop(file.write_all(&text)),
+                Some(LogWriterJob::Append(text)) => {
+                    let _ = file.write_all(&text);
+                }
                 Some(LogWriterJob::SetEndTime(at)) => end_time = Some(at),
                 Some(LogWriterJob::Replace(text)) => {
                     if let Ok(new) = replace_file(&dir, FILE_NAME, &text) {
                         file = new;
                     }
                 }
-                Some(LogWriterJob::Flush(done)) => drop(done.send(())),
+                Some(LogWriterJob::Flush(done)) => {
+                    let _ = done.send(());
+                }
                 None => {}
             }
-            drop(file.set_modified(UNIX_EPOCH + Duration::from_millis(end_time.unwrap_or_else(&now))));
+
+            let alive_at = end_time.unwrap_or_else(&now);
+            let _ = file.set_modified(UNIX_EPOCH + Duration::from_millis(alive_at));
         })
     }
 
     pub(super) fn submit(&self, job: LogWriterJob) {
         if let Some(jobs) = &self.0 {
-            drop(jobs.send(job));
+            let _ = jobs.send(job);
         }
     }
 

@@ -27,22 +27,33 @@ impl PoolDiff {
         let own = pool_items(config, &pool.system);
         let (kept, removed): (Vec<_>, Vec<_>) =
             own.partition(|(_, address)| listing.addresses.contains_key(address));
+
+        // All addresses of the config. Those from this pool have their prefix length.
         let mut known: BTreeMap<IpAddr, Option<u8>> = BTreeMap::new();
         for system in &config.systems {
             for item in system.items.iter().filter(|item| !item.retired) {
                 let is_of_pool = system.name == pool.system && item.of_pool;
-                let nets = item.ip.iter().flat_map(|ip| &ip.parts).map(|part| part.net);
-                known.extend(nets.map(|net| (net.addr(), is_of_pool.then(|| net.prefix_len()))));
+                for part in item.ip.iter().flat_map(|ip| &ip.parts) {
+                    known.insert(part.net.addr(), is_of_pool.then(|| part.net.prefix_len()));
+                }
             }
         }
-        let is_new = |address: &IpAddr| match known.get(address) {
-            None => true,
-            // An item of the config, or of another system, stays as it is.
-            Some(prefix) => prefix.is_some_and(|prefix| prefix != pool.prefix_of(*address)),
-        };
-        let new = listing.addresses.iter().filter(|(address, _)| is_new(address));
+
+        let mut added = Vec::new();
+        for (address, holder) in &listing.addresses {
+            let is_new = match known.get(address) {
+                None => true,
+                Some(Some(prefix)) => *prefix != pool.prefix_of(*address),
+                // An item of the config, or of another system, stays as it is.
+                Some(None) => false,
+            };
+            if is_new {
+                added.push((*address, holder.clone()));
+            }
+        }
+
         Self {
-            added: new.map(|(address, holder)| (*address, holder.clone())).collect(),
+            added,
             removed: removed.into_iter().map(|(item, _)| item.name.clone()).collect(),
             kept: kept.len(),
         }
@@ -55,8 +66,10 @@ impl PoolDiff {
     /// Returns the edits that bring the items in line with the pool. An address whose holder is not
     /// a live flip server is skipped.
     pub fn into_edits(self, pool: &EtcdPool, status: &Status) -> Vec<Edit> {
-        let remove = |item| Edit::RemoveItem { system: pool.system.clone(), item };
-        let mut edits: Vec<_> = self.removed.into_iter().map(remove).collect();
+        let mut edits = Vec::new();
+        for item in self.removed {
+            edits.push(Edit::RemoveItem { system: pool.system.clone(), item });
+        }
         for (address, holder) in self.added {
             if holder.is_none_or(|holder| is_up(status, &holder)) {
                 let net = format!("{address}/{}", pool.prefix_of(address));

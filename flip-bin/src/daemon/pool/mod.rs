@@ -5,8 +5,8 @@
 //! ```
 //!
 //! Every server of the system reads the pool, and the first one that is up makes the edits. All
-//! items stay as they are while etcd does not answer, and while it seems to have lost its data. `script` has
-//! the pools that a script lists.
+//! items stay as they are while etcd does not answer, and while it seems to have lost its data.
+//! [`script`] has the pools that a script lists.
 
 mod change;
 mod script;
@@ -46,8 +46,8 @@ const EDIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLLS_PER_RENEWAL: u32 = 4;
 const REGISTRATION_TTL_SECS: u64 = 7;
 
-/// A hint about a failing pool. The error is separate, because it may quote settings and so is redacted
-/// for readers.
+/// A hint about a failing pool. The error is separate, because it may quote settings and so is
+/// redacted for readers.
 #[derive(Clone, PartialEq)]
 pub(crate) struct PoolHint {
     pub summary: String,
@@ -75,12 +75,13 @@ impl PoolProblems {
 
     /// Returns a hint for each failing pool.
     pub(crate) fn hints(&self) -> Vec<PoolHint> {
-        let hint = |(system, (why, since)): (&String, &(String, Time))| {
+        let mut hints = Vec::new();
+        for (system, (why, since)) in lock(&self.by_system).iter() {
             let time = format_minutes(clock::now().since(*since).as_millis() as u64);
             let summary = format!("the pool of system {system} has been failing for {time}");
-            PoolHint { summary, error: why.clone() }
-        };
-        lock(&self.by_system).iter().map(hint).collect()
+            hints.push(PoolHint { summary, error: why.clone() });
+        }
+        hints
     }
 
     /// Records the result of a poll. Each error is logged once.
@@ -109,6 +110,7 @@ pub async fn watch(node: Handle, engine: Arc<Engine>, problems: PoolProblems, di
         let pools: Vec<Arc<EtcdPool>> = config.my_pools().cloned().collect();
         let scripted = script::pools(&config);
         lock(&problems.by_system).retain(|system, _| pools.iter().any(|pool| pool.system == *system));
+
         let mut reconcilers = JoinSet::new();
         for pool in &pools {
             let own = etcd_discovery::with_own_password(pool, &dir);
@@ -123,17 +125,24 @@ pub async fn watch(node: Handle, engine: Arc<Engine>, problems: PoolProblems, di
             ));
         }
 
-        // A script's list may depend on the servers.
-        let has_same_servers = |now: &Config| scripted.is_empty() || server_ids(now).eq(server_ids(&config));
-        let is_unchanged = |now: &Config| {
-            now.my_pools().eq(&pools) && script::pools(now) == scripted && has_same_servers(now)
-        };
-        while is_unchanged(&node.config()) {
+        // Dropping the reconcilers stops them, and the next round starts those of the new config.
+        while has_same_pools(&config, &node.config()) {
             if matches!(events.recv().await, Err(RecvError::Closed)) {
                 return;
             }
         }
     }
+}
+
+/// Returns whether the reconcilers that were started for `old` also fit `new`.
+fn has_same_pools(old: &Config, new: &Config) -> bool {
+    if !new.my_pools().eq(old.my_pools()) {
+        return false;
+    }
+
+    let scripted = script::pools(old);
+    // A script's list may depend on the servers.
+    script::pools(new) == scripted && (scripted.is_empty() || server_ids(new).eq(server_ids(old)))
 }
 
 fn server_ids(config: &Config) -> impl Iterator<Item = &str> {
@@ -147,7 +156,7 @@ struct PoolReconciler {
     etcd: Etcd,
     /// etcd's revision at the last poll that showed no sign of data loss.
     last_complete_revision: Option<Revision>,
-    /// What both versions of etcd's API listed at the last poll.
+    /// The entries that both versions of etcd's API listed at the last poll.
     last_listing: Option<PoolListing>,
 }
 
@@ -188,6 +197,7 @@ impl PoolReconciler {
         for count in 0.. {
             ticks.tick().await;
             let outcome = self.poll(count % POLLS_PER_RENEWAL == 0).await;
+
             let is_refused = matches!(outcome, Err(PoolSyncError::Refused(_)));
             problems.record(&self.pool.system, outcome.map_err(PoolSyncError::into_message));
             if is_refused {
@@ -199,6 +209,7 @@ impl PoolReconciler {
     /// Reads the pool, and updates the items to match it.
     async fn poll(&mut self, renews: bool) -> Result<(), PoolSyncError> {
         let mut listing = self.etcd.list().await.map_err(PoolSyncError::Etcd)?;
+
         let config = self.node.config();
         let diff = PoolDiff::of(&config, &self.pool, &listing);
         if !diff.removed.is_empty() && !has_lost_nothing(self.last_complete_revision, &listing) {
@@ -209,6 +220,7 @@ impl PoolReconciler {
                 diff.kept + diff.removed.len(),
             )));
         }
+
         self.last_complete_revision = Some(listing.at);
         let reconciled = self.reconcile(&config, diff, &listing, renews).await;
         let aligned = self.etcd.align(&mut listing, self.last_listing.as_ref()).await;
@@ -225,14 +237,17 @@ impl PoolReconciler {
         listing: &PoolListing,
         renews: bool,
     ) -> Result<(), PoolSyncError> {
-        if diff.is_empty() && !(renews && listing.has_marks) {
+        let must_renew = renews && listing.has_marks;
+        if diff.is_empty() && !must_renew {
             return check_entries_valid(listing);
         }
+
         let Some(status) = self.node.status().await else { return Ok(()) };
         if !diff.is_empty() && is_first_live_server(config, &self.pool.system, &status) {
             apply(&self.node, diff.into_edits(&self.pool, &status)).await.map_err(PoolSyncError::Refused)?;
         }
-        if renews && listing.has_marks {
+
+        if must_renew {
             let held = held_addresses(config, &self.pool.system, &status);
             let me = &config.my().id;
             let marked = if is_healthy(config, &self.pool.system, &status) {
@@ -248,25 +263,26 @@ impl PoolReconciler {
 
 /// Submits the edits together, or one by one if that is refused. Returns the first refusal.
 async fn apply(node: &Handle, edits: Vec<Edit>) -> Result<(), String> {
-    if edits.is_empty() || submit_edits(node, edits.clone()).await.is_none() {
+    if edits.is_empty() || submit_edits(node, edits.clone()).await.is_ok() {
         return Ok(());
     }
+
     let mut first = None;
     for edit in edits {
         let what = edit.to_string();
-        if let Some(why) = submit_edits(node, vec![edit]).await {
+        if let Err(why) = submit_edits(node, vec![edit]).await {
             first.get_or_insert_with(|| format!("cannot {what}: {why}"));
         }
     }
     first.map_or(Ok(()), Err)
 }
 
-/// Submits edits. Returns the reason if the cluster refuses them.
-async fn submit_edits(node: &Handle, edits: Vec<Edit>) -> Option<String> {
+/// Submits edits. Only a refusal by the cluster is an error.
+async fn submit_edits(node: &Handle, edits: Vec<Edit>) -> Result<(), String> {
     let edit = Command::Edit { edits, local: false, force: false, timeout: EDIT_TIMEOUT };
     match node.command(edit).await {
-        Err(CommandError::Refused(why)) => Some(why),
-        Ok(_) | Err(CommandError::Late(_) | CommandError::Ended) => None,
+        Err(CommandError::Refused(why)) => Err(why),
+        Ok(_) | Err(CommandError::Late(_) | CommandError::Ended) => Ok(()),
     }
 }
 

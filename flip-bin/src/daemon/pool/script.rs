@@ -1,6 +1,6 @@
 //! Pools that a script lists. The first live server of the system calls the script while it has a
-//! quorum, and edits the catalog to match the list. After an error all items stay as they are. The other
-//! servers call its `preflight`.
+//! quorum, and edits the catalog to match the list. After an error all items stay as they are. The
+//! other servers call its `preflight`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,12 +60,14 @@ async fn repeat_preflight(node: &Handle, engine: &Engine, name: &str, problems: 
     std::future::pending().await
 }
 
-/// Waits until this server is the one to call the script, or is not. Returns none if the node has ended.
+/// Waits until this server is the one to call the script, or is not. Returns `None` if the node has
+/// ended.
 async fn wait_until_in_charge(node: &Handle, system: &str, wanted: bool) -> Option<()> {
     loop {
         let mut events = node.events();
         let status = node.status().await?;
-        if wanted == (status.has_quorum && is_first_live_server(&node.config(), system, &status)) {
+        let is_in_charge = status.has_quorum && is_first_live_server(&node.config(), system, &status);
+        if is_in_charge == wanted {
             return Some(());
         }
         // Any result means that something has changed.
@@ -76,13 +78,18 @@ async fn wait_until_in_charge(node: &Handle, system: &str, wanted: bool) -> Opti
 
 /// Calls the script again and again. Returns when the system is gone.
 async fn reconcile(node: &Handle, engine: &Engine, name: &str, problems: &PoolProblems) -> Option<()> {
-    let (mut items, mut version) = (Vec::new(), None);
+    let mut items = Vec::new();
+    let mut version = None;
     loop {
         let config = node.config();
         let system = config.systems.iter().find(|system| system.name == name)?;
         let (outcome, pause) = match pool::list(engine, system, version.take()).await {
             Ok(list) => {
-                (items, version) = (list.items.unwrap_or(items), list.version);
+                if let Some(listed) = list.items {
+                    items = listed;
+                }
+                version = list.version;
+
                 let listing = node.catalog().await.ok()?.list();
                 let present = listing.systems.into_iter().find(|system| system.name == name)?.items;
                 let outcome = apply(node, edits(name, &items, &present)).await;
@@ -106,6 +113,7 @@ fn edits(system: &str, listed: &[Map<String, Value>], present: &[ListedItem]) ->
         value["pool"] = true.into();
         wanted.insert(entry["name"].as_str().unwrap_or_default(), value);
     }
+
     let mut edits = Vec::new();
     for item in present {
         let is_of_pool = item.entry.value["pool"] == true;
@@ -113,14 +121,16 @@ fn edits(system: &str, listed: &[Map<String, Value>], present: &[ListedItem]) ->
             None if is_of_pool => {
                 edits.push(Edit::RemoveItem { system: system.to_owned(), item: item.name.clone() })
             }
+            // The entry has changed, so it is set again below.
             Some(value) if is_of_pool && *value != item.entry.value => {}
-            _ => drop(wanted.remove(item.name.as_str())),
+            _ => {
+                wanted.remove(item.name.as_str());
+            }
         }
     }
-    edits.extend(wanted.into_values().map(|value| Edit::SetItem {
-        system: system.to_owned(),
-        value,
-        new: false,
-    }));
+
+    for value in wanted.into_values() {
+        edits.push(Edit::SetItem { system: system.to_owned(), value, new: false });
+    }
     edits
 }

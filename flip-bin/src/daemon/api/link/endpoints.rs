@@ -1,5 +1,5 @@
-//! Version 3 of the API of LINK (Scalingo's virtual IP manager). An endpoint with the plugin `arp` is
-//! what version 2 calls an IP; flip supports no other plugins.
+//! Version 3 of the API of LINK (Scalingo's virtual IP manager). An endpoint with the plugin `arp`
+//! is what version 2 calls an IP; flip supports no other plugins.
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -153,6 +153,7 @@ pub async fn add(
         LinkApiError::Msg(StatusCode::BAD_REQUEST, msg) => LinkApiError::Msg(StatusCode::CONFLICT, msg),
         other => other,
     })?;
+
     let ip = LinkIp {
         id,
         ip: new.net.to_string(),

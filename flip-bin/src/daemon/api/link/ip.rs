@@ -1,5 +1,5 @@
-//! The JSON types for IPs in the API of LINK (Scalingo's virtual IP manager, which flip can replace),
-//! and their conversion to and from flip's items.
+//! The JSON types for IPs in the API of LINK (Scalingo's virtual IP manager, which flip can
+//! replace), and their conversion to and from flip's items.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -181,13 +181,15 @@ impl LinkIpList {
 
 /// Returns the checks of an item that LINK knows.
 pub fn checks(item: &Item) -> Vec<LinkHealthCheck> {
-    let tcp = |check: &flip_core::config::Check| match &check.kind {
-        CheckKind::Tcp(CheckEndpoint { host, port }) => {
-            Some(LinkHealthCheck { kind: "TCP".to_owned(), host: host.clone(), port: *port })
-        }
-        _ => None,
-    };
-    item.checks.iter().filter_map(tcp).collect()
+    item.checks
+        .iter()
+        .filter_map(|check| match &check.kind {
+            CheckKind::Tcp(CheckEndpoint { host, port }) => {
+                Some(LinkHealthCheck { kind: "TCP".to_owned(), host: host.clone(), port: *port })
+            }
+            _ => None,
+        })
+        .collect()
 }
 
 impl LinkIp {
@@ -231,10 +233,11 @@ fn as_config(checks: &[LinkHealthCheck], interval: LinkCheckInterval) -> Value {
 
 fn validate_checks(checks: Option<Vec<LinkHealthCheck>>) -> Result<Vec<LinkHealthCheck>, LinkApiError> {
     let checks = checks.unwrap_or_default();
-    match checks.iter().all(|check| check.kind.eq_ignore_ascii_case("tcp") && check.port > 0) {
-        true => Ok(checks),
-        false => Err(LinkApiError::bad_request("invalid check: expected type TCP and a port of 1 to 65535")),
+    let are_valid = checks.iter().all(|check| check.kind.eq_ignore_ascii_case("tcp") && check.port > 0);
+    if !are_valid {
+        return Err(LinkApiError::bad_request("invalid check: expected type TCP and a port of 1 to 65535"));
     }
+    Ok(checks)
 }
 
 impl NewLinkIp {
@@ -285,7 +288,7 @@ impl UpdateChecksRequest {
     pub fn parse(body: &[u8]) -> Result<Self, LinkApiError> {
         #[derive(Deserialize)]
         struct RawBody {
-            // LINK's client of version 2 sends `null` for no checks. Without the key it is an error.
+            // LINK's client of version 2 sends `null` for no checks. A missing key is an error.
             #[serde(alias = "checks", deserialize_with = "Option::deserialize")]
             healthchecks: Option<Vec<LinkHealthCheck>>,
             healthcheck_interval: Option<i64>,
@@ -301,9 +304,13 @@ impl UpdateChecksRequest {
     pub fn to_item_change(&self, item: &Item) -> Option<Map<String, Value>> {
         let parts = &item.ip.as_ref()?.parts;
         let is_editable = is_id(&item.name) && parts.len() == 1;
+        if !is_editable {
+            return None;
+        }
+
         let interval = LinkCheckInterval(self.interval.0.or(LinkCheckInterval::of(item).0));
         let checks = as_config(&self.checks, interval);
-        is_editable.then(|| Map::from_iter([("checks".to_owned(), checks)]))
+        Some(Map::from_iter([("checks".to_owned(), checks)]))
     }
 }
 

@@ -34,7 +34,7 @@ use super::guard::{ApiPeer, AuditResult};
 use super::json::{self, PathName, QueryParams};
 use super::status::current_status;
 use crate::shared::remaining::is_up;
-use ip::{LinkIp, LinkIpEnvelope, LinkIpList, NewLinkIp, UpdateChecksRequest};
+use ip::{LinkHealthCheck, LinkIp, LinkIpEnvelope, LinkIpList, NewLinkIp, UpdateChecksRequest};
 
 /// How long the holder of a removed IP may take to release it.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -139,9 +139,11 @@ impl ItemRequest {
             let msg = "this IP was not created through this API; change its checks where it is defined";
             return Err(LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg.to_owned()));
         };
+
         let name = config.systems[system].items[item].name.clone();
         let edit = Edit::ChangeItem { system: config.systems[system].name.clone(), item: name, change };
         let done = submit_edits(&self.api, vec![edit]).await?;
+
         let old = LinkIp::of(&config, system, item, &*current_status(&self.api).await?);
         let healthcheck_interval = update.interval.seconds().or(old.healthcheck_interval);
         let new = T::from(LinkIp { healthcheck_interval, checks: update.checks, ..old });
@@ -154,8 +156,12 @@ async fn list_as<T: From<LinkIpList> + Serialize>(api: &ApiState, query: &IpSyst
     let config = api.node.config();
     let system = find_ip_system(&config, query)?;
     let status = current_status(api).await?;
-    let render = move || Ok(json::response(&T::from(LinkIpList::of(&config, system, &status))));
-    Ok(json::render_blocking(render).await?)
+
+    let response = json::render_blocking(move || {
+        let list = LinkIpList::of(&config, system, &status);
+        Ok(json::response(&T::from(list)))
+    });
+    Ok(response.await?)
 }
 
 fn created(body: &impl Serialize, done: String) -> Response {
@@ -168,9 +174,15 @@ fn no_content(done: String) -> Response {
 
 /// Returns the index of the requested ip system.
 fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiError> {
-    let ip = |at: &usize| config.systems[*at].alive == flip_core::config::HANDLERS[0].0;
-    let named = |at: &usize| query.system.as_ref().is_none_or(|name| config.systems[*at].name == *name);
-    let found: Vec<_> = (0..config.systems.len()).filter(ip).filter(named).collect();
+    let mut found = Vec::new();
+    for (at, system) in config.systems.iter().enumerate() {
+        let is_ip_system = system.alive == flip_core::config::HANDLERS[0].0;
+        let is_requested = query.system.as_ref().is_none_or(|name| system.name == *name);
+        if is_ip_system && is_requested {
+            found.push(at);
+        }
+    }
+
     match found.as_slice() {
         [only] => Ok(*only),
         [] => Err(ApiError::not_found("no such ip system").hint("GET /v1/systems lists all systems")),
@@ -201,8 +213,13 @@ fn sets_isolated_policy(catalog: &Catalog, system: &str) -> bool {
 /// Returns the servers to which an IP was added through this API; `None` if an older release added
 /// it without recording that.
 fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Item) -> Option<Vec<String>> {
-    let first = || Some(vec![catalog.value(&CatalogKey::chosen(system, &item.name))?.to_string()]);
-    ip::servers(config, item).or_else(first)
+    if let Some(servers) = ip::servers(config, item) {
+        return Some(servers);
+    }
+
+    // An IP that was added to one server is not restricted, but was moved there.
+    let chosen = catalog.value(&CatalogKey::chosen(system, &item.name))?;
+    Some(vec![chosen.to_string()])
 }
 
 /// Adds an IP to this server; others take it over if this one fails. Once the same IP is added to
@@ -239,41 +256,29 @@ async fn add_to_this_server(
     let me = config.my().id.clone();
     let takes_part = config.takes_part(config.me, system);
     let name = config.systems[system].name.clone();
+
+    // If the IP was added to other servers before, this one joins them.
     if takes_part
         && let Some(item) = ip::find_api_item(&config, system, address)
         && let Ok(catalog) = api.node.catalog().await
         && let Some(mut servers) = assigned_servers(&catalog, &config, &name, item)
         && !servers.contains(&me)
     {
-        let status = current_status(api).await?;
-        if let Some(old) = status.members.iter().find(|member| member.older_release) {
-            return Err(LinkApiError::bad_request(&format!(
-                "IP already assigned. To add it to another server, first upgrade {} to a newer release of \
-                 flip",
-                old.id
-            )));
-        }
-        let checks = ip::checks(item);
-        if !new.checks.iter().all(|check| checks.contains(check)) {
-            return Err(LinkApiError::bad_request(&format!(
-                "{} has different health checks on {}. All hosts must use the same checks; update the \
-                 existing checks first",
-                new.net,
-                servers.join(", ")
-            )));
-        }
-        new.checks = checks;
+        new.checks = check_can_share(&*current_status(api).await?, item, &servers, new)?;
+
         servers.push(me);
         let mut change = Map::from_iter([("servers".to_owned(), servers.into())]);
         // LINK promises that one of them always has the IP.
         if !sets_isolated_policy(&catalog, &name) {
             change.insert("isolated".to_owned(), "take".into());
         }
+
         let item = item.name.clone();
         let done =
             submit_edits(api, vec![Edit::ChangeItem { system: name, item: item.clone(), change }]).await?;
         return Ok((item, done));
     }
+
     let is_on_host = tokio::task::spawn_blocking(move || {
         let interfaces = flip_systems::internal::interfaces::interfaces().unwrap_or_default();
         interfaces.iter().flat_map(|interface| &interface.addresses).any(|net| net.addr() == address)
@@ -281,6 +286,7 @@ async fn add_to_this_server(
     if ip::is_item_address(&config, address) || is_on_host.await.unwrap_or(false) {
         return Err(LinkApiError::bad_request("IP already assigned"));
     }
+
     let id = ip::new_id();
     // Use no newer keys, so that servers of every release can read the item.
     let mut edits = vec![Edit::SetItem { system: name.clone(), value: new.to_item(&id), new: true }];
@@ -289,6 +295,34 @@ async fn add_to_this_server(
     }
     let done = submit_edits(api, edits).await?;
     Ok((id, done))
+}
+
+/// Checks that an IP, which `servers` have as `item`, may be added to another server as `new`.
+/// Returns the health checks that all of them use.
+fn check_can_share(
+    status: &Status,
+    item: &Item,
+    servers: &[String],
+    new: &NewLinkIp,
+) -> Result<Vec<LinkHealthCheck>, LinkApiError> {
+    if let Some(old) = status.members.iter().find(|member| member.older_release) {
+        return Err(LinkApiError::bad_request(&format!(
+            "IP already assigned. To add it to another server, first upgrade {} to a newer release of \
+             flip",
+            old.id
+        )));
+    }
+
+    let checks = ip::checks(item);
+    if !new.checks.iter().all(|check| checks.contains(check)) {
+        return Err(LinkApiError::bad_request(&format!(
+            "{} has different health checks on {}. All hosts must use the same checks; update the \
+             existing checks first",
+            new.net,
+            servers.join(", ")
+        )));
+    }
+    Ok(checks)
 }
 
 /// Removes an IP from this server, and from the cluster if no other server has it. After a 204,
@@ -304,12 +338,14 @@ pub async fn remove(target: ItemRequest) -> LinkResult {
     let system = find_ip_system(&config, &query)?;
     let item = ip::find(&config, system, &id).ok_or_else(LinkApiError::not_found)?;
     let found = &config.systems[system].items[item];
+
     let me = config.my().id.clone();
     let mut others = ip::servers(&config, found).unwrap_or_default();
     if !others.is_empty() && !others.contains(&me) {
         return Err(LinkApiError::not_found());
     }
     others.retain(|server| *server != me);
+
     let stays = !others.is_empty();
     let system = config.systems[system].name.clone();
     let item = found.name.clone();
@@ -320,11 +356,15 @@ pub async fn remove(target: ItemRequest) -> LinkResult {
         Edit::RemoveItem { system: system.clone(), item: item.clone() }
     };
     let done = submit_edits(&api, vec![edit]).await?;
+
+    // Wait for the release: by this server if the IP stays in the cluster, and otherwise by all.
     let mut changes = api.status_updates.clone();
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
         let mut holders = holders(&*current_status(&api).await?, &system, &item);
-        holders.retain(|holder| !stays || *holder == me);
+        if stays {
+            holders.retain(|holder| *holder == me);
+        }
         if holders.is_empty() {
             return Ok(no_content(done));
         }
@@ -339,11 +379,15 @@ pub async fn remove(target: ItemRequest) -> LinkResult {
 
 /// Returns the ids of the servers that are up and hold an item.
 fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
-    let holds = |state| !matches!(state, ItemState::Standby | ItemState::Failing);
-    let found = status.items.iter().filter(|found| found.system == system && found.item == item);
-    let holders = found.flat_map(|found| &found.holders);
-    let holders = holders.filter(|holder| holds(holder.state) && is_up(status, &holder.server));
-    holders.map(|holder| holder.server.clone()).collect()
+    status
+        .items
+        .iter()
+        .filter(|found| found.system == system && found.item == item)
+        .flat_map(|found| &found.holders)
+        .filter(|holder| !matches!(holder.state, ItemState::Standby | ItemState::Failing))
+        .filter(|holder| is_up(status, &holder.server))
+        .map(|holder| holder.server.clone())
+        .collect()
 }
 
 /// One IP.
@@ -369,8 +413,8 @@ pub async fn get(Extension(peer): Extension<ApiPeer>, target: ItemRequest, heade
 /// user agent, and never a bearer token.
 fn is_links_client(headers: &HeaderMap) -> bool {
     let begins = |name, prefix: &[u8]| {
-        let value = headers.get(name).map(|value| value.as_bytes());
-        value.and_then(|value| value.get(..prefix.len())).is_some_and(|it| it.eq_ignore_ascii_case(prefix))
+        let start = headers.get(name).and_then(|value| value.as_bytes().get(..prefix.len()));
+        start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     };
     begins(USER_AGENT, b"Go-http-client/") && !begins(AUTHORIZATION, b"Bearer ")
 }
@@ -409,12 +453,14 @@ pub async fn failover(target: ItemRequest) -> LinkResult {
     if !holders(&*current_status(&api).await?, &system, &item).contains(&me) {
         return Err(LinkApiError::bad_request("this node is not master of this endpoint"));
     }
+
     // The rules choose the server: the one that would get the item if this server were drained.
     let plan = api.node.plan(vec![WhatIf::Drain(me)]).await.map_err(ApiError::from)?;
     let moved = plan.moves.iter().find(|planned| planned.item.system == system && planned.item.item == item);
     let Some(to) = moved.and_then(|planned| planned.to.first()).cloned() else {
         return Err(LinkApiError::bad_request("no other nodes are listening for this endpoint"));
     };
+
     let done = submit_edits(&api, vec![Edit::MoveItem { system, item, to }]).await?;
     Ok(no_content(done))
 }
@@ -464,19 +510,25 @@ pub async fn put(target: ItemRequest, request: Request) -> LinkResult {
 /// each host must know the previous edits.
 async fn wait_for_replication(api: &ApiState) {
     let mut changes = api.status_updates.clone();
-    let is_replicating = |status: Arc<Status>| status.catalog.as_ref().is_some_and(|own| own.pushes > 0);
-    while current_status(api).await.is_ok_and(is_replicating) {
+    while current_status(api).await.is_ok_and(|status| is_replicating(&status)) {
         let _ = timeout(STATUS_POLL_INTERVAL, changes.changed()).await;
     }
+}
+
+fn is_replicating(status: &Status) -> bool {
+    status.catalog.as_ref().is_some_and(|catalog| catalog.pushes > 0)
 }
 
 /// Edits the catalog. Errors are plain text, as LINK sends them.
 async fn submit_edits(api: &ApiState, edits: Vec<Edit>) -> Result<String, LinkApiError> {
     let command = Command::Edit { edits, local: false, force: false, timeout: DEFAULT_EDIT_TIMEOUT };
     let limit = DEFAULT_EDIT_TIMEOUT + EDIT_TIMEOUT_MARGIN;
-    let done = timeout(limit, api.node.command(command)).await;
-    let done = done.map_err(|_| LinkApiError::Text(ApiError::timed_out(limit).message))?;
-    let done = done.map_err(|error| LinkApiError::Text(error.to_string()))?;
+    let done = match timeout(limit, api.node.command(command)).await {
+        Ok(Ok(done)) => done,
+        Ok(Err(error)) => return Err(LinkApiError::Text(error.to_string())),
+        Err(_) => return Err(LinkApiError::Text(ApiError::timed_out(limit).message)),
+    };
+
     let _ = timeout(REPLICATION_TIMEOUT, wait_for_replication(api)).await;
     Ok(done)
 }

@@ -1,0 +1,157 @@
+//! Keeps the state of a site while this server is its leader, and stores each change that the
+//! site's node makes to it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use flip_core::Time;
+use flip_core::catalog::Catalog;
+use flip_core::config::Config;
+use flip_core::event::Event;
+use flip_core::internal::federation::SiteMembership;
+use flip_core::internal::stored::{StoredFlags, StoredKeys};
+use flip_core::record::Record;
+use flip_systems::Handle;
+use flip_systems::flip::{Program, ProgramRequest, StoreCallback};
+use tokio::sync::{Mutex as AsyncMutex, mpsc};
+
+use super::stored_state::{Base64Bytes, StoredSiteState};
+use crate::shared::lock;
+
+/// Returns whether a site is in a federation, and so has a shared catalog to store.
+pub(super) const fn is_member(site: &SiteMembership) -> bool {
+    matches!(site, SiteMembership::Member | SiteMembership::CandidateReview { .. } | SiteMembership::Leaving)
+}
+
+/// The state of the site, in memory and in the catalog of its cluster.
+pub(super) struct SiteStore {
+    /// The node of the site's own cluster.
+    pub node: Handle,
+    stored: Mutex<StoredSiteState>,
+    /// Serializes writes, so that the last one includes all changes.
+    write_lock: AsyncMutex<()>,
+    /// True if a site with a quorum does not know this one.
+    pub maybe_removed: AtomicBool,
+    /// True once the state is that of the next generation, so that the running node must not write
+    /// to it.
+    is_node_obsolete: AtomicBool,
+}
+
+impl SiteStore {
+    pub fn new(node: Handle, stored: StoredSiteState) -> Self {
+        Self {
+            node,
+            stored: Mutex::new(stored),
+            write_lock: AsyncMutex::new(()),
+            maybe_removed: AtomicBool::new(false),
+            is_node_obsolete: AtomicBool::new(false),
+        }
+    }
+
+    pub fn get(&self) -> StoredSiteState {
+        lock(&self.stored).clone()
+    }
+
+    pub async fn update(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
+        change(&mut lock(&self.stored));
+        self.store().await
+    }
+
+    /// Writes the state as it is when earlier writes have ended.
+    pub async fn store(&self) -> Result<(), String> {
+        let _guard = self.write_lock.lock().await;
+        lock(&self.stored).revision += 1;
+        self.get().store(&self.node).await
+    }
+
+    /// Replaces the state of the running node, which has to be restarted afterwards.
+    pub async fn replace(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
+        self.is_node_obsolete.store(true, Ordering::Relaxed);
+        self.update(change).await
+    }
+
+    /// Changes the site's membership, together with the catalog that it starts from, if any.
+    pub async fn set_site(&self, site: SiteMembership, catalog: Option<&Catalog>) -> Result<(), String> {
+        self.update(|stored| {
+            stored.site = site;
+            if let Some(catalog) = catalog {
+                stored.set_catalog(catalog);
+            }
+        })
+        .await
+    }
+}
+
+/// Persists the state of the site's node, and passes on requests to it.
+pub(super) struct SiteNodeHooks {
+    pub state: Arc<SiteStore>,
+    pub requests: mpsc::UnboundedSender<ProgramRequest>,
+}
+
+impl SiteNodeHooks {
+    /// Changes the state, and stores it in the background. A standalone site keeps it only in
+    /// memory, from where it is stored when the site founds a federation.
+    fn persist(&self, change: impl FnOnce(&mut StoredSiteState), done: StoreCallback) {
+        let mut stored = lock(&self.state.stored);
+        if self.state.is_node_obsolete.load(Ordering::Relaxed) {
+            return done(Err("the site has joined or left a federation".to_owned()));
+        }
+
+        change(&mut stored);
+        if !is_member(&stored.site) {
+            return done(Ok(()));
+        }
+
+        let state = Arc::clone(&self.state);
+        tokio::spawn(async move { done(state.store().await) });
+    }
+}
+
+impl Program for SiteNodeHooks {
+    fn event(&mut self, event: &Event, _: &Config, _: Time) {
+        if *event == Event::Outside {
+            self.state.maybe_removed.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn record(&mut self, _: &Event, record: &Record, _: Time) {
+        tracing::info!("federation: {}", record.line());
+    }
+
+    fn store_generation(&mut self, generation: u64) {
+        self.persist(move |stored| stored.generation = stored.generation.max(generation), Box::new(drop));
+    }
+
+    fn store_lease(&mut self, lease: Duration) {
+        let lease_ms = lease.as_millis() as u64;
+        self.persist(move |stored| stored.lease_ms = lease_ms, Box::new(drop));
+    }
+
+    fn store_keys(&mut self, keys: &StoredKeys) {
+        let keys = Base64Bytes::encode(&keys.to_bytes());
+        self.persist(move |stored| stored.keys = keys, Box::new(drop));
+    }
+
+    fn store_marks(&mut self, flags: &StoredFlags) {
+        let flags = Base64Bytes::encode(&flags.to_bytes());
+        self.persist(move |stored| stored.marks = flags, Box::new(drop));
+    }
+
+    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
+        self.persist(move |stored| stored.write_catalog(&bytes, whole), done);
+    }
+
+    fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback) {
+        self.persist(|stored| stored.voters = Some(Base64Bytes::encode(&bytes)), done);
+    }
+
+    fn is_global(&self) -> bool {
+        true
+    }
+
+    fn asked(&mut self, request: ProgramRequest) {
+        // If this server is no longer the leader, the request gets no response.
+        let _ = self.requests.send(request);
+    }
+}

@@ -55,7 +55,11 @@ pub fn run(args: &HookRunArgs) -> Outcome {
         return not_run(&format!("error: unknown system {}; available: {}", args.system, known.join(", ")));
     };
     if let Some(name) = config.missing_script(system) {
-        return not_run(&format!("error: the script \"{name}\" of system {} is missing", args.system));
+        let help = "install it on this host, or correct its name in the config";
+        return not_run(&format!(
+            "error: the script \"{name}\" of system {} is missing; {help}",
+            args.system
+        ));
     }
 
     let recording = match args.answers.as_deref().map(read_recording).transpose() {
@@ -73,7 +77,9 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     let item = spec.items.iter().position(|item| args.item.as_ref().is_some_and(|name| item.is_called(name)));
     let code = match item {
         _ if args.hook == HookArg::Items => print_pool(&engine, spec)?,
-        None if args.hook == HookArg::Preflight && args.item.is_none() => run_pool_preflight(&engine, spec)?,
+        None if args.hook == HookArg::Preflight && args.item.is_none() => {
+            run_preflight(&config, spec, None, engine)?
+        }
         Some(item) => run_hook(args, &config, ItemRef { system, item }, engine)?,
         None => {
             return not_run(&format!(
@@ -83,12 +89,18 @@ pub fn run(args: &HookRunArgs) -> Outcome {
             ));
         }
     };
+
     if let Some(path) = &args.record {
         let mut settings = spec.config.clone();
-        settings.extend(item.and_then(|item| spec.items[item].own.clone()).unwrap_or_default());
+        if let Some(item) = item
+            && let Some(own) = &spec.items[item].own
+        {
+            settings.extend(own.clone());
+        }
         std::fs::write(path, recording.to_text(settings))
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
+
     match args.answers.as_ref().zip(recording.mismatch()) {
         Some((path, why)) => not_run(&format!("error: {}: {why}", path.display())),
         None => Ok(code),
@@ -96,31 +108,37 @@ pub fn run(args: &HookRunArgs) -> Outcome {
 }
 
 fn read_recording(path: &Path) -> anyhow::Result<Recording> {
-    let read = || {
-        let mut text = String::new();
-        File::open(path)?.take(MAX_RECORDING_BYTES as u64 + 1).read_to_string(&mut text)?;
-        anyhow::ensure!(text.len() <= MAX_RECORDING_BYTES, "it exceeds {} MiB", MAX_RECORDING_BYTES >> 20);
-        Ok(Recording::parse(&text)?)
-    };
-    read().with_context(|| format!("cannot read the answers in {}", path.display()))
+    parse_recording_file(path).with_context(|| format!("cannot read the answers in {}", path.display()))
+}
+
+fn parse_recording_file(path: &Path) -> anyhow::Result<Recording> {
+    let mut text = String::new();
+    File::open(path)?.take(MAX_RECORDING_BYTES as u64 + 1).read_to_string(&mut text)?;
+    anyhow::ensure!(text.len() <= MAX_RECORDING_BYTES, "it exceeds {} MiB", MAX_RECORDING_BYTES >> 20);
+    Ok(Recording::parse(&text)?)
+}
+
+fn hook_timeout(config: &Config, system: &System) -> Duration {
+    system.hooks.timeout.unwrap_or(config.timing.hook_timeout)
 }
 
 fn run_hook(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome {
     let system = &config.systems[at.system];
-    let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
+    let timeout = hook_timeout(config, system);
     let (hook, reason) = match args.hook {
         HookArg::Alive => (ScriptHook::Alive, Reason::Home),
         HookArg::Down => (ScriptHook::Down, Reason::Home),
         HookArg::Check => (ScriptHook::Check, Reason::Home),
         HookArg::Observe => (ScriptHook::Observe, Reason::Drift),
-        HookArg::Preflight => return run_preflight(engine, system, at, timeout),
+        HookArg::Preflight => return run_preflight(config, system, Some(at.item), engine),
         HookArg::Announce => (ScriptHook::Announce, Reason::HookDone),
         HookArg::Post | HookArg::Items => (ScriptHook::Post, Reason::Home),
     };
+
     let what = format!("{} {} {}", system.name, hook.name(), args.item.as_deref().unwrap_or_default());
     let context = Context { reason, timeout, lifetime: Lifetime::ENDLESS };
     let scripted = LuaSystem::new(Arc::clone(&engine), system, timeout).ok();
-    let calls = scripted.as_ref().map(|it| it.calls(hook, at.item, &context)).unwrap_or_default();
+    let calls = scripted.as_ref().map(|scripted| scripted.calls(hook, at.item, &context)).unwrap_or_default();
     let script = scripted.as_ref().zip(calls.first()).map(|(scripted, call)| (scripted, &call.script));
 
     let mut checks = system.checks.iter().chain(&system.items[at.item].checks);
@@ -143,33 +161,34 @@ fn run_hook(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<E
     }
 }
 
-fn run_preflight(engine: Arc<Engine>, system: &System, at: ItemRef, timeout: Duration) -> Outcome {
+/// Runs the `preflight` of an item's script or, without an item, that of the system's pool.
+fn run_preflight(config: &Config, system: &System, item: Option<usize>, engine: Arc<Engine>) -> Outcome {
     let start = Instant::now();
-    let scripted = LuaSystem::new(engine, system, timeout).ok();
-    let run = async { scripted?.run_preflight(at.item).await };
+    let run = match item {
+        Some(item) => {
+            let scripted = LuaSystem::new(engine, system, hook_timeout(config, system)).ok();
+            unless_interrupted(async { scripted?.run_preflight(item).await })?
+        }
+        None => unless_interrupted(async {
+            let (_interval, result) = pool::preflight(&engine, system).await?;
+            Some(result)
+        })?,
+    };
+    let Some(result) = run else { return not_run("interrupted") };
 
-    match unless_interrupted(run)? {
-        None => not_run("interrupted"),
-        Some(None) => not_run(&format!("error: system {} has no script with `preflight`", system.name)),
-        Some(Some(result)) => {
-            let what = format!("{} preflight {}", system.name, system.items[at.item].name);
-            print_result(&what, result, &format!("in {}", format_millis(start.elapsed())))
-        }
-    }
-}
+    let name = &system.name;
+    let Some(result) = result else {
+        return not_run(&match item {
+            Some(_) => format!("error: system {name} has no script with `preflight`"),
+            None => format!("error: system {name} has no pool with `preflight`: name an item"),
+        });
+    };
 
-fn run_pool_preflight(engine: &Engine, system: &System) -> Outcome {
-    let start = Instant::now();
-    match unless_interrupted(pool::preflight(engine, system))? {
-        None => not_run("interrupted"),
-        Some(None) => {
-            not_run(&format!("error: system {} has no pool with `preflight`: name an item", system.name))
-        }
-        Some(Some((_, result))) => {
-            let what = format!("{} preflight", system.name);
-            print_result(&what, result, &format!("in {}", format_millis(start.elapsed())))
-        }
-    }
+    let what = match item {
+        Some(item) => format!("{name} preflight {}", system.items[item].name),
+        None => format!("{name} preflight"),
+    };
+    print_result(&what, result, &describe_took(start.elapsed()))
 }
 
 fn run_script(system: &LuaSystem, calls: Vec<ScriptCall>, what: &str) -> Outcome {
@@ -187,11 +206,12 @@ fn run_post(engine: &Arc<Engine>, system: &System, at: ItemRef, what: &str, time
     let Some(post) = system.hooks.post.as_ref().and_then(|name| LuaPost::new(engine, name)) else {
         return not_run(&format!("error: system {} has no script under `post`", system.name));
     };
+
     let changes = vec![Change { item: at.item, here: true, reason: Reason::Home }];
     let start = Instant::now();
     let run = post.run(system, &PostCall { id: 0, system: at.system, changes, timeout });
     let Some(result) = unless_interrupted(run)? else { return not_run("interrupted") };
-    print_result(what, result, &format!("in {}", format_millis(start.elapsed())))
+    print_result(what, result, &describe_took(start.elapsed()))
 }
 
 /// Prints the list of a pool's script, one item on each line.
@@ -200,11 +220,12 @@ fn print_pool(engine: &Engine, system: &System) -> Outcome {
     let Some(list) = unless_interrupted(pool::list(engine, system, None))? else {
         return not_run("interrupted");
     };
+
     for item in list.iter().filter_map(|list| list.items.as_ref()).flatten() {
         writeln!(io::stdout(), "{}", serde_json::to_string(item)?)?;
     }
     let result = list.map(drop).map_err(|error| error.message);
-    print_result(&format!("{} items", system.name), result, &format!("in {}", format_millis(start.elapsed())))
+    print_result(&format!("{} items", system.name), result, &describe_took(start.elapsed()))
 }
 
 /// Runs `work` on a runtime of its own. Returns none if the user interrupts it, which also kills
@@ -227,6 +248,7 @@ fn run_native_hook(config: &Config, at: ItemRef, hook: ScriptHook, what: &str, t
     // Do not touch what a previous or running daemon has set up on this host.
     standalone.systems[at.system].hooks.remove_on_start = false;
     standalone.systems[at.system].hooks.post = None;
+
     let action = if hook == ScriptHook::Alive { HookAction::Alive } else { HookAction::Down };
     let lifetime = Lifetime::ENDLESS;
     let call = HookCall { id: 0, item: at, action, reason: Reason::Home, timeout, lifetime };
@@ -236,13 +258,14 @@ fn run_native_hook(config: &Config, at: ItemRef, hook: ScriptHook, what: &str, t
         let result = systems.run(call).await;
         Ok::<_, OpenError>((result, start.elapsed()))
     })?;
+
     if config.systems[at.system].hooks.programs.is_some() {
         print_privileges_note()?;
     }
     match run {
         None => not_run("interrupted"),
         Some(Err(error)) => not_run(&format!("error: {:#}", anyhow::Error::new(error))),
-        Some(Ok((result, took))) => print_result(what, result, &format!("in {}", format_millis(took))),
+        Some(Ok((result, took))) => print_result(what, result, &describe_took(took)),
     }
 }
 
@@ -250,29 +273,38 @@ fn run_native_hook(config: &Config, at: ItemRef, hook: ScriptHook, what: &str, t
 fn run_checks(config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome {
     let scripts = Arc::new(LuaChecks::new(engine, Arc::clone(config)));
     let checks = Checks::new(Arc::clone(config), Some(scripts)).map_err(|why| anyhow::anyhow!(why))?;
+
     let system = &config.systems[at.system];
-    let (name, item, own) = (&system.name, &system.items[at.item].name, &system.items[at.item].checks);
-    let of = |item, checks: &[flip_core::config::Check]| {
-        (0..checks.len()).map(|check| CheckRef { system: at.system, item, check }).collect::<Vec<_>>()
-    };
-    let all = [of(None, &system.checks), of(Some(at.item), own)].concat();
+    let name = &system.name;
+    let item = &system.items[at.item].name;
+    let mut all = Vec::new();
+    for check in 0..system.checks.len() {
+        all.push(CheckRef { system: at.system, item: None, check });
+    }
+    for check in 0..system.items[at.item].checks.len() {
+        all.push(CheckRef { system: at.system, item: Some(at.item), check });
+    }
     if all.is_empty() {
         return not_run(&format!("error: {item} of system {name} has no `checks` in the config"));
     }
+
     let mut code = ExitCode::SUCCESS;
     let mut runs_programs = false;
     for check in all {
         let Some(spec) = config.check(check) else { continue };
         runs_programs |= matches!(spec.kind, CheckKind::Exec { .. });
+
         let start = Instant::now();
         let run = checks.run(CheckCall { id: 0, check, timeout: spec.timeout });
         let Some(result) = unless_interrupted(run)? else { return not_run("interrupted") };
+
         let what = format!("{name} check {item}: {}", spec.kind);
         if result.is_err() {
             code = ExitCode::from(1);
         }
-        print_result(&what, result, &format!("in {}", format_millis(start.elapsed())))?;
+        print_result(&what, result, &describe_took(start.elapsed()))?;
     }
+
     if runs_programs {
         print_privileges_note()?;
     }
@@ -296,13 +328,18 @@ fn print_result(what: &str, result: Result<(), String>, took: &str) -> Outcome {
 
 fn print_report(what: &str, report: &CallReport) -> Outcome {
     let CallReport { steps, memory, .. } = report;
-    let (wall, cpu) = (format_millis(report.wall), format_millis(report.cpu));
+    let wall = format_millis(report.wall);
+    let cpu = format_millis(report.cpu);
     let took = format!("in {wall} ({cpu} CPU, {} KiB, {steps} steps)", memory / 1024);
     let result = match &report.result {
         Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => Ok(()),
         Ok(ScriptOutcome::No(why)) | Err(why) => Err(why.clone()),
     };
     print_result(what, result, &took)
+}
+
+fn describe_took(duration: Duration) -> String {
+    format!("in {}", format_millis(duration))
 }
 
 fn format_millis(duration: Duration) -> String {

@@ -1,8 +1,9 @@
-//! `flip item`, `flip server`, `flip system` and `flip move`: change the config of the running cluster.
+//! `flip item`, `flip server`, `flip system` and `flip move`: change the config of the running
+//! cluster.
 //!
-//! Each command line becomes one or more [`Edit`]s, which are posted to the daemon and applied atomically.
-//! The daemon responds when a majority of the voters has saved them. `flip move` also waits for the item to
-//! arrive.
+//! Each command line becomes one or more [`Edit`]s, which are posted to the daemon and applied
+//! atomically. The daemon responds when a majority of the voters has saved them. `flip move` also
+//! waits for the item to arrive.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -40,6 +41,7 @@ const PLACEMENT_SETTLE_DELAY: Duration = Duration::from_secs(3);
 pub fn item(command: ItemCommand) -> Outcome {
     let (mut edit, args) = item_edit(command);
     let client = ApiClient::from_args(&args.daemon)?;
+
     if let Edit::SetItem { system, .. } = &mut edit
         && system.is_empty()
     {
@@ -49,12 +51,16 @@ pub fn item(command: ItemCommand) -> Outcome {
         // Replace the item as typed (a name or an address) with its system and name.
         let typed = if system.is_empty() { item.clone() } else { format!("{system}/{item}") };
         match explain_item(&client, &typed) {
-            Ok(why) => (*system, *item) = (why.system, why.item),
+            Ok(why) => {
+                *system = why.system;
+                *item = why.item;
+            }
             // The daemon refuses the edit, and its error suggests the right name.
             Err(ClientError::Refused(_)) if !system.is_empty() => {}
             Err(error) => return report_refusal(&args, error),
         }
     }
+
     submit_edits(&client, &args, &[edit])
 }
 
@@ -74,8 +80,8 @@ pub fn system(command: SystemCommand) -> Outcome {
     submit_edits(&ApiClient::from_args(&args.daemon)?, &args, &[edit])
 }
 
-/// Returns the edit for a command line. The item name is not resolved yet, and the system is empty if it
-/// was omitted.
+/// Returns the edit for a command line. The item name is not resolved yet, and the system is empty
+/// if it was omitted.
 pub fn item_edit(command: ItemCommand) -> (Edit, EditArgs) {
     match command {
         ItemCommand::Add { system, value, edit } => {
@@ -95,11 +101,15 @@ pub fn server_edits(command: ServerCommand) -> (Vec<Edit>, EditArgs) {
     match command {
         ServerCommand::Add { server, address: HostPortArg(ip, port), systems, priority, settings, edit } => {
             let mut value = Map::from_iter([("ip".to_owned(), Value::from(ip))]);
-            value.extend(port.map(|port| ("port".to_owned(), port.into())));
+            if let Some(port) = port {
+                value.insert("port".to_owned(), port.into());
+            }
             if !systems.is_empty() {
                 value.insert("systems".to_owned(), systems.into());
             }
-            value.extend(priority.map(|priority| ("priority".to_owned(), priority.into())));
+            if let Some(priority) = priority {
+                value.insert("priority".to_owned(), priority.into());
+            }
             value.extend(settings_to_change(settings));
             (vec![Edit::SetServer { id: server, value, new: true }], edit)
         }
@@ -136,6 +146,7 @@ pub fn move_item(args: &MoveArgs) -> Outcome {
     let ItemExplanation { system, item, .. } = &why;
     let to = args.server.clone();
     let edit = Edit::MoveItem { system: system.clone(), item: item.clone(), to };
+
     let code = match send_edits(&client, &args.edit, &[edit]) {
         Ok(()) => ExitCode::SUCCESS,
         // The new home is in effect, so the command can still wait for the item.
@@ -144,14 +155,17 @@ pub fn move_item(args: &MoveArgs) -> Outcome {
         }
         Err(error) => return report_refusal(&args.edit, error),
     };
+
     if args.server == HOME
         && let Some(text) = already_home_message(&why)
     {
         writeln!(io::stderr(), "{text}")?;
     }
+
     if args.no_wait {
         return Ok(code);
     }
+
     let to = if args.server == HOME { home_of(&client, system, item)? } else { args.server.clone() };
     let has_arrived = wait_for_move(&client, system, item, &to)?;
     Ok(if has_arrived { code } else { ExitCode::from(EXIT_PENDING) })
@@ -177,7 +191,9 @@ fn settings_to_change(settings: Vec<KeyValueArg>) -> Map<String, Value> {
                     config.insert(name.to_owned(), value);
                 }
             }
-            Some(_) | None => drop(change.insert(key, value)),
+            Some(_) | None => {
+                change.insert(key, value);
+            }
         }
     }
     change
@@ -187,12 +203,15 @@ fn settings_to_change(settings: Vec<KeyValueArg>) -> Map<String, Value> {
 /// elsewhere.
 fn already_home_message(why: &ItemExplanation) -> Option<String> {
     let home = &why.home.as_ref()?.server;
-    if !why.holders.iter().all(|holder| holder.server == *home) || why.holders.is_empty() {
+    let is_at_home = !why.holders.is_empty() && why.holders.iter().all(|holder| holder.server == *home);
+    if !is_at_home {
         return None;
     }
+
     let other = why.servers.iter().find(|other| other.eligible && other.server != *home);
     let other = other.map_or("SERVER", |other| &other.server);
-    let (item, operand) = (&why.item, shell_operand(&why.item));
+    let item = &why.item;
+    let operand = shell_operand(item);
     Some(format!(
         "{item} is already on its preferred server {home}. To move it, run: flip move {operand} {other}"
     ))
@@ -233,19 +252,24 @@ fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(),
     });
     let began = Instant::now();
     let response = post_edits(client, &body, Duration::from_secs(args.timeout))?;
+
     let line = if args.json { json!(response).to_string() } else { response.done };
     // A closed standard output is no reason to fail.
     let _ = writeln!(io::stdout(), "{line}");
-    let sets_checks = |edit: &Edit| match edit {
-        Edit::ChangeItem { change, .. } | Edit::ChangeSystem { change, .. } => change.contains_key("checks"),
-        Edit::SetItem { value, .. } => value.get("checks").is_some(),
-        _ => false,
-    };
+
     if !args.json && edits.iter().any(sets_checks) {
         // The edit is done, whatever becomes of this.
         let _ = super::first_results::print(client, began);
     }
     Ok(())
+}
+
+fn sets_checks(edit: &Edit) -> bool {
+    match edit {
+        Edit::ChangeItem { change, .. } | Edit::ChangeSystem { change, .. } => change.contains_key("checks"),
+        Edit::SetItem { value, .. } => value.get("checks").is_some(),
+        _ => false,
+    }
 }
 
 /// Makes edits, which take effect together or not at all, without printing anything. Returns when a
@@ -293,6 +317,7 @@ impl MoveProgress {
         else {
             return Self::Removed;
         };
+
         let holders: Vec<_> = item.holders.iter().filter(|holder| holds(holder.state)).collect();
         if let [one] = holders[..]
             && one.server == to
@@ -320,6 +345,7 @@ fn wait_for_move(client: &ApiClient, system: &str, item: &str, to: &str) -> Resu
     let mut reported = None;
     let mut pending = WaitProgress::new();
     let lost = format!("lost contact with the daemon before {item} moved to {to}");
+
     loop {
         if let Some(json) = next_status(&inbox, PROGRESS_DELAY, &lost)? {
             let current = MoveProgress::of(&parse_response(&json)?, system, item, to);
@@ -328,6 +354,7 @@ fn wait_for_move(client: &ApiClient, system: &str, item: &str, to: &str) -> Resu
                 since = Instant::now();
             }
         }
+
         let is_slow = started.elapsed() >= PROGRESS_DELAY;
         match &progress {
             Some(MoveProgress::Arrived) => {
@@ -341,17 +368,7 @@ fn wait_for_move(client: &ApiClient, system: &str, item: &str, to: &str) -> Resu
                 return Ok(false);
             }
             Some(MoveProgress::PlacedElsewhere(wanted)) if since.elapsed() >= PLACEMENT_SETTLE_DELAY => {
-                let place = if wanted.is_empty() { "no server".to_owned() } else { wanted.join(", ") };
-                writeln!(
-                    io::stderr(),
-                    "{to} is now the preferred server of {item}, but cannot acquire it yet; the item is \
-                     currently assigned to {place} (see flip why {})",
-                    shell_operand(item)
-                )?;
-                let why = explain_item(client, &format!("{system}/{item}"))?;
-                if let Some(target) = why.servers.iter().find(|it| it.server == to && !it.eligible) {
-                    writeln!(io::stderr(), "{}", printable(&describe_candidate(target)))?;
-                }
+                report_placed_elsewhere(client, system, item, to, wanted)?;
                 return Ok(false);
             }
             Some(current) if is_slow && reported.as_ref() != Some(current) => {
@@ -372,6 +389,29 @@ fn wait_for_move(client: &ApiClient, system: &str, item: &str, to: &str) -> Resu
             _ => {}
         }
     }
+}
+
+/// Tells why an item is assigned to the servers `wanted`, and not to its new home `to`.
+fn report_placed_elsewhere(
+    client: &ApiClient,
+    system: &str,
+    item: &str,
+    to: &str,
+    wanted: &[String],
+) -> Result<(), Failure> {
+    let place = if wanted.is_empty() { "no server".to_owned() } else { wanted.join(", ") };
+    writeln!(
+        io::stderr(),
+        "{to} is now the preferred server of {item}, but cannot acquire it yet; the item is \
+         currently assigned to {place} (see flip why {})",
+        shell_operand(item)
+    )?;
+
+    let why = explain_item(client, &format!("{system}/{item}"))?;
+    if let Some(target) = why.servers.iter().find(|candidate| candidate.server == to && !candidate.eligible) {
+        writeln!(io::stderr(), "{}", printable(&describe_candidate(target)))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

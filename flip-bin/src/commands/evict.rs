@@ -1,7 +1,7 @@
 //! `flip evict`: drains a server, whether it is up or down, and explains what happens to its items.
 //!
-//! Only a quorum can declare a server down; no command can. The safe alternative is to drain the server, so
-//! that it gets no items, now or when it returns.
+//! Only a quorum can declare a server down; no command can. The safe alternative is to drain the
+//! server, so that it gets no items, now or when it returns.
 
 use anyhow::anyhow;
 use flip_core::status::{MemberState, Status};
@@ -33,9 +33,11 @@ fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
                 then run flip confirm-released"
         ),
     };
+
     let Some(member) = status.members.iter().find(|member| member.id == server) else {
         return Err(format!("server {server} does not exist"));
     };
+
     let remove = format!("to remove {server} permanently, stop its daemon and delete it from the config");
     match member.state {
         MemberState::Up => {

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use flip_core::catalog::{LOCAL_KEYS, Listing};
 use flip_core::config::{self, ConfigSource, ReloadMode, bounds};
 use flip_systems::flip::files;
+use serde_json::{Map, Value};
 
 use crate::cli::ExportArgs;
 use crate::client::ApiClient;
@@ -16,26 +17,31 @@ pub const CATALOG_PATH: &str = "/v1/catalog";
 pub fn run(args: &ExportArgs) -> Outcome {
     let list: Listing = ApiClient::from_args(&args.daemon)?.get(CATALOG_PATH)?;
     let text = files::read_text(&args.config);
-    let mut local_keys = text.as_deref().ok().and_then(config::to_json).unwrap_or_default();
-    let local_keys = local_keys.as_object_mut().map(std::mem::take).unwrap_or_default();
-    let local_keys = local_keys.into_iter().filter(|(name, _)| LOCAL_KEYS.contains(&name.as_str())).collect();
+    let local_keys = local_keys(text.as_deref().ok());
+
     if let Err(error) = text {
         let help = "add the per-server settings, such as `key_file`, to the exported config";
         writeln!(io::stderr(), "warning: {error}: {help}")?;
     }
 
     let mut file = list.to_file(local_keys);
-    if let Some(root) = file.as_object_mut().filter(|root| ReloadMode::of(root) == ReloadMode::Merge) {
+    if let Some(root) = file.as_object_mut()
+        && ReloadMode::of(root) == ReloadMode::Merge
+    {
         root.shift_remove("version");
     }
-    let fits = |text: &String| text.len() + "\n".len() <= bounds::FILE_BYTES;
-    // Indentation takes more room than the items themselves.
-    let text = Some(format!("{file:#}")).filter(fits).unwrap_or_else(|| file.to_string());
-    if !fits(&text) {
+
+    let mut text = format!("{file:#}");
+    if !fits_in_file(&text) {
+        // Indentation takes more room than the items themselves.
+        text = file.to_string();
+    }
+    if !fits_in_file(&text) {
         let limit = bounds::FILE_BYTES;
         let help = "remove items from the file, and add them with `flip item add`";
         writeln!(io::stderr(), "warning: flip cannot load a config of more than {limit} bytes: {help}")?;
     }
+
     let secrets = config::secret_paths(&ConfigSource { file: "", text: &text });
     if let Some(first) = secrets.first() {
         let help = "write it to a file that other users cannot read (umask 077)";
@@ -43,4 +49,15 @@ pub fn run(args: &ExportArgs) -> Outcome {
         writeln!(io::stderr(), "warning: this config contains secrets, such as `{key}`: {help}")?;
     }
     print_line(&text)
+}
+
+/// Returns the per-server settings of a config file.
+fn local_keys(text: Option<&str>) -> Map<String, Value> {
+    let Some(Value::Object(root)) = text.and_then(config::to_json) else { return Map::new() };
+    root.into_iter().filter(|(name, _)| LOCAL_KEYS.contains(&name.as_str())).collect()
+}
+
+/// Returns whether flip can load a file that has this text and a final newline.
+fn fits_in_file(text: &str) -> bool {
+    text.len() + "\n".len() <= bounds::FILE_BYTES
 }

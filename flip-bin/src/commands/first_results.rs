@@ -13,24 +13,43 @@ use crate::shared::outcome::Failure;
 const RESULT_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Waits for a result of each check on the answering server that is new since `began`, and prints it.
+/// Waits for a result of each check on the answering server that is new since `began`, and prints
+/// it.
 pub(super) fn print(client: &ApiClient, began: Instant) -> Result<(), Failure> {
     loop {
         let status: Status = client.get("/v1/status")?;
-        let is_new = |check: &&CheckStatus| u128::from(check.since_ms) <= began.elapsed().as_millis();
-        let new: Vec<_> = status.items.iter().flat_map(|item| &item.checks).filter(is_new).collect();
-        let result = |check: &CheckStatus| match &check.error {
-            _ if check.health == CheckHealth::Healthy && check.failures == 0 => Some("passes".to_owned()),
-            error => error.as_ref().map(|error| format!("fails: {error}")),
-        };
-        if began.elapsed() >= RESULT_TIMEOUT || new.iter().all(|check| result(check).is_some()) {
-            let line = |check: &&CheckStatus| {
-                let result = result(check).unwrap_or_else(|| "has no result yet".to_owned());
-                format!("on {}, the check `{}` {result}", status.node, check.check)
-            };
-            let lines: BTreeSet<_> = new.iter().map(line).collect();
-            return Ok(lines.iter().try_for_each(|line| writeln!(io::stderr(), "{line}"))?);
+        let new: Vec<_> = status
+            .items
+            .iter()
+            .flat_map(|item| &item.checks)
+            .filter(|check| u128::from(check.since_ms) <= began.elapsed().as_millis())
+            .collect();
+
+        if began.elapsed() >= RESULT_TIMEOUT || new.iter().all(|check| describe_result(check).is_some()) {
+            return Ok(print_results(&status.node, &new)?);
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Prints one line for each distinct check and result.
+fn print_results(server: &str, checks: &[&CheckStatus]) -> io::Result<()> {
+    let mut lines = BTreeSet::new();
+    for check in checks {
+        let result = describe_result(check).unwrap_or_else(|| "has no result yet".to_owned());
+        lines.insert(format!("on {server}, the check `{}` {result}", check.check));
+    }
+
+    for line in lines {
+        writeln!(io::stderr(), "{line}")?;
+    }
+    Ok(())
+}
+
+/// Returns whether a check passes or why it fails; `None` if it has no result yet.
+fn describe_result(check: &CheckStatus) -> Option<String> {
+    if check.health == CheckHealth::Healthy && check.failures == 0 {
+        return Some("passes".to_owned());
+    }
+    check.error.as_ref().map(|error| format!("fails: {error}"))
 }

@@ -41,9 +41,11 @@ pub fn generate(args: &KeygenArgs) -> Outcome {
     let digits = Zeroizing::new(String::from(random()?));
     let Some(file) = &args.out else { return print_line(&digits) };
     let name = file.display();
+
     if let Some(folder) = file.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     }
+
     let output = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
     let mut output = output.map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
@@ -66,6 +68,7 @@ fn add(args: KeyAddArgs) -> Outcome {
     if let Some(key) = existing_key {
         return send_command(&args.daemon, Method::POST, &path, Some(json!({ "key": key })), REQUEST_TIMEOUT);
     }
+
     let client = ApiClient::from_args(&args.daemon)?;
     let key = key_with_unused_id(&client.get::<Status>("/v1/status")?.keys)?;
     let body = json!({ "key": String::from(key.clone()) });

@@ -39,14 +39,22 @@ pub fn drain(args: DrainArgs) -> Outcome {
     if args.no_wait {
         return print_line(&client.post(&drain)?);
     }
+
     // Check first, so that nothing moves if the server could not be stopped afterwards.
     if let Some(why) = stop_blocker(&client, &server)? {
         return exit_with(EXIT_REFUSED, &why);
     }
+
     print_line(&client.post(&drain)?)?;
-    for item in status.items.iter().filter(|item| item.commands > 0 && server == status.node) {
-        print_line(&format!("{} has a running command, which is stopped when the item moves", item.item))?;
+    if server == status.node {
+        for item in status.items.iter().filter(|item| item.commands > 0) {
+            print_line(&format!(
+                "{} has a running command, which is stopped when the item moves",
+                item.item
+            ))?;
+        }
     }
+
     let why = match wait_empty(&client, &server, &status)? {
         DrainOutcome::Empty => {
             wait_connections_drained(&client, &server, args.wait)?;
@@ -83,6 +91,7 @@ fn wait_connections_drained(
 ) -> Result<(), Failure> {
     /// How long a reset may take.
     const RESET_TIMEOUT: Duration = Duration::from_secs(10);
+
     let started = Instant::now();
     let mut deadline = started + limit.unwrap_or_default();
     let mut reset_sent = false;
@@ -92,15 +101,17 @@ fn wait_connections_drained(
     loop {
         let wait = deadline.saturating_duration_since(Instant::now()).max(FIRST_STATUS_TIMEOUT);
         if let Some(json) = next_status(&inbox, wait, lost)? {
-            let now = describe_draining(&parse_response(&json)?, server, Duration::ZERO);
-            if let Some(text) = now.as_ref().filter(|text| Some(*text) != remaining.as_ref()) {
+            let current = describe_draining(&parse_response(&json)?, server, Duration::ZERO);
+            let Some(text) = current else { return Ok(()) };
+            if remaining.as_ref() != Some(&text) {
                 writeln!(io::stderr(), "{text}")?;
             }
-            if now.is_none() || limit.is_none() {
+            if limit.is_none() {
                 return Ok(());
             }
-            remaining = now;
+            remaining = Some(text);
         }
+
         if Instant::now() < deadline {
             continue;
         }
@@ -122,14 +133,15 @@ enum DrainOutcome {
     Unclean(String),
 }
 
-/// Waits until a server holds nothing that another server may hold, and the items that it had `before`
-/// are active elsewhere.
+/// Waits until a server holds nothing that another server may hold, and the items that it had
+/// `before` are active elsewhere.
 fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<DrainOutcome, Failure> {
     let started = Instant::now();
     let inbox = client.watch_status()?;
-    let is_here = |item: &ItemStatus| item.holders.iter().any(|it| it.server == server && holds(it.state));
-    let had = before.items.iter().filter(|item| is_here(item));
+
+    let had = before.items.iter().filter(|item| is_held_by(item, server));
     let had: BTreeSet<_> = had.map(|item| (&item.system, &item.item)).collect();
+
     let mut remaining = None;
     let mut reported_count = None;
     let mut pending = WaitProgress::new();
@@ -138,14 +150,17 @@ fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<Drain
         if let Some(json) = next_status(&inbox, PROGRESS_DELAY, &lost)? {
             let status: Status = parse_response(&json)?;
             let left = remaining.insert(RemainingItems::of(&status, server));
-            let is_nowhere = |item: &&ItemStatus| {
-                let is_active = is_here(item) || !active_servers(&item.holders).is_empty();
+            for item in &status.items {
+                // An item that has left the server still counts as moving until it is active again.
+                let is_active = is_held_by(item, server) || !active_servers(&item.holders).is_empty();
                 let is_expected = had.contains(&(&item.system, &item.item)) && !item.retired;
-                is_expected && !is_active && item.unclean_on.is_none()
-            };
-            for item in status.items.iter().filter(is_nowhere) {
+                if !is_expected || is_active || item.unclean_on.is_some() {
+                    continue;
+                }
+
                 if item.wanted.iter().all(|wanted| wanted == server) {
-                    let (name, operand) = (&item.item, shell_operand(&item.item));
+                    let name = &item.item;
+                    let operand = shell_operand(name);
                     return Ok(DrainOutcome::Blocked(format!(
                         "{name} did not start on another server: see `flip why {operand}`"
                     )));
@@ -153,6 +168,7 @@ fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<Drain
                 left.moving.push(format!("{}/{}", item.system, item.item));
             }
         }
+
         let Some(RemainingItems { moving, staying, unclean }) = &remaining else { continue };
         if !moving.is_empty() {
             if started.elapsed() >= PROGRESS_DELAY && reported_count != Some(moving.len()) {
@@ -162,6 +178,7 @@ fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<Drain
             pending.report(client, moving)?;
             continue;
         }
+
         if !unclean.is_empty() {
             return Ok(DrainOutcome::Unclean(format!(
                 "{server} may still hold these items, because their down hooks did not finish: {}. \
@@ -169,6 +186,7 @@ fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<Drain
                 unclean.join(", ")
             )));
         }
+
         // Other servers may have been drained or stopped at the same time.
         if let Some(why) = stop_blocker(client, server)? {
             return Ok(DrainOutcome::Blocked(why));
@@ -176,11 +194,16 @@ fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<Drain
         if !staying.is_empty() {
             return Ok(DrainOutcome::Blocked(format!("{server} still has {}", staying.join(", "))));
         }
+
         if reported_count.is_some() {
             writeln!(io::stderr(), "{server} is empty after {:.1?}", started.elapsed())?;
         }
         return Ok(DrainOutcome::Empty);
     }
+}
+
+fn is_held_by(item: &ItemStatus, server: &str) -> bool {
+    item.holders.iter().any(|holder| holder.server == server && holds(holder.state))
 }
 
 pub fn undrain(args: ServerArgs) -> Outcome {
@@ -207,9 +230,10 @@ fn send_item_command(args: ItemArgs, action: &str) -> Outcome {
 
 pub fn reload(args: &ReloadArgs) -> Outcome {
     // A daemon of an older release knows no `replace`, so it is sent only if it is set.
-    let path = match args.replace {
-        true => format!("/v1/reload?replace=true&force={}", args.force.force),
-        false => args.force.append_query("/v1/reload"),
+    let path = if args.replace {
+        format!("/v1/reload?replace=true&force={}", args.force.force)
+    } else {
+        args.force.append_query("/v1/reload")
     };
     let method = if args.dry_run { Method::GET } else { Method::POST };
     send_command(&args.daemon, method, &path, None, RELOAD_TIMEOUT)

@@ -38,6 +38,7 @@ impl WaitProgress {
             return Ok(());
         }
         self.next_poll_at = Instant::now() + POLL_INTERVAL;
+
         for item in items.iter().take(MAX_EXPLAINED_ITEMS) {
             let why = match explain_item(client, item) {
                 Ok(why) => why,

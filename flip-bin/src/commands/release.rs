@@ -1,7 +1,8 @@
 //! `flip release`: removes the addresses that a dead daemon left on this host.
 //!
-//! systemd runs it from `ExecStopPost=` with `--unless-restarted`, which keeps the addresses if the daemon
-//! is about to be restarted. It needs no daemon: flip's addresses carry a mark in the kernel.
+//! systemd runs it from `ExecStopPost=` with `--unless-restarted`, which keeps the addresses if the
+//! daemon is about to be restarted. It needs no daemon: flip's addresses carry a mark in the
+//! kernel.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use flip_core::catalog;
-use flip_core::config::{OnExit, ReleaseMechanism, System};
+use flip_core::config::{OnExit, ReleaseMechanism};
 use flip_systems::flip::files::ConfigBundle;
 use flip_systems::ip;
 use rustix::fs::{FlockOperation, flock};
@@ -34,7 +35,9 @@ const STARTUP_CRASH_WINDOW: Duration = Duration::from_secs(10);
 
 pub fn run(args: &ReleaseArgs) -> Outcome {
     let state_dir = paths::state_dir(&args.state)?;
-    // With a usable config, only that server's addresses and state dir are affected; otherwise all are.
+
+    // With a usable config, only that server's addresses and state dir are affected; otherwise all
+    // are.
     let mut siblings = None;
     let mut dirs = None;
     if let Some(file) = &args.config {
@@ -60,15 +63,19 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
             }
         }
     }
+
     let dirs = dirs.unwrap_or_else(|| all_server_dirs(&state_dir));
     if args.unless_restarted && has_crashed() && dirs.iter().any(|dir| survived_startup(dir)) {
         return print_line("keeping the addresses: systemd will restart the daemon");
     }
+
     // These locks keep daemons from starting until this command exits.
     let mut locks = Vec::new();
     if !args.force {
         for dir in &dirs {
-            locks.extend(lock(dir)?);
+            if let Some(file) = lock(dir)? {
+                locks.push(file);
+            }
         }
         if let Some(socket) = args.state.socket.as_deref()
             && UnixStream::connect(socket).is_ok()
@@ -76,9 +83,11 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
             return Err(daemon_running_error(&format!("a daemon is listening on {}", socket.display())));
         }
     }
+
     // After a graceful stop, open connections may keep draining here until the next start.
     let release = if args.unless_restarted { ip::release_items } else { ip::release };
     let found = release(siblings).context("cannot list the addresses of this host")?;
+
     let mut out = io::stdout().lock();
     let mut failures = 0;
     for removed in &found {
@@ -90,6 +99,7 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
             }
         }
     }
+
     if found.is_empty() {
         writeln!(out, "no flip addresses found on this host")?;
     }
@@ -104,10 +114,15 @@ fn keeps_addresses_on_exit(read: &ConfigBundle, dir: &Path) -> bool {
     let startup =
         stored.and_then(|stored| catalog::load_at_start(&read.file, &read.local, Some(stored)).ok());
     let config = startup.as_ref().map_or(&read.config, |startup| &startup.config);
-    let mut systems = config.my().systems.iter().filter_map(|at| config.systems.get(*at));
-    let keeps =
-        |system: &System| system.release != ReleaseMechanism::Kernel || system.hooks.on_exit == OnExit::Keep;
-    systems.clone().any(|system| system.release == ReleaseMechanism::Kernel) && systems.all(keeps)
+
+    let mut ip_systems = config
+        .my()
+        .systems
+        .iter()
+        .filter_map(|at| config.systems.get(*at))
+        .filter(|system| system.release == ReleaseMechanism::Kernel)
+        .peekable();
+    ip_systems.peek().is_some() && ip_systems.all(|system| system.hooks.on_exit == OnExit::Keep)
 }
 
 /// Returns whether the daemon crashed in a way after which systemd starts it again
@@ -156,11 +171,13 @@ fn lock(dir: &Path) -> Result<Option<File>, Failure> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(anyhow!(error).context(format!("cannot open {}", path.display())).into()),
     };
+
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let pid = std::fs::read_to_string(&path).unwrap_or_default();
-            let (pid, dir) = (pid.trim(), dir.display());
+            let pid = pid.trim();
+            let dir = dir.display();
             Err(daemon_running_error(&format!("a daemon (process {pid}) is using the state dir {dir}")))
         }
         Err(error) => Err(anyhow!(error).context(format!("cannot lock {}", path.display())).into()),

@@ -1,9 +1,9 @@
 //! `flip trial end` and `flip trial begin`: hand the addresses over between another tool, such as
 //! keepalived, and flip without an outage.
 //!
-//! In a trial (`"trial": true`), the other tool holds the addresses and flip only observes. Both commands
-//! pass through `"trial": "both"`, in which flip keeps an unannounced copy of each address beside that of
-//! the other tool, while the operator stops or starts that tool.
+//! In a trial (`"trial": true`), the other tool holds the addresses and flip only observes. Both
+//! commands pass through `"trial": "both"`, in which flip keeps an unannounced copy of each address
+//! beside that of the other tool, while the operator stops or starts that tool.
 
 use std::env;
 use std::io::{self, IsTerminal, Write};
@@ -40,6 +40,8 @@ pub fn run(command: TrialCommand) -> Outcome {
 fn end(args: &TrialArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
     let status: Status = client.get("/v1/status")?;
+
+    // Let flip add its copies, unless an interrupted run has done so.
     let in_trial = TrialSwitchover::new(&status, |item| item.trial && is_selected(args, item));
     if !in_trial.is_empty() {
         ensure_no_objections([in_trial.against_servers(), in_trial.against_other()].concat())?;
@@ -48,44 +50,64 @@ fn end(args: &TrialArgs) -> Outcome {
     } else if TrialSwitchover::new(&status, |item| item.both && is_selected(args, item)).is_empty() {
         return Err(anyhow!("no trial is in progress: flip already holds the addresses").into());
     }
+
     let both = |item: &ItemStatus| item.both && is_selected(args, item);
-    let has_copies = |status: &Status| {
-        let switchover = TrialSwitchover::new(status, both);
-        !switchover.is_empty() && switchover.without_copy().is_empty()
-    };
-    let status = wait_for_status(&args.daemon, Some(TAKEOVER_TIMEOUT), has_copies, |_| None)?;
+    let status = wait_for_status(
+        &args.daemon,
+        Some(TAKEOVER_TIMEOUT),
+        |status| has_all_copies(&TrialSwitchover::new(status, both)),
+        |_| None,
+    )?;
     let switchover = TrialSwitchover::new(&status, both);
-    let tool = installed_tool();
+
     if !switchover.others().is_empty() {
-        let names = switchover.without_copy().join(", ");
-        if !names.is_empty() {
-            print_line(&format!(
-                "flip could not add {names} in advance: expect a 0.1 s outage when the original failover \
-                 tool stops"
-            ));
-        }
-        let stop =
-            tool.map_or_else(String::new, |tool| format!("\n\n  sudo systemctl disable --now {tool}\n"));
-        print_line(&format!(
-            "flip has added each address without announcing it. Stop {} on {}, ideally all at once:{stop}\n\
-             Waiting. You can interrupt this command and run `flip trial end` again later",
-            tool.unwrap_or("the other tool"),
-            candidate_servers(&status),
-        ));
+        ask_to_stop_tool(&status, &switchover.without_copy());
     }
-    let is_alone = |status: &Status| {
-        let switchover = TrialSwitchover::new(status, both);
-        switchover.others().is_empty() && switchover.against_flip().is_empty()
-    };
-    let left = |status: &Status| {
-        let others = TrialSwitchover::new(status, both).others().join(" and ");
-        (!others.is_empty()).then(|| format!("the previous failover tool still holds addresses on {others}"))
-    };
+
     // A host that is still to be stopped may take an address from one that was.
-    let status = wait_until_stable(&args.daemon, is_alone, left)?;
+    let status = wait_until_stable(
+        &args.daemon,
+        |status| is_flip_alone(&TrialSwitchover::new(status, both)),
+        |status| describe_other_holders(&TrialSwitchover::new(status, both)),
+    )?;
+
     send_edits_quietly(&client, &TrialSwitchover::new(&status, both).edits(&Value::Null), EDIT_TIMEOUT)?;
     print_line("the trial is over: flip now manages all addresses");
     Ok(ExitCode::SUCCESS)
+}
+
+fn has_all_copies(switchover: &TrialSwitchover) -> bool {
+    !switchover.is_empty() && switchover.without_copy().is_empty()
+}
+
+/// Returns whether the other tool has given up all addresses, and flip can serve them.
+fn is_flip_alone(switchover: &TrialSwitchover) -> bool {
+    switchover.others().is_empty() && switchover.against_flip().is_empty()
+}
+
+fn describe_other_holders(switchover: &TrialSwitchover) -> Option<String> {
+    let others = switchover.others().join(" and ");
+    (!others.is_empty()).then(|| format!("the previous failover tool still holds addresses on {others}"))
+}
+
+/// Tells the operator to stop the other tool. Of the items `without_copy`, flip has no address yet.
+fn ask_to_stop_tool(status: &Status, without_copy: &[&str]) {
+    let names = without_copy.join(", ");
+    if !names.is_empty() {
+        print_line(&format!(
+            "flip could not add {names} in advance: expect a 0.1 s outage when the original failover \
+             tool stops"
+        ));
+    }
+
+    let tool = installed_tool();
+    let stop = tool.map_or_else(String::new, |tool| format!("\n\n  sudo systemctl disable --now {tool}\n"));
+    print_line(&format!(
+        "flip has added each address without announcing it. Stop {} on {}, ideally all at once:{stop}\n\
+         Waiting. You can interrupt this command and run `flip trial end` again later",
+        tool.unwrap_or("the other tool"),
+        candidate_servers(status),
+    ));
 }
 
 fn begin(args: &TrialArgs) -> Outcome {
@@ -98,29 +120,34 @@ fn begin(args: &TrialArgs) -> Outcome {
     // The other tool may have everything already.
     let missing = if held.against_other().is_empty() { Vec::new() } else { held.against_flip() };
     ensure_no_objections([held.against_servers(), missing].concat())?;
+
     let systems = held.systems();
     let ours = |item: &ItemStatus| systems.contains(&item.system);
     send_edits_quietly(&client, &held.edits(&json!("both")), EDIT_TIMEOUT)?;
+
     // The kernel has an IPv6 address only once on an interface, so the other tool's is not seen
     // yet.
     let has_ipv4 = |item: &ItemStatus| ours(item) && item.addresses.iter().any(|ip| !ip.contains(':'));
     let other_tool_has_all =
         |status: &Status| TrialSwitchover::new(status, has_ipv4).against_other().is_empty();
+
     let tool = installed_tool();
     let start = tool.map_or_else(String::new, |tool| format!("\n\n  sudo systemctl enable --now {tool}\n"));
     let name = tool.unwrap_or("the other tool");
     let mut prompted = false;
     let prompt = |status: &Status| {
-        let first = !std::mem::replace(&mut prompted, true);
-        first.then(|| {
-            format!(
-                "Start {name} on {}, unless it is already running:{start}\nWaiting until it holds all \
-                 addresses. If you interrupt this command, run `flip trial begin` to resume or `flip trial \
-                 end` to cancel",
-                candidate_servers(status)
-            )
-        })
+        if prompted {
+            return None;
+        }
+        prompted = true;
+        Some(format!(
+            "Start {name} on {}, unless it is already running:{start}\nWaiting until it holds all \
+             addresses. If you interrupt this command, run `flip trial begin` to resume or `flip trial \
+             end` to cancel",
+            candidate_servers(status)
+        ))
     };
+
     // Hosts that start together may take an address from each other. If flip removed its copy then,
     // clients could be left with a host that has just lost the address.
     let status = wait_until_stable(&args.daemon, other_tool_has_all, prompt)?;
@@ -132,6 +159,8 @@ fn begin(args: &TrialArgs) -> Outcome {
         ));
         io::stdin().read_line(&mut String::new()).context("cannot read from standard input")?;
     }
+
+    // Remove flip's copies, and take the addresses back unless the other tool then has them all.
     send_edits_quietly(&client, &held.edits(&json!(true)), EDIT_TIMEOUT)?;
     let is_given = |status: &Status| {
         let given = TrialSwitchover::new(status, |item| item.trial && ours(item));
@@ -160,7 +189,8 @@ fn ensure_no_objections(objections: Vec<String>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Like [`wait_for_status`] without a limit, but `is_done` has to stay true for [`STABILITY_WINDOW`].
+/// Like [`wait_for_status`] without a timeout, but `is_done` has to stay true for
+/// [`STABILITY_WINDOW`].
 fn wait_until_stable(
     daemon: &ClientArgs,
     is_done: impl Fn(&Status) -> bool,
@@ -175,8 +205,8 @@ fn wait_until_stable(
     }
 }
 
-/// Returns the first status for which `is_done` is true or, after `limit`, the last one. `progress`
-/// returns what the operator should know meanwhile.
+/// Returns the first status for which `is_done` is true or, after `timeout`, the last one.
+/// `progress` returns what the operator should know meanwhile.
 fn wait_for_status(
     daemon: &ClientArgs,
     timeout: Option<Duration>,
@@ -185,18 +215,23 @@ fn wait_for_status(
 ) -> Result<Status, Failure> {
     let deadline = timeout.map(|timeout| Instant::now() + timeout);
     let inbox = ApiClient::from_args(daemon)?.watch_status()?;
-    let (mut last, mut printed) = (None, None);
+
+    let mut last = None;
+    let mut printed = None;
     loop {
         let left = deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
         let Some(json) = next_status(&inbox, left, "lost contact with the daemon")? else {
             return Ok(last.context("timed out waiting for the status")?);
         };
+
         let status: Status = parse_response(&json)?;
         if is_done(&status) {
             return Ok(status);
         }
-        let text = progress(&status).filter(|text| printed.as_ref() != Some(text));
-        if let Some(text) = text {
+
+        if let Some(text) = progress(&status)
+            && printed.as_ref() != Some(&text)
+        {
             print_line(&text);
             printed = Some(text);
         }

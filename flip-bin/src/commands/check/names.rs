@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flip_core::config::{Config, ResolvedHosts, SeedAddress, is_routable};
+use flip_core::config::{Config, HostName, ResolvedHosts, SeedAddress, Server, is_routable};
 use flip_core::hint::join_names;
 use flip_systems::internal::lookup::resolve_host;
 use flip_systems::internal::udp::is_local_address;
@@ -29,29 +29,16 @@ pub(super) fn resolve_hosts(
     if names.is_empty() && members.is_empty() {
         return Ok(Default::default());
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let mut answers = ResolvedHosts::default();
-    let mut errors = BTreeMap::new();
-    runtime.block_on(async {
-        let deadline = Instant::now() + RESOLVE_TIMEOUT;
-        for name in names.iter().chain(&members) {
-            match timeout_at(deadline, resolve_host(name)).await {
-                Ok(Ok(found)) => drop(answers.set(name, found)),
-                Ok(Err(why)) => drop(errors.insert(name.clone(), why)),
-                Err(_) => drop(errors.insert(name.clone(), "the DNS lookup timed out".to_owned())),
-            }
-        }
-    });
+
+    let Lookups { mut answers, errors } = resolve_all(names.iter().chain(&members))?;
 
     let mut problems = Vec::new();
     if !elsewhere && let Some(own) = &config.my().host {
         let found = answers.of(&own.name);
-        let here: Vec<_> =
-            found.iter().copied().filter(|ip| is_routable(ip) && is_local_address(*ip)).collect();
-        let has_routable = found.iter().any(is_routable);
-        if let Some(here) = here.iter().min_by_key(|ip| ip.is_ipv6()) {
-            answers = answers.at(*here);
-        } else if has_routable {
+        let local = found.iter().copied().filter(|ip| is_routable(ip) && is_local_address(*ip));
+        if let Some(address) = local.min_by_key(IpAddr::is_ipv6) {
+            answers = answers.at(address);
+        } else if found.iter().any(is_routable) {
             let found: Vec<_> = found.iter().map(ToString::to_string).collect();
             let message = format!("{} resolves to {}, which is not this host", own.name, join_names(&found));
             let help =
@@ -59,27 +46,29 @@ pub(super) fn resolve_hosts(
             problems.push(HostProblem::warning(server_ip_key_path(config, config.me), message, help));
         }
     }
+
     answers.apply(config);
+
     let mut resolved_lines = Vec::new();
     for (server, host) in config.hosts() {
-        let (spec, name) = (&config.servers[server], &host.name);
+        let spec = &config.servers[server];
+        let name = &host.name;
         let mut report = |message, help: String| {
             problems.push(HostProblem::warning(server_ip_key_path(config, server), message, help))
         };
         if let Some(why) = errors.get(&**name) {
             report(format!("cannot resolve {name}: {why}"), unresolved_help(name));
         } else if spec.is_resolved() {
-            let own_ip = spec.addr.ip();
-            let others: Vec<_> =
-                host.leads_to.iter().filter(|ip| **ip != own_ip).map(ToString::to_string).collect();
-            let fallbacks =
-                if others.is_empty() { String::new() } else { format!(", then {}", join_names(&others)) };
-            resolved_lines.push(format!("{name} resolves to server {} at {own_ip}{fallbacks}", spec.id));
-            let first = config.servers.iter().find(|first| first.is_resolved());
-            if let Some(first) = first.filter(|first| first.addr.is_ipv4() != spec.addr.is_ipv4()) {
-                let (id, ip) = (&first.id, first.addr.ip());
-                let message =
-                    format!("{name} resolves to {own_ip}, from which server {id} at {ip} is unreachable");
+            resolved_lines.push(describe_resolved(spec, host));
+            if let Some(first) = config.servers.iter().find(|first| first.is_resolved())
+                && first.addr.is_ipv4() != spec.addr.is_ipv4()
+            {
+                let message = format!(
+                    "{name} resolves to {}, from which server {} at {} is unreachable",
+                    spec.addr.ip(),
+                    first.id,
+                    first.addr.ip()
+                );
                 report(message, "all servers must use the same address family, IPv4 or IPv6".to_owned());
             }
         } else if elsewhere || server != config.me {
@@ -89,6 +78,7 @@ pub(super) fn resolve_hosts(
             }
         }
     }
+
     for name in members {
         if let Some(why) = errors.get(&name) {
             let message = format!("cannot resolve {name}: {why}");
@@ -96,6 +86,43 @@ pub(super) fn resolve_hosts(
         }
     }
     Ok((resolved_lines, problems))
+}
+
+/// The results of looking up host names.
+#[derive(Default)]
+struct Lookups {
+    answers: ResolvedHosts,
+    /// The error for each name that does not resolve.
+    errors: BTreeMap<String, String>,
+}
+
+/// Looks up the names one after the other, all within [`RESOLVE_TIMEOUT`].
+fn resolve_all<'a>(names: impl Iterator<Item = &'a String>) -> std::io::Result<Lookups> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+    let mut lookups = Lookups::default();
+    runtime.block_on(async {
+        let deadline = Instant::now() + RESOLVE_TIMEOUT;
+        for name in names {
+            let result = timeout_at(deadline, resolve_host(name)).await;
+            match result.unwrap_or_else(|_| Err("the DNS lookup timed out".to_owned())) {
+                Ok(found) => {
+                    lookups.answers.set(name, found);
+                }
+                Err(why) => {
+                    lookups.errors.insert(name.clone(), why);
+                }
+            }
+        }
+    });
+    Ok(lookups)
+}
+
+/// Returns the line about a server whose host name resolves.
+fn describe_resolved(server: &Server, host: &HostName) -> String {
+    let own_ip = server.addr.ip();
+    let others: Vec<_> = host.leads_to.iter().filter(|ip| **ip != own_ip).map(ToString::to_string).collect();
+    let fallbacks = if others.is_empty() { String::new() } else { format!(", then {}", join_names(&others)) };
+    format!("{} resolves to server {} at {own_ip}{fallbacks}", host.name, server.id)
 }
 
 fn server_ip_key_path(config: &Config, server: usize) -> Vec<String> {

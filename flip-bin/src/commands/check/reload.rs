@@ -62,10 +62,11 @@ fn replace_warnings(bundle: &ConfigBundle, stored: &Catalog) -> Result<Vec<Confi
 
     let file = bundle.files.file();
     let source = bundle.files.source(&file);
-    let locate = |warning: ReplaceWarning| {
-        ConfigProblem::at(&source, Severity::Warning, &["version"], &warning.message, Some(&warning.help))
-    };
-    Ok(ReplaceWarning::all(&bundle.file, stored).into_iter().map(locate).collect())
+    let mut problems = Vec::new();
+    for ReplaceWarning { message, help, .. } in ReplaceWarning::all(&bundle.file, stored) {
+        problems.push(ConfigProblem::at(&source, Severity::Warning, &["version"], &message, Some(&help)));
+    }
+    Ok(problems)
 }
 
 fn conflict_message(bundle: &ConfigBundle, why: &str) -> String {

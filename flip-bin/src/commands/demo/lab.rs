@@ -33,6 +33,7 @@ pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
     ] {
         ensure!(held.contains(capability), "{name} is missing");
     }
+
     ensure!(available().is_ok(), "nftables is not installed");
     Cluster::prepare(ClusterSpec::new(3, 2, profile), binary).map_err(|error| {
         let causes: Vec<_> = error.chain().map(ToString::to_string).collect();
@@ -42,11 +43,15 @@ pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
 }
 
 pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
-    let (ip, profile) = (vip(0), &cluster.spec().profile);
+    let ip = vip(0);
+    let profile = &cluster.spec().profile;
     writeln!(io::stdout(), "Three servers in network namespaces, with the profile {profile}.")?;
+
     let interval = PROBE_INTERVAL.as_millis();
     print_step(&format!("The servers are starting. A client probes {ip} every {interval} ms."))?;
-    (0..cluster.lab().hosts()).try_for_each(|n| cluster.restart(n))?;
+    for host in 0..cluster.lab().hosts() {
+        cluster.restart(host)?;
+    }
     show_at_home(&cluster)?;
     let probe = Probe::start(cluster.lab(), ip, PROBE_INTERVAL)?;
     probe.wait_answered(STEP_TIMEOUT)?;
@@ -86,8 +91,8 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
         ("power back", power_back_at, sigterm_at),
         ("SIGTERM", sigterm_at, end),
     ] {
-        let (outage, served) =
-            (format_duration(report.outage(from, to)), describe_responders(&report, from, to));
+        let outage = format_duration(report.outage(from, to));
+        let served = describe_responders(&report, from, to);
         writeln!(io::stdout(), "    {what:10}  no answer for {outage:>7}  ({served})")?;
     }
     Ok(())

@@ -21,7 +21,9 @@ pub fn run(binary: &Path, profile: &str) -> anyhow::Result<()> {
     let is_gone = |status: &Status| !status.members[0].state.is_up() && is_on_b(status);
 
     print_step("The servers are starting.")?;
-    (0..3).try_for_each(|n| local.start(n))?;
+    for server in 0..3 {
+        local.start(server)?;
+    }
     let watch = local.watch(2)?;
     print_status(&watch.until(STEP_TIMEOUT, is_at_home)?)?;
 

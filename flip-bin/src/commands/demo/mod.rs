@@ -39,18 +39,24 @@ fn print_step(text: &str) -> io::Result<()> {
 
 /// Prints in one line the state of each server, and where the first item is.
 fn print_status(status: &Status) -> io::Result<()> {
-    let state = |state| match state {
+    let servers: Vec<_> = status
+        .members
+        .iter()
+        .map(|member| format!("{} {}", member.id, describe_state(member.state)))
+        .collect();
+    let item = &status.items[0];
+    let place = holder(item).map_or_else(|| "is moving".to_owned(), |server| format!("is on {server}"));
+    writeln!(io::stdout(), "    {}; {} {place}", servers.join(", "), item.item)
+}
+
+fn describe_state(state: MemberState) -> &'static str {
+    match state {
         MemberState::Unknown => "not seen yet",
         MemberState::Up => "up",
         MemberState::Suspect => "suspect",
         MemberState::Down => "down",
         MemberState::Left => "stopped",
-    };
-    let servers: Vec<_> =
-        status.members.iter().map(|member| format!("{} {}", member.id, state(member.state))).collect();
-    let item = &status.items[0];
-    let place = holder(item).map_or_else(|| "is moving".to_owned(), |server| format!("is on {server}"));
-    writeln!(io::stdout(), "    {}; {} {place}", servers.join(", "), item.item)
+    }
 }
 
 /// Returns the server on which an item is active, unless another one has it too.

@@ -15,6 +15,7 @@ pub fn render(line: &str) -> anyhow::Result<String> {
             None => "(the daemon has restarted: showing events since the restart)".to_owned(),
         });
     }
+
     let record: Record =
         serde_json::from_str(line).context("the daemon is running a different version of flip")?;
     let level = match record.level {
@@ -28,25 +29,41 @@ pub fn render(line: &str) -> anyhow::Result<String> {
 
 /// Formats a time as `2026-11-21T23:59:59.999Z`.
 pub fn format_utc(ms: u64) -> String {
-    let (days, rest) = (ms / 86_400_000, ms % 86_400_000);
-    let (mut year, mut day) = (1970, days);
-    let leap = |year: u64| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    // Skips whole cycles of the calendar first, because the clock may be at any year.
-    let cycles = day / 146_097;
-    (year, day) = (year + cycles * 400, day - cycles * 146_097);
-    while day >= 365 + u64::from(leap(year)) {
-        day -= 365 + u64::from(leap(year));
+    const MS_PER_DAY: u64 = 86_400_000;
+    let date = format_date(ms / MS_PER_DAY);
+
+    let time = ms % MS_PER_DAY;
+    let hours = time / 3_600_000;
+    let minutes = time / 60_000 % 60;
+    let seconds = time / 1000 % 60;
+    let millis = time % 1000;
+    format!("{date}T{hours:02}:{minutes:02}:{seconds:02}.{millis:03}Z")
+}
+
+/// Formats a number of days since 1970 as `2026-11-21`.
+fn format_date(days: u64) -> String {
+    const DAYS_PER_400_YEARS: u64 = 146_097;
+
+    // Skip whole cycles of the calendar first, because the clock may be at any year.
+    let mut year = 1970 + days / DAYS_PER_400_YEARS * 400;
+    let mut day = days % DAYS_PER_400_YEARS;
+    while day >= 365 + leap_days(year) {
+        day -= 365 + leap_days(year);
         year += 1;
     }
-    let lengths = [31, 28 + u64::from(leap(year)), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
+
+    let lengths = [31, 28 + leap_days(year), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
     let mut month = 0;
     while day >= lengths[month] {
         day -= lengths[month];
         month += 1;
     }
-    let (hours, minutes, seconds) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1000 % 60);
-    let millis = rest % 1000;
-    format!("{year:04}-{:02}-{:02}T{hours:02}:{minutes:02}:{seconds:02}.{millis:03}Z", month + 1, day + 1)
+    format!("{year:04}-{:02}-{:02}", month + 1, day + 1)
+}
+
+/// Returns 1 for a leap year, and 0 for any other.
+fn leap_days(year: u64) -> u64 {
+    u64::from(year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400)))
 }
 
 #[cfg(test)]

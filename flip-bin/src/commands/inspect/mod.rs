@@ -79,6 +79,7 @@ pub fn plan(args: &PlanArgs) -> Outcome {
     let request = json!({ "what_if": what_if });
     let client = ApiClient::from_args(&args.inspect.daemon)?;
     let plan: Plan = client.send(Method::POST, "/v1/plan", Some(&request), REQUEST_TIMEOUT)?;
+
     if args.inspect.json {
         print_line(&serde_json::to_string(&plan)?)?;
     } else {

@@ -1,12 +1,12 @@
 //! Formats the report of `flip outages`: how long each address was on no server, or on two.
 //!
-//! In a trial, another tool holds the addresses. The report then compares the measured outages (NOW) with
-//! those that flip would have had (FLIP).
+//! In a trial, another tool holds the addresses. The report then compares the measured outages
+//! (NOW) with those that flip would have had (FLIP).
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use flip_core::internal::outages::{EvidenceGap, FullOutageReport, Outage, OutageDurations};
+use flip_core::internal::outages::{EvidenceGap, FullOutageReport, OutageDurations};
 
 use super::events::format_utc;
 use crate::commands::status::table::{TableCell, header_row, plain_row, write_table};
@@ -15,16 +15,19 @@ use crate::commands::status::table::{TableCell, header_row, plain_row, write_tab
 pub fn render(full: &FullOutageReport, colour: bool) -> String {
     let report = &full.report;
     let mut out = String::new();
-    let format_time = |ms: u64| format_utc(ms)[..19].replace('T', " ");
+
     // Writing to a string does not fail.
-    let (from, to) = (format_time(report.from_ms), format_time(report.to_ms));
+    let from = format_time(report.from_ms);
+    let to = format_time(report.to_ms);
     let _ = writeln!(out, "{from} to {to} UTC, as recorded by {}", report.servers.join(", "));
     for missing in &report.missing {
         let _ = writeln!(out, "no record of {missing}");
     }
-    out.extend(describe_unknown_time(&full.unknown));
-    let trial = report.outages.iter().any(|outage| outage.flip.is_some());
+    if let Some(line) = describe_unknown_time(&full.unknown) {
+        out.push_str(&line);
+    }
     out.push('\n');
+
     if report.outages.is_empty() {
         out.push_str(if full.unknown.is_empty() && report.missing.is_empty() {
             "no outage: each address was on exactly one host throughout\n"
@@ -33,45 +36,75 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
         });
         return out;
     }
-    type Part = fn(OutageDurations) -> u64;
-    let sum = |times: &dyn Fn(&Outage) -> OutageDurations, part: Part| {
-        format_seconds(report.outages.iter().map(|outage| part(times(outage))).sum())
-    };
-    let had = |outage: &Outage| outage.had;
-    let flip = |outage: &Outage| outage.flip.unwrap_or_default();
-    let mut rows = vec![header_row(if trial { &["", "NOW", "EXPECTED WITH FLIP"] } else { &["", "TIME"] })];
-    let parts: [(&str, Part); 3] = [
-        ("nobody reached an address", |times| times.nobody_ms),
-        ("address on two servers", |times| times.two_ms),
-        ("partly unreachable", |times| times.partly_ms),
-    ];
-    for (name, part) in parts.into_iter().take(if trial { 3 } else { 2 }) {
-        let mut row = vec![TableCell::plain(name), TableCell::plain(sum(&had, part))];
-        if trial {
-            let unknown = name == parts[2].0;
-            row.push(TableCell::plain(if unknown { "not known".to_owned() } else { sum(&flip, part) }));
-        }
-        rows.push(row);
-    }
-    write_table(&mut out, &rows, colour);
+
+    let trial = report.outages.iter().any(|outage| outage.flip.is_some());
+    write_table(&mut out, &totals_table(full, trial), colour);
     out.push('\n');
-    let durations: &[&str] = if trial { &["NOW", "FLIP"] } else { &["OUTAGE"] };
-    let mut rows = vec![header_row(&[&["TIME", "ITEM"][..], durations, &["SEEN"]].concat())];
+    write_table(&mut out, &outages_table(full, trial), colour);
+    out
+}
+
+/// Returns the table of the total times.
+fn totals_table(full: &FullOutageReport, trial: bool) -> Vec<Vec<TableCell>> {
+    let outages = &full.report.outages;
+    let [nobody, two, partly] = format_totals(outages.iter().map(|outage| outage.had));
+    if !trial {
+        return vec![
+            header_row(&["", "TIME"]),
+            plain_row(&["nobody reached an address", &nobody]),
+            plain_row(&["address on two servers", &two]),
+        ];
+    }
+
+    let [flip_nobody, flip_two, _] = format_totals(outages.iter().filter_map(|outage| outage.flip));
+    vec![
+        header_row(&["", "NOW", "EXPECTED WITH FLIP"]),
+        plain_row(&["nobody reached an address", &nobody, &flip_nobody]),
+        plain_row(&["address on two servers", &two, &flip_two]),
+        plain_row(&["partly unreachable", &partly, "not known"]),
+    ]
+}
+
+/// Adds up the times with no holder, with two, and with a partly unreachable one.
+fn format_totals(durations: impl Iterator<Item = OutageDurations>) -> [String; 3] {
+    let mut total = OutageDurations::default();
+    for times in durations {
+        total.nobody_ms += times.nobody_ms;
+        total.two_ms += times.two_ms;
+        total.partly_ms += times.partly_ms;
+    }
+    [total.nobody_ms, total.two_ms, total.partly_ms].map(format_seconds)
+}
+
+/// Returns the table with a row for each outage.
+fn outages_table(full: &FullOutageReport, trial: bool) -> Vec<Vec<TableCell>> {
+    let report = &full.report;
+    let titles: &[&str] =
+        if trial { &["TIME", "ITEM", "NOW", "FLIP", "SEEN"] } else { &["TIME", "ITEM", "OUTAGE", "SEEN"] };
+
+    let mut rows = vec![header_row(titles)];
     for outage in &report.outages {
         let mut row = plain_row(&[&format_time(outage.from_ms), &outage.item, &describe_times(outage.had)]);
         if trial {
             row.push(TableCell::plain(outage.flip.map_or_else(|| "-".to_owned(), describe_times)));
         }
-        let observations = match (outage.saw.is_empty(), report.missing.is_empty()) {
-            (false, _) => outage.saw.join(", "),
-            (true, true) => "all servers were healthy".to_owned(),
-            (true, false) => "no cause found in the available records".to_owned(),
+
+        let observations = if !outage.saw.is_empty() {
+            outage.saw.join(", ")
+        } else if report.missing.is_empty() {
+            "all servers were healthy".to_owned()
+        } else {
+            "no cause found in the available records".to_owned()
         };
         row.push(TableCell::plain(observations));
         rows.push(row);
     }
-    write_table(&mut out, &rows, colour);
-    out
+    rows
+}
+
+/// Formats a time as `2026-11-21 23:59:59`.
+fn format_time(ms: u64) -> String {
+    format_utc(ms)[..19].replace('T', " ")
 }
 
 /// Returns a line about the periods without records, which names the most affected items.
@@ -83,6 +116,7 @@ fn describe_unknown_time(times: &[EvidenceGap]) -> Option<String> {
     }
     let mut items: Vec<_> = by_item.into_iter().collect();
     items.sort_by_key(|(_, ms)| std::cmp::Reverse(*ms));
+
     let shown = items.iter().take(MAX_NAMED_ITEMS);
     let mut named: Vec<_> = shown.map(|(item, ms)| format!("{} of {item}", format_seconds(*ms))).collect();
     if items.len() > MAX_NAMED_ITEMS {
@@ -104,7 +138,7 @@ fn describe_times(times: OutageDurations) -> String {
 
 #[cfg(test)]
 mod tests {
-    use flip_core::internal::outages::OutageReport;
+    use flip_core::internal::outages::{Outage, OutageReport};
 
     use super::*;
 

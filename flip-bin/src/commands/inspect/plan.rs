@@ -22,12 +22,14 @@ pub fn render(plan: &Plan, colour: bool) -> String {
         }
         table::write_table(&mut out, &rows, colour);
     }
+
     if !plan.unheld.is_empty() {
         let names: Vec<_> = plan.unheld.iter().map(|item| format!("{}/{}", item.system, item.item)).collect();
         let word = colourize("no server would hold", Some(RED), colour);
         let _ = writeln!(out, "\n{word}: {}", names.join(", "));
     }
     out.push('\n');
+
     let mut rows = vec![header_row(&["SERVER", "ITEMS NOW", "AFTER"])];
     for load in &plan.loads {
         let mut row = plain_row(&[&load.server, &load.before.to_string()]);
@@ -35,6 +37,7 @@ pub fn render(plan: &Plan, colour: bool) -> String {
         rows.push(row);
     }
     table::write_table(&mut out, &rows, colour);
+
     for note in &plan.notes {
         let _ = writeln!(out, "\n{} {note}", colourize("note:", Some(YELLOW), colour));
     }

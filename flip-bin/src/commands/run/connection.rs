@@ -9,6 +9,7 @@ use std::path::Path;
 
 use flip_core::config::StartStopCommands;
 use flip_core::internal::lease::{Deadline, LeaseStatus};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::shared::api::{ErrorBody, MAX_RUN_BODY_BYTES, RUN_EXITED_BODY, RunDeadline, RunQuery};
@@ -46,13 +47,20 @@ impl RunConnection {
     /// Connects to the daemon and subscribes to the lease of an item.
     pub fn open(socket: &Path, item: &str, query: &RunQuery) -> io::Result<Self> {
         let mut socket = connect(socket)?;
+
         let RunQuery { grace_ms, runs, until_ns, token, first, ready } = query;
-        let mut extra_query = until_ns.map(|until| format!("&until_ns={until}")).unwrap_or_default();
-        extra_query.extend(token.map(|token| format!("&token={token}")));
+        let mut extra_query = String::new();
+        if let Some(until) = until_ns {
+            extra_query += &format!("&until_ns={until}");
+        }
+        if let Some(token) = token {
+            extra_query += &format!("&token={token}");
+        }
         if *first {
             // Older daemons refuse these two, and a token.
             extra_query += &format!("&first=true&ready={ready}");
         }
+
         // HTTP/1.0, so that the response is not chunked.
         let request = format!(
             "POST /v1/run/{}?grace_ms={grace_ms}&runs={runs}{extra_query} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {MAX_RUN_BODY_BYTES}\r\n\r\n",
@@ -74,6 +82,7 @@ impl RunConnection {
             Err(error) if error.kind() == ErrorKind::WouldBlock => false,
             Err(error) => return Err(error),
         };
+
         if self.buffer.len() > MAX_RESPONSE_BYTES {
             return Err(io::Error::new(ErrorKind::InvalidData, "the response is too long"));
         }
@@ -82,18 +91,19 @@ impl RunConnection {
     }
 
     fn parse(&mut self, closed: bool) -> io::Result<Vec<RunEvent>> {
-        let protocol_error =
-            || io::Error::new(ErrorKind::InvalidData, "the daemon is running a different version of flip");
         if self.status.is_none() {
             let Some(head) = self.take_until(b"\r\n\r\n") else { return Ok(Vec::new()) };
             let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
             self.status = Some(status.ok_or_else(protocol_error)?);
         }
+
         let mut events = Vec::new();
         match self.status {
             Some(200) => {
                 while let Some(event) = self.take_until(b"\n\n") {
-                    events.extend(parse_event(&event).ok_or_else(protocol_error)?);
+                    if let Some(event) = parse_event(&event)? {
+                        events.push(event);
+                    }
                 }
             }
             Some(status) if closed => {
@@ -144,28 +154,38 @@ fn connect(path: &Path) -> io::Result<UnixStream> {
     Ok(socket.into())
 }
 
-/// Parses a server-sent event. Returns `None` if it is malformed, and `Some(None)` if it can be
-/// ignored, such as a keepalive.
-#[expect(clippy::option_option, reason = "the outer None is a malformed event")]
-fn parse_event(event: &str) -> Option<Option<RunEvent>> {
-    let field = |name: &str| event.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-    let lease = field("data").and_then(|data| serde_json::from_str::<RunDeadline>(data).ok());
-    let deadline = || lease.map(Deadline::from);
-    let status = match field("event") {
-        None => return Some(None),
-        Some("first") => return Some(Some(RunEvent::First(serde_json::from_str(field("data")?).ok()?))),
-        Some("unknown") => LeaseStatus::Unknown,
-        Some("away") => LeaseStatus::Away,
-        Some("here") => LeaseStatus::Here(deadline()?),
-        Some("leaving") => LeaseStatus::Leaving(deadline()?),
+fn protocol_error() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "the daemon is running a different version of flip")
+}
+
+/// Parses a server-sent event. Returns `None` if it can be ignored, such as a keepalive.
+fn parse_event(event: &str) -> io::Result<Option<RunEvent>> {
+    let Some(kind) = event_field(event, "event") else { return Ok(None) };
+    let lease = parse_data::<RunDeadline>(event).ok();
+    let deadline = || lease.map(Deadline::from).ok_or_else(protocol_error);
+
+    let status = match kind {
+        "first" => return Ok(Some(RunEvent::First(parse_data(event)?))),
+        "unknown" => LeaseStatus::Unknown,
+        "away" => LeaseStatus::Away,
+        "here" => LeaseStatus::Here(deadline()?),
+        "leaving" => LeaseStatus::Leaving(deadline()?),
         // The reason why the stream ends; the connection is opened again.
-        Some("error") => {
-            serde_json::from_str::<Value>(field("data")?).ok()?;
-            return Some(None);
+        "error" => {
+            parse_data::<Value>(event)?;
+            return Ok(None);
         }
-        Some(_) => return None,
+        _ => return Err(protocol_error()),
     };
-    Some(Some(RunEvent::LeaseStatus(status, lease.and_then(|lease| lease.token))))
+    Ok(Some(RunEvent::LeaseStatus(status, lease.and_then(|lease| lease.token))))
+}
+
+fn event_field<'a>(event: &'a str, name: &str) -> Option<&'a str> {
+    event.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+}
+
+fn parse_data<T: DeserializeOwned>(event: &str) -> io::Result<T> {
+    event_field(event, "data").and_then(|data| serde_json::from_str(data).ok()).ok_or_else(protocol_error)
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@
 //! | runs the command | the command, `leaving`, or no renewal for two thirds of the lease |
 //! | stops the command: SIGTERM, later SIGKILL | all its processes have exited |
 //!
-//! Without a command, it runs the item's `first` commands, which precede its address.
+//! Without a command, it runs the item's prerequisites (`first`), which precede its address.
 //!
 //! If this process hangs or is suspended, a [`KillTimer`] kills it together with the command.
 
 mod connection;
-mod first;
+mod prerequisites;
 mod remote_holder;
 
 use std::io::{self, Write as _};
@@ -35,7 +35,7 @@ use crate::shared::api::RunQuery;
 use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::service::ServiceNotifier;
 use connection::{RunConnection, RunEvent};
-use first::Prerequisites;
+use prerequisites::Prerequisites;
 use remote_holder::{RemoteHolderCheck, RemoteHolderStatus};
 
 /// The exit code if this server may not run the command any more.
@@ -52,7 +52,7 @@ const DAEMON_RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A command that fails within this time has failed to start.
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
-/// How long the commands of `first` wait for their address to leave, after this process was told to stop.
+/// How long the prerequisites wait for their address to leave, after this process was told to stop.
 const ADDRESS_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub fn run(args: &RunArgs) -> Outcome {
@@ -62,9 +62,13 @@ pub fn run(args: &RunArgs) -> Outcome {
 fn supervise(args: &RunArgs) -> Result<ExitCode> {
     let user = args.user.as_deref().map(privileges::find_user).transpose()?;
     let spec = CommandSpec { command: args.command.clone(), user };
-    let is_first = args.command.is_empty();
-    let containment =
-        if is_first { supervisor::detect_containment_for_first() } else { supervisor::detect_containment() };
+    let runs_prerequisites = args.command.is_empty();
+
+    let containment = if runs_prerequisites {
+        supervisor::detect_containment_for_first()
+    } else {
+        supervisor::detect_containment()
+    };
     let containment = containment.map_err(|error| {
         anyhow!(
             "cannot create a PID namespace for the command: {error}; run this as root with CAP_SYS_ADMIN, \
@@ -75,7 +79,7 @@ fn supervise(args: &RunArgs) -> Result<ExitCode> {
     let signals = SignalFd::open().context("cannot set up signal handling")?;
     let kill_timer = KillTimer::new().context("cannot create a timer")?;
 
-    let mut runner = CommandSupervisor {
+    let mut command_supervisor = CommandSupervisor {
         args,
         kill_timer,
         egress_fence: None,
@@ -86,12 +90,13 @@ fn supervise(args: &RunArgs) -> Result<ExitCode> {
         wait_logged: false,
         job: None,
         remote_holder: None,
-        first: is_first.then(Prerequisites::default),
+        prerequisites: runs_prerequisites.then(Prerequisites::default),
     };
-    let outcome = runner.run(&spec, containment, &signals);
+    let outcome = command_supervisor.run(&spec, containment, &signals);
+
     // Do not report an exit while a process may still be running.
-    if runner.job.is_none()
-        && let Some(connection) = runner.connection
+    if command_supervisor.job.is_none()
+        && let Some(connection) = command_supervisor.connection
     {
         connection.report_exit();
     }
@@ -115,7 +120,7 @@ struct RunningJob {
     away_since: Option<Time>,
 }
 
-/// What to do after a lease status from the daemon.
+/// The next step after a lease status from the daemon.
 enum RunAction {
     Continue,
     Start(Deadline),
@@ -136,8 +141,8 @@ struct CommandSupervisor<'a> {
     job: Option<RunningJob>,
     /// With `--no-wait`: checks whether another server holds the item.
     remote_holder: Option<RemoteHolderCheck>,
-    /// The item's `first` commands, which run if the command line has no command.
-    first: Option<Prerequisites>,
+    /// The item's prerequisites, which run if the command line has no command.
+    prerequisites: Option<Prerequisites>,
 }
 
 impl CommandSupervisor<'_> {
@@ -146,106 +151,149 @@ impl CommandSupervisor<'_> {
         loop {
             let now = clock::now();
             while let Some(signal) = signals.next() {
-                match (signal, &mut self.job) {
-                    (ReceivedSignal::Child, Some(job)) => {
-                        let ended = job.processes.ended();
-                        let ended = ended.context("cannot get the exit status of the command")?;
-                        let Some(exit) = ended else { continue };
-                        return Ok(self.finish_job(exit, now));
-                    }
-                    (ReceivedSignal::ForCommand(signal), Some(job)) => {
-                        let is_first_signal = job.signalled_at.is_none();
-                        job.signalled_at =
-                            job.signalled_at.or(supervisor::is_fatal_signal(signal).then_some(now));
-                        let has_address = self.first.as_ref().is_some_and(|first| first.ready);
-                        match &mut self.connection {
-                            // The daemon removes the address, and then lets the service stop.
-                            Some(connection)
-                                if has_address && is_first_signal && signal == supervisor::SIGTERM =>
-                            {
-                                connection.report("failed it was told to stop");
-                            }
-                            _ => job.processes.signal(signal),
-                        }
-                    }
-                    (ReceivedSignal::ForCommand(signal) | ReceivedSignal::ToAll(signal), None)
-                        if supervisor::is_fatal_signal(signal) =>
-                    {
-                        return Ok(signal_exit_code(signal));
-                    }
-                    _ => {}
+                if let Some(code) = self.handle_signal(signal, now)? {
+                    return Ok(code);
                 }
             }
+
             for (lease, token) in self.receive_statuses(now)? {
                 match self.handle_status(lease, token, now) {
                     RunAction::Continue => {}
                     RunAction::Exit(code) => return Ok(code),
                     RunAction::Start(deadline) => {
-                        // In a planned move, the former holder has run the command already.
-                        self.remote_holder.iter_mut().for_each(RemoteHolderCheck::expedite);
-                        if self.check_remote_holder(now) == Some(ExitCode::SUCCESS) {
+                        if self.confirm_run_elsewhere(now) {
                             return Ok(ExitCode::SUCCESS);
                         }
-                        self.egress_fence = EgressFence::new().unwrap_or_else(|error| {
-                            self.log(&format!(
-                                "cannot set up egress fencing, so buffered data may be sent \
-                                after the lease expires: {error}"
-                            ));
-                            None
-                        });
-                        // Arm the timer first: this process may be suspended at any moment.
-                        self.arm_kill_timer(deadline)?;
-                        supervisor::set_fencing_token(token);
-                        let processes = match &mut self.first {
-                            Some(first) => first.start(containment)?,
-                            None => {
-                                // Such a job often signals a service on its host, which a PID
-                                // namespace would prevent.
-                                let needs_host_pids = self.args.no_wait && deadline.until.is_none();
-                                let containment =
-                                    if needs_host_pids { Containment::Group } else { containment };
-                                ProcessTree::start(spec, containment).context("cannot start the command")?
-                            }
-                        };
-                        self.job = Some(RunningJob {
-                            processes,
-                            deadline,
-                            token,
-                            started_at: now,
-                            signalled_at: None,
-                            stopping_since: None,
-                            killed: false,
-                            away_since: None,
-                        });
+                        self.start_job(spec, containment, deadline, token, now)?;
                     }
                 }
             }
-            if let Some(code) = self.clean_up()?.or_else(|| self.check_remote_holder(now)) {
+
+            if let Some(code) = self.clean_up()? {
+                return Ok(code);
+            }
+            if let Some(code) = self.check_remote_holder(now) {
                 return Ok(code);
             }
             self.forward_progress();
+
             let due = self.handle_timeouts(now);
             let connection = self.connection.as_ref().map(std::os::fd::AsFd::as_fd);
-            let progress = self.first.as_ref().and_then(Prerequisites::progress_fd);
+            let progress = self.prerequisites.as_ref().and_then(Prerequisites::progress_fd);
             supervisor::wait_for_any(signals, [connection, progress], due.since(clock::now()))
                 .context("cannot wait for events")?;
         }
     }
 
-    /// Returns the exit code for a command that has ended, and reports one that has failed to start.
+    /// Handles a signal. Returns the exit code if this process must exit.
+    fn handle_signal(&mut self, signal: ReceivedSignal, now: Time) -> Result<Option<ExitCode>> {
+        match (signal, &mut self.job) {
+            (ReceivedSignal::Child, Some(job)) => {
+                let ended = job.processes.ended().context("cannot get the exit status of the command")?;
+                if let Some(exit) = ended {
+                    return Ok(Some(self.finish_job(exit, now)));
+                }
+            }
+            (ReceivedSignal::ForCommand(signal), Some(job)) => {
+                let is_first_signal = job.signalled_at.is_none();
+                if is_first_signal && supervisor::is_fatal_signal(signal) {
+                    job.signalled_at = Some(now);
+                }
+
+                let has_address =
+                    self.prerequisites.as_ref().is_some_and(|prerequisites| prerequisites.ready);
+                match &mut self.connection {
+                    // The daemon removes the address, and then lets the service stop.
+                    Some(connection) if has_address && is_first_signal && signal == supervisor::SIGTERM => {
+                        connection.report("failed it was told to stop");
+                    }
+                    _ => job.processes.signal(signal),
+                }
+            }
+            (ReceivedSignal::ForCommand(signal) | ReceivedSignal::ToAll(signal), None)
+                if supervisor::is_fatal_signal(signal) =>
+            {
+                return Ok(Some(signal_exit_code(signal)));
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    /// Checks at once whether the former holder has run the command, as it has in a planned move.
+    fn confirm_run_elsewhere(&mut self, now: Time) -> bool {
+        if let Some(check) = &mut self.remote_holder {
+            check.expedite();
+        }
+        self.check_remote_holder(now) == Some(ExitCode::SUCCESS)
+    }
+
+    /// Starts the command or the prerequisites, under the lease with this deadline and token.
+    fn start_job(
+        &mut self,
+        spec: &CommandSpec,
+        containment: Containment,
+        deadline: Deadline,
+        token: Option<u64>,
+        now: Time,
+    ) -> Result<()> {
+        self.egress_fence = EgressFence::new().unwrap_or_else(|error| {
+            self.log(&format!(
+                "cannot set up egress fencing, so buffered data may be sent after the lease expires: {error}"
+            ));
+            None
+        });
+        // Arm the timer first: this process may be suspended at any moment.
+        self.arm_kill_timer(deadline)?;
+        supervisor::set_fencing_token(token);
+
+        let processes = match &mut self.prerequisites {
+            Some(prerequisites) => prerequisites.start(containment)?,
+            None => {
+                // Such a job often signals a service on its host, which a PID namespace would
+                // prevent.
+                let needs_host_pids = self.args.no_wait && deadline.until.is_none();
+                let containment = if needs_host_pids { Containment::Group } else { containment };
+                ProcessTree::start(spec, containment).context("cannot start the command")?
+            }
+        };
+
+        self.job = Some(RunningJob {
+            processes,
+            deadline,
+            token,
+            started_at: now,
+            signalled_at: None,
+            stopping_since: None,
+            killed: false,
+            away_since: None,
+        });
+        Ok(())
+    }
+
+    /// Returns the exit code for a command that has ended, and reports one that has failed to
+    /// start.
     fn finish_job(&mut self, exit: CommandExit, now: Time) -> ExitCode {
         self.forward_progress();
         let Some(job) = self.job.take() else { return exit_code(exit) };
-        if job.stopping_since.is_some() && (job.signalled_at.is_none() || self.first.is_none()) {
+
+        // Prerequisites are also stopped after a signal, which is no loss of the item.
+        let was_told_to_stop = job.signalled_at.is_some() && self.prerequisites.is_some();
+        if job.stopping_since.is_some() && !was_told_to_stop {
             return ExitCode::from(EXIT_ITEM_LOST);
         }
-        if let Some(fence) = self.egress_fence.take().filter(|_| job.stopping_since.is_none()) {
+
+        if let Some(fence) = self.egress_fence.take()
+            && job.stopping_since.is_none()
+        {
             fence.end();
         }
-        let is_worker = !self.args.no_wait && self.first.is_none() && job.signalled_at.is_none();
-        if let Some(connection) =
-            self.connection.as_mut().filter(|_| is_worker && exit != CommandExit::Code(0))
+
+        let is_worker = !self.args.no_wait && self.prerequisites.is_none() && job.signalled_at.is_none();
+        if is_worker
+            && exit != CommandExit::Code(0)
             && now.since(job.started_at) < STARTUP_PERIOD
+            && let Some(connection) = &mut self.connection
         {
             connection.report(&format!("failed the command {exit} right after its start"));
         }
@@ -263,6 +311,7 @@ impl CommandSupervisor<'_> {
                 Err(error) => self.handle_no_daemon(now, error)?,
             }
         }
+
         let Some(connection) = &mut self.connection else { return Ok(Vec::new()) };
         let events = match connection.receive() {
             Ok(events) => events,
@@ -275,13 +324,14 @@ impl CommandSupervisor<'_> {
                 return Ok(Vec::new());
             }
         };
+
         let mut statuses = Vec::new();
         for event in events {
             match event {
                 RunEvent::LeaseStatus(lease, token) => statuses.push((lease, token)),
                 RunEvent::First(commands) => {
-                    if let Some(first) = &mut self.first {
-                        first.commands = commands;
+                    if let Some(prerequisites) = &mut self.prerequisites {
+                        prerequisites.commands = commands;
                     }
                 }
                 RunEvent::Refused { status, why } => {
@@ -294,6 +344,7 @@ impl CommandSupervisor<'_> {
                 }
             }
         }
+
         if statuses.is_empty()
             && self.job.is_none()
             && self.remote_holder.is_none()
@@ -311,27 +362,30 @@ impl CommandSupervisor<'_> {
             _ => self.find_socket()?,
         };
         let socket = &*self.socket.insert(socket);
+
         let deadline = self.job.as_ref().map(|job| job.deadline);
         if deadline.is_none()
-            && let Some(first) = &mut self.first
+            && let Some(prerequisites) = &mut self.prerequisites
         {
-            first.set_undo_log_path(socket, &self.args.item);
-            first.undo_leftovers(Duration::from_secs(self.args.grace.into()))?;
+            prerequisites.set_undo_log_path(socket, &self.args.item);
+            prerequisites.undo_leftovers(Duration::from_secs(self.args.grace.into()))?;
         }
+
         let query = RunQuery {
             grace_ms: u64::from(self.args.grace) * 1000,
             runs: deadline.is_some(),
             until_ns: deadline.and_then(|deadline| deadline.until).map(Time::as_nanos),
             token: self.job.as_ref().and_then(|job| job.token),
-            first: self.first.is_some(),
-            ready: self.first.as_ref().is_some_and(|first| first.ready),
+            first: self.prerequisites.is_some(),
+            ready: self.prerequisites.as_ref().is_some_and(|prerequisites| prerequisites.ready),
         };
         let open = RunConnection::open(socket, &self.args.item, &query);
         let mut connection = open.with_context(|| format!("no daemon at {}", socket.display()))?;
+
         if deadline.is_none()
-            && let Some(first) = &self.first
+            && let Some(prerequisites) = &self.prerequisites
         {
-            connection.report(&first.cleanup_report());
+            connection.report(&prerequisites.cleanup_report());
         }
         Ok(connection)
     }
@@ -339,13 +393,17 @@ impl CommandSupervisor<'_> {
     /// Undoes what an earlier `flip run` has left, as far as that is due. Returns the exit code if
     /// this process must exit.
     fn clean_up(&mut self) -> Result<Option<ExitCode>> {
-        let (Some(first), Some(connection), None) = (&mut self.first, &mut self.connection, &self.job) else {
+        if self.job.is_some() {
+            return Ok(None);
+        }
+        let (Some(prerequisites), Some(connection)) = (&mut self.prerequisites, &mut self.connection) else {
             return Ok(None);
         };
-        if first.undo_leftovers(Duration::from_secs(self.args.grace.into()))? {
-            connection.report(&first.cleanup_report());
+
+        if prerequisites.undo_leftovers(Duration::from_secs(self.args.grace.into()))? {
+            connection.report(&prerequisites.cleanup_report());
         }
-        Ok(first.got_sigterm().then(|| signal_exit_code(supervisor::SIGTERM)))
+        Ok(prerequisites.got_sigterm().then(|| signal_exit_code(supervisor::SIGTERM)))
     }
 
     /// Finds the socket of the daemon.
@@ -371,7 +429,9 @@ impl CommandSupervisor<'_> {
         if self.has_timed_out(now) {
             return Err(error);
         }
-        if !self.args.no_wait && !std::mem::replace(&mut self.wait_logged, true) {
+
+        if !self.args.no_wait && !self.wait_logged {
+            self.wait_logged = true;
             self.log(&format!("waiting for the daemon: {error:#}"));
             notify_service_manager(&format!("waiting for the daemon before running {}", self.args.item));
         }
@@ -380,29 +440,8 @@ impl CommandSupervisor<'_> {
 
     /// Decides what to do after a lease status.
     fn handle_status(&mut self, lease: LeaseStatus, token: Option<u64>, now: Time) -> RunAction {
-        let Some(job) = &mut self.job else {
-            return match lease {
-                LeaseStatus::Here(deadline) if may_start(deadline, now) => RunAction::Start(deadline),
-                // Its next renewal comes soon.
-                LeaseStatus::Here(_) => RunAction::Continue,
-                LeaseStatus::Unknown => {
-                    self.log("the item was removed from the config");
-                    RunAction::Exit(ExitCode::from(EXIT_ITEM_LOST))
-                }
-                LeaseStatus::Away | LeaseStatus::Coming(_) | LeaseStatus::Leaving(_) if self.args.no_wait => {
-                    self.remote_holder.get_or_insert(RemoteHolderCheck::new(now));
-                    RunAction::Continue
-                }
-                LeaseStatus::Away | LeaseStatus::Coming(_) | LeaseStatus::Leaving(_) => {
-                    if !std::mem::replace(&mut self.wait_logged, true) {
-                        self.log("waiting until this server holds the item");
-                        let item = &self.args.item;
-                        notify_service_manager(&format!("waiting until this server holds {item}"));
-                    }
-                    RunAction::Continue
-                }
-            };
-        };
+        let Some(job) = &mut self.job else { return self.handle_status_while_waiting(lease, now) };
+
         match lease {
             // The command must not outlive the lease that its token belongs to.
             LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline)
@@ -411,24 +450,55 @@ impl CommandSupervisor<'_> {
                 self.terminate(now, "the item has a new fencing token");
             }
             LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline) => {
-                (job.deadline, job.away_since) = (deadline, None);
+                job.deadline = deadline;
+                job.away_since = None;
                 // A failure is safe: the old timer only fires earlier.
                 let _ = self.arm_kill_timer(deadline);
             }
             // A daemon that has just started has no items yet. The lease stays valid until it
             // expires.
-            LeaseStatus::Away | LeaseStatus::Coming(_) => drop(job.away_since.get_or_insert(now)),
+            LeaseStatus::Away | LeaseStatus::Coming(_) => {
+                job.away_since.get_or_insert(now);
+            }
             LeaseStatus::Unknown => self.terminate(now, "the item was removed from the config"),
         }
+
         if let LeaseStatus::Leaving(_) = lease {
             self.terminate(now, "the item is moving to another server");
         }
         RunAction::Continue
     }
 
+    /// Decides what to do after a lease status while no command runs.
+    fn handle_status_while_waiting(&mut self, lease: LeaseStatus, now: Time) -> RunAction {
+        match lease {
+            LeaseStatus::Here(deadline) if may_start(deadline, now) => RunAction::Start(deadline),
+            // Its next renewal comes soon.
+            LeaseStatus::Here(_) => RunAction::Continue,
+            LeaseStatus::Unknown => {
+                self.log("the item was removed from the config");
+                RunAction::Exit(ExitCode::from(EXIT_ITEM_LOST))
+            }
+            LeaseStatus::Away | LeaseStatus::Coming(_) | LeaseStatus::Leaving(_) => {
+                if self.args.no_wait {
+                    self.remote_holder.get_or_insert(RemoteHolderCheck::new(now));
+                } else if !self.wait_logged {
+                    self.wait_logged = true;
+                    self.log("waiting until this server holds the item");
+                    notify_service_manager(&format!("waiting until this server holds {}", self.args.item));
+                }
+                RunAction::Continue
+            }
+        }
+    }
+
     /// Returns the exit code if no command has to run here.
     fn check_remote_holder(&mut self, now: Time) -> Option<ExitCode> {
-        let check = self.remote_holder.as_mut().filter(|_| self.job.is_none())?;
+        if self.job.is_some() {
+            return None;
+        }
+        let check = self.remote_holder.as_mut()?;
+
         let state = StateArgs { socket: self.socket.clone(), ..self.args.state.clone() };
         let client = || ApiClient::from_state_dir(&state, self.args.id.as_deref()).ok();
         match check.poll(client, &self.args.item, now) {
@@ -445,13 +515,17 @@ impl CommandSupervisor<'_> {
     fn arm_kill_timer(&self, deadline: Deadline) -> Result<()> {
         let fires_at = deadline.until.map(|until| KillSchedule::new(until, deadline.lease).burn);
         self.kill_timer.set(fires_at).context("cannot set a timer")?;
-        let fence = self.egress_fence.as_ref().map_or(Ok(()), |fence| fence.set(deadline.until));
-        fence.context("cannot set the deadline after which the command's network traffic is blocked")
+
+        let Some(fence) = &self.egress_fence else { return Ok(()) };
+        fence
+            .set(deadline.until)
+            .context("cannot set the deadline after which the command's network traffic is blocked")
     }
 
-    /// Forwards the progress of the `first` commands to the daemon.
+    /// Forwards the progress of the prerequisites to the daemon.
     fn forward_progress(&mut self) {
-        for line in self.first.as_mut().map(Prerequisites::read_progress).unwrap_or_default() {
+        let Some(prerequisites) = &mut self.prerequisites else { return };
+        for line in prerequisites.read_progress() {
             if let Some(connection) = &mut self.connection {
                 connection.report(&line);
             }
@@ -468,45 +542,64 @@ impl CommandSupervisor<'_> {
 
     /// Handles expired deadlines, and returns the next time to wake up.
     fn handle_timeouts(&mut self, now: Time) -> Time {
-        let has_leftovers = self.first.as_ref().is_some_and(Prerequisites::has_leftovers);
-        let poll_interval = match (&self.connection, &self.remote_holder) {
-            (Some(_), Some(_)) => remote_holder::POLL_INTERVAL,
-            (Some(_), None) if has_leftovers => first::STOP_RETRY_DELAY,
-            (Some(_), None) => DAEMON_RESPONSE_TIMEOUT,
-            (None, _) => RECONNECT_INTERVAL,
-        };
-        let next_poll = now + poll_interval;
+        let next_poll = now + self.poll_interval();
         let Some(job) = self.job.as_ref().filter(|job| !job.killed) else { return next_poll };
         let schedule = job.deadline.until.map(|until| KillSchedule::new(until, job.deadline.lease));
-        let terminate_at = match schedule {
+
+        let mut terminate_at = match schedule {
             Some(schedule) => Some(schedule.ask),
             None => job.away_since.map(|since| since + DAEMON_RESTART_GRACE_PERIOD),
         };
-        let told_at = job.signalled_at.filter(|_| self.first.is_some());
-        let terminate_at =
-            terminate_at.into_iter().chain(told_at.map(|at| at + ADDRESS_REMOVAL_TIMEOUT)).min();
+        if self.prerequisites.is_some() {
+            terminate_at = earlier(terminate_at, job.signalled_at.map(|at| at + ADDRESS_REMOVAL_TIMEOUT));
+        }
         if terminate_at.is_some_and(|terminate_at| terminate_at <= now) {
             self.terminate(now, "this server may no longer hold the item");
         }
-        let Some(job) = &mut self.job else { return next_poll };
+
+        let Some(job) = &self.job else { return next_poll };
         let lease_ends = schedule.map(|schedule| schedule.kill);
         let grace_ends = job.stopping_since.map(|since| since + Duration::from_secs(self.args.grace.into()));
-        let kill = lease_ends.into_iter().chain(grace_ends).min();
-        if kill.is_some_and(|kill| kill <= now) {
-            job.killed = true;
-            job.stopping_since.get_or_insert(now);
-            job.processes.kill();
-            self.forward_progress();
-            if let (Some(first), Some(connection)) = (&self.first, &mut self.connection)
-                && !first.is_stuck
-            {
-                connection.report("stuck the `stop` commands did not finish in time; increase the timeout with `flip run --grace SECONDS`");
-            }
-            self.log("the command did not exit in time: killing it");
+        let kill_at = earlier(lease_ends, grace_ends);
+        if kill_at.is_some_and(|kill_at| kill_at <= now) {
+            self.kill(now);
             return next_poll;
         }
-        let terminate_at = terminate_at.filter(|_| job.stopping_since.is_none());
-        [terminate_at, kill, Some(next_poll)].into_iter().flatten().min().unwrap_or(next_poll)
+
+        let due = if job.stopping_since.is_some() { kill_at } else { earlier(terminate_at, kill_at) };
+        due.map_or(next_poll, |due| due.min(next_poll))
+    }
+
+    /// Returns how long to wait for an event if no deadline comes first.
+    fn poll_interval(&self) -> Duration {
+        if self.connection.is_none() {
+            RECONNECT_INTERVAL
+        } else if self.remote_holder.is_some() {
+            remote_holder::POLL_INTERVAL
+        } else if self.prerequisites.as_ref().is_some_and(Prerequisites::has_leftovers) {
+            prerequisites::STOP_RETRY_DELAY
+        } else {
+            DAEMON_RESPONSE_TIMEOUT
+        }
+    }
+
+    /// Kills the command, and tells the daemon if that interrupts the prerequisites' `stop`.
+    fn kill(&mut self, now: Time) {
+        let Some(job) = &mut self.job else { return };
+        job.killed = true;
+        job.stopping_since.get_or_insert(now);
+        job.processes.kill();
+
+        self.forward_progress();
+        if let (Some(prerequisites), Some(connection)) = (&self.prerequisites, &mut self.connection)
+            && !prerequisites.is_stuck
+        {
+            connection.report(
+                "stuck the `stop` commands did not finish in time; increase the timeout with `flip run \
+                 --grace SECONDS`",
+            );
+        }
+        self.log("the command did not exit in time: killing it");
     }
 
     fn log(&self, what: &str) {
@@ -514,6 +607,11 @@ impl CommandSupervisor<'_> {
         // reason to fail.
         let _ = io::stderr().write_all(format!("flip run: {}: {what}\n", self.args.item).as_bytes());
     }
+}
+
+/// Returns the earlier of two deadlines, either of which may be missing.
+fn earlier(one: Option<Time>, other: Option<Time>) -> Option<Time> {
+    one.into_iter().chain(other).min()
 }
 
 /// Returns whether enough of a lease is left to begin.

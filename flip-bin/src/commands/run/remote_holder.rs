@@ -1,8 +1,9 @@
-//! `flip run --no-wait`: decides whether another server runs the command, so that this one may exit.
+//! `flip run --no-wait`: decides whether another server runs the command, so that this one may
+//! exit.
 //!
-//! A server that has just died still appears as the holder, and then the item has no holder until the lease
-//! expires. If `flip run` exited on all other servers in these seconds, the job would run nowhere. So a
-//! remote holder counts only after it has stayed up with the item for a while.
+//! A server that has just died still appears as the holder, and then the item has no holder until
+//! the lease expires. If `flip run` exited on all other servers in these seconds, the job would run
+//! nowhere. So a remote holder counts only after it has stayed up with the item for a while.
 
 use std::time::Duration;
 
@@ -71,21 +72,26 @@ impl RemoteHolderCheck {
             return RemoteHolderStatus::Undecided;
         }
         self.last_poll = Some(now);
-        self.client = self.client.take().or_else(client);
-        let why = self.client.as_ref().and_then(|client| explain_item(client, item).ok());
-        if why.as_ref().is_some_and(|why| why.trial) {
+
+        if self.client.is_none() {
+            self.client = client();
+        }
+        let Some(client) = &self.client else { return RemoteHolderStatus::Undecided };
+        let Ok(why) = explain_item(client, item) else { return RemoteHolderStatus::Undecided };
+        if why.trial {
             return RemoteHolderStatus::Unheld("another tool has the item during a trial");
         }
-        self.evaluate(
-            self.client.as_ref().zip(why).and_then(|(client, why)| fetch_snapshot(client, why)),
-            now,
-        )
+
+        let snapshot = fetch_snapshot(client, why);
+        self.evaluate(snapshot, now)
     }
 
     fn evaluate(&mut self, snapshot: Option<HolderSnapshot>, now: Time) -> RemoteHolderStatus {
         let Some(HolderSnapshot { holder, members }) = snapshot else { return RemoteHolderStatus::Undecided };
+
         if let Some((known, since)) = &mut self.holder {
-            // If the item has left a live server, the move was planned and the command has run there.
+            // If the item has left a live server, the move was planned and the command has run
+            // there.
             let has_moved = holder.as_ref() != Some(known);
             let is_confirmed = has_moved || now.since(*since) >= HOLDER_CONFIRMATION_PERIOD;
             match members.iter().find(|(id, _)| id == known).map(|(_, state)| *state) {
@@ -97,6 +103,7 @@ impl RemoteHolderCheck {
                 _ => self.holder = None,
             }
         }
+
         if self.holder.is_none() {
             self.holder = holder.map(|holder| (holder, now));
         }

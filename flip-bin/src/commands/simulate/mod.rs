@@ -29,9 +29,11 @@ pub fn run(args: &SimulateArgs) -> Outcome {
         },
         Err(ConfigLoadError(text)) => return exit_with(2, &text),
     };
+
     let config = &file.config;
     if config.servers.len() > sim::MAX_LINK_FAULT_SERVERS {
-        let (servers, max) = (config.servers.len(), sim::MAX_LINK_FAULT_SERVERS);
+        let servers = config.servers.len();
+        let max = sim::MAX_LINK_FAULT_SERVERS;
         let error = anyhow::anyhow!("the config has {servers} servers; up to {max} can be simulated");
         return Err(Failure { code: 2, error });
     }
@@ -39,8 +41,10 @@ pub fn run(args: &SimulateArgs) -> Outcome {
         let error = anyhow::anyhow!("the config has no items to simulate; add `data` to a system");
         return Err(Failure { code: 2, error });
     }
+
     let mut results = SimulationResults::new(config);
-    let (mut done, total) = (0, args.faults.len() as u64 * args.seeds);
+    let total = args.faults.len() as u64 * args.seeds;
+    let mut done = 0;
     for kind in &args.faults {
         for seed in 1..=args.seeds {
             if let Some(outcome) = sim::simulate_file(&file, kind, seed) {
@@ -51,6 +55,7 @@ pub fn run(args: &SimulateArgs) -> Outcome {
             show_progress(&format!("[{bar:width$}] {done}/{total} {kind}", width = BAR_WIDTH as usize));
         }
     }
+
     show_progress("");
     let text = if args.json { results.json()? } else { results.table(args.seeds) };
     print_line(&text)?;

@@ -1,7 +1,7 @@
 //! Collects the results of `flip simulate`, and formats them as a table or as JSON.
 //!
-//! Each run (one kind of fault, one seed) gives one sample for each item. A row of the report has the worst
-//! and the median of the samples of one item and one kind of fault.
+//! Each run (one kind of fault, one seed) gives one sample for each item. A row of the report has
+//! the worst and the median of the samples of one item and one kind of fault.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -62,8 +62,8 @@ impl<'a> SimulationResults<'a> {
             self.samples_by_fault.push((kind.to_owned(), vec![Vec::new(); self.config.item_count()]));
         }
         if let Some((_, samples)) = self.samples_by_fault.last_mut() {
-            for (samples, tally) in samples.iter_mut().zip(&outcome.tallies) {
-                samples.push(tally.clone());
+            for (of_item, tally) in samples.iter_mut().zip(&outcome.tallies) {
+                of_item.push(tally.clone());
             }
         }
         if let Some(first) = outcome.violations.first() {
@@ -82,22 +82,21 @@ impl<'a> SimulationResults<'a> {
         for (kind, samples) in &self.samples_by_fault {
             let items = self.config.systems.iter().flat_map(|system| repeat(system).zip(&system.items));
             for ((system, item), samples) in items.zip(samples) {
-                let policy = IsolationPolicy::NAMES.iter().find(|(_, it)| *it == item.policy.isolated);
+                let policy =
+                    IsolationPolicy::NAMES.iter().find(|(_, policy)| *policy == item.policy.isolated);
                 let has_one_holder = system.kind != SystemKind::Replicate;
-                let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
                 let touched: Vec<_> = samples.iter().filter(|sample| is_affected(sample)).collect();
-                let stats = |figure: &dyn Fn(&ItemTally) -> u64| {
-                    worst_and_median(touched.iter().copied().map(figure))
-                };
+
                 rows.push(SimulationRow {
                     fault: kind,
                     system: &system.name,
                     item: &item.name,
                     isolated: policy.map_or("keep", |(name, _)| *name),
                     touched: touched.len(),
-                    without_holder_ms: stats(&|sample| ms(sample.longest_none)),
-                    two_holders_ms: has_one_holder.then(|| stats(&|sample| ms(sample.longest_two))),
-                    moves: stats(&|sample| sample.arrivals),
+                    without_holder_ms: worst_and_median(&touched, |sample| millis(sample.longest_none)),
+                    two_holders_ms: has_one_holder
+                        .then(|| worst_and_median(&touched, |sample| millis(sample.longest_two))),
+                    moves: worst_and_median(&touched, |sample| sample.arrivals),
                 });
             }
         }
@@ -111,12 +110,14 @@ impl<'a> SimulationResults<'a> {
     pub fn table(&self, seeds: u64) -> String {
         let rows = self.rows();
         let item_width = rows.iter().map(|row| row.system.len() + 1 + row.item.len()).fold(4, usize::max);
+
         let mut text = format!(
             "fault       {:<item_width$}  isolated  touched           no holder, s         two holders, s          moves\n",
             "item"
         );
         text += &" ".repeat(item_width + 37);
         text += "worst      median      worst      median   worst median\n";
+
         let seconds = |ms: u64| format!("{:.3}", ms as f64 / 1000.0);
         for row in &rows {
             let name = format!("{}/{}", row.system, row.item);
@@ -137,6 +138,7 @@ impl<'a> SimulationResults<'a> {
                 row.moves.median,
             );
         }
+
         let _ = write!(
             text,
             "{seeds} simulated runs per kind of fault; each row counts only the runs that affected its item"
@@ -148,8 +150,12 @@ impl<'a> SimulationResults<'a> {
     }
 }
 
-fn worst_and_median(values: impl Iterator<Item = u64>) -> WorstAndMedian {
-    let mut sorted: Vec<_> = values.collect();
+fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn worst_and_median(samples: &[&ItemTally], figure: fn(&ItemTally) -> u64) -> WorstAndMedian {
+    let mut sorted: Vec<_> = samples.iter().copied().map(figure).collect();
     sorted.sort_unstable();
     WorstAndMedian {
         worst: sorted.last().copied().unwrap_or(0),

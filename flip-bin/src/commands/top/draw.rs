@@ -1,7 +1,7 @@
 //! Draws `flip top`, for a terminal of 80 columns and 24 lines or more.
 
 use flip_core::event::ItemState;
-use flip_core::status::{HealthLevel, ItemStatus, MemberStatus, SiteStatus, Status};
+use flip_core::status::{FederationStatus, HealthLevel, ItemStatus, MemberStatus, SiteStatus, Status};
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length, Min};
 use ratatui::layout::{Layout, Rect};
@@ -29,27 +29,42 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
         frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: false }), frame.area());
         return;
     };
-    let members = clamp_lines(status.members.len() + 1, MAX_MEMBER_LINES);
-    let suspects = status.members.iter().filter(|m| m.case.is_some()).count();
-    let cases = clamp_lines(suspects, 3);
-    let events = if frame.area().height > 40 { frame.area().height / 4 } else { MIN_EVENT_LINES };
+
+    let member_lines = clamp_lines(status.members.len() + 1, MAX_MEMBER_LINES);
+    let suspects = status.members.iter().filter(|member| member.case.is_some()).count();
+    let case_lines = clamp_lines(suspects, 3);
+    let event_lines = if frame.area().height > 40 { frame.area().height / 4 } else { MIN_EVENT_LINES };
     let site_count = status.federation.iter().flat_map(|federation| &federation.sites).count();
-    let sites = if site_count > 1 { clamp_lines(site_count + 1, MAX_SITE_LINES) } else { 0 };
-    let hints = u16::from(!status.hints.is_empty());
-    let above_items = [1, 1, hints, members, sites, cases].map(Length);
-    let rows = above_items.into_iter().chain([Min(3), Length(events), Length(1)]);
-    let [head, problem_area, hint, members_area, sites_area, cases_area, items, events_area, footer_area] =
-        Layout::vertical(rows).areas(frame.area());
-    frame.render_widget(title_line(status, model), head);
+    let site_lines = if site_count > 1 { clamp_lines(site_count + 1, MAX_SITE_LINES) } else { 0 };
+    let hint_lines = u16::from(!status.hints.is_empty());
+
+    let above_items = [1, 1, hint_lines, member_lines, site_lines, case_lines].map(Length);
+    let rows = above_items.into_iter().chain([Min(3), Length(event_lines), Length(1)]);
+    let [
+        title_area,
+        problem_area,
+        hint_area,
+        members_area,
+        sites_area,
+        cases_area,
+        items_area,
+        events_area,
+        footer_area,
+    ] = Layout::vertical(rows).areas(frame.area());
+
+    frame.render_widget(title_line(status, model), title_area);
     frame.render_widget(problem_line(status), problem_area);
-    frame.render_widget(status.hints.first().map(|hint| Line::from(format!(" hint: {hint}")).yellow()), hint);
+    if let Some(hint) = status.hints.first() {
+        frame.render_widget(Line::from(format!(" hint: {hint}")).yellow(), hint_area);
+    }
     draw_members(frame, model, members_area);
-    draw_sites(frame, status, sites_area);
+    draw_sites(frame, status.federation.as_ref(), sites_area);
     let cases: Vec<_> = status.members.iter().filter_map(case_line).collect();
     frame.render_widget(Paragraph::new(cases), cases_area);
-    draw_items(frame, model, items);
+    draw_items(frame, model, items_area);
     draw_events(frame, model, events_area);
     frame.render_widget(footer_line(model), footer_area);
+
     if let Some(popup) = &model.popup {
         draw_popup(frame, popup, model);
     }
@@ -76,9 +91,11 @@ fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
     } else {
         ("degraded".to_owned(), Color::Yellow)
     };
+
     let view: String = status.view.chars().take(8).collect();
     let Status { node, live, quorum, .. } = status;
-    let (members, items) = (status.members.len(), status.items.len());
+    let members = status.members.len();
+    let items = status.items.len();
     Line::from(vec![
         Span::styled(format!(" {word} "), Style::new().fg(Color::Black).bg(colour)),
         format!(" {node} sees {live} of {members} up, quorum {quorum}, {items} items, view {view}").into(),
@@ -112,7 +129,7 @@ fn draw_pane(frame: &mut Frame, model: &TopModel, pane: TopPane, table: Table, a
     let highlight =
         if model.focus == pane { Style::new().add_modifier(Modifier::REVERSED) } else { Style::new() };
     let table = table.row_highlight_style(highlight);
-    let selected = model.cursors[pane as usize];
+    let selected = model.cursor(pane);
     frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(selected));
 }
 
@@ -126,16 +143,17 @@ fn colour_of(style: &str) -> Color {
     }
 }
 
-fn draw_sites(frame: &mut Frame, status: &Status, area: Rect) {
-    let row = |site: &SiteStatus| {
-        Row::new([
-            Cell::from(site.name.clone()),
-            Cell::from(site.state.clone()).fg(colour_of(table::site_style(site))),
-            Cell::from(format_millis(site.since_ms)),
-            Cell::from(site.items.join(", ")),
-        ])
-    };
-    let rows = status.federation.iter().flat_map(|federation| &federation.sites).map(row);
+fn site_row(site: &SiteStatus) -> Row<'static> {
+    Row::new([
+        Cell::from(site.name.clone()),
+        Cell::from(site.state.clone()).fg(colour_of(table::site_style(site))),
+        Cell::from(format_millis(site.since_ms)),
+        Cell::from(site.items.join(", ")),
+    ])
+}
+
+fn draw_sites(frame: &mut Frame, federation: Option<&FederationStatus>, area: Rect) {
+    let rows = federation.iter().flat_map(|federation| &federation.sites).map(site_row);
     let widths = [Min(8), Length(8), Length(11), Fill(2)];
     let names = Row::new(["SITE", "STATE", "SINCE", "GLOBAL ITEMS"]).add_modifier(Modifier::BOLD);
     frame.render_widget(Table::new(rows, widths).header(names), area);
@@ -162,6 +180,7 @@ fn member_row(member: &MemberStatus) -> Row<'static> {
     if member.config_differs {
         notes.push("CONFIG MISMATCH".to_owned());
     }
+
     let rtt = member.rtt_us.map_or_else(|| "-".to_owned(), |us| format!("{:.2} ms", f64::from(us) / 1000.0));
     Row::new([
         Cell::from(member.id.clone()),
@@ -177,9 +196,12 @@ fn case_line(member: &MemberStatus) -> Option<Line<'static>> {
     let case = member.case.as_ref()?;
     let voters =
         if case.down_ballots.is_empty() { "none yet".to_owned() } else { case.down_ballots.join(", ") };
-    let (since, votes) = (format_millis(case.since_ms), case.down_ballots.len());
-    let (id, quorum) = (&member.id, case.quorum);
-    let text = format!(" {id} has not responded for {since}: {votes} of {quorum} down votes ({voters})");
+    let since = format_millis(case.since_ms);
+    let votes = case.down_ballots.len();
+    let text = format!(
+        " {} has not responded for {since}: {votes} of {} down votes ({voters})",
+        member.id, case.quorum
+    );
     Some(Line::from(text).yellow())
 }
 
@@ -191,34 +213,41 @@ fn draw_items(frame: &mut Frame, model: &TopModel, area: Rect) {
     draw_pane(frame, model, TopPane::Items, Table::new(rows, widths).header(header), area);
 }
 
-/// Returns the row of an item, with its holder or the server that is closest to holding it.
-fn item_row(item: &ItemStatus) -> Row<'static> {
-    let rank = |state| match state {
+/// Orders the states of an item by how close they are to holding it.
+const fn state_rank(state: ItemState) -> u8 {
+    match state {
         ItemState::Active => 0,
         ItemState::Acquiring => 1,
         ItemState::Releasing => 2,
         ItemState::Unclean => 3,
         ItemState::Failing => 4,
         ItemState::Standby => 5,
-    };
+    }
+}
+
+/// Returns the row of an item, with its holder or the server that is closest to holding it.
+fn item_row(item: &ItemStatus) -> Row<'static> {
     if item.trial {
-        let (holder, notes) = (item.outside.as_deref().unwrap_or("-"), describe_trial(item));
-        let texts: [&str; 6] = [&item.system, &item.item, holder, "trial", "-", &notes];
+        let holder = item.outside.as_deref().unwrap_or("-");
+        let texts: [&str; 6] = [&item.system, &item.item, holder, "trial", "-", &describe_trial(item)];
         return Row::new(texts.map(str::to_owned));
     }
-    let first =
-        item.holders.iter().min_by_key(|holder| rank(holder.state)).filter(|h| h.state != ItemState::Standby);
+
+    let closest = item.holders.iter().min_by_key(|holder| state_rank(holder.state));
+    let first = closest.filter(|holder| holder.state != ItemState::Standby);
     let (state, colour) = match first {
         Some(holder) => (holder.state.name(), colour_of(table::item_style(holder.state))),
         None if item.outside.is_some() => ("outside", Color::Green),
         None => ("nowhere", Color::Red),
     };
+
     let active = active_servers(&item.holders);
     let holder = match first {
         _ if !active.is_empty() => active.join(", "),
         Some(holder) => holder.server.clone(),
         None => item.outside.clone().unwrap_or_else(|| "-".to_owned()),
     };
+
     let mut notes = Vec::new();
     if item.outside.is_some() {
         notes.push("set up outside of flip".to_owned());
@@ -231,6 +260,7 @@ fn item_row(item: &ItemStatus) -> Row<'static> {
     if !item.unhealthy_on.is_empty() {
         notes.push(format!("unhealthy on {}", item.unhealthy_on.join(", ")));
     }
+
     Row::new([
         Cell::from(item.system.clone()),
         Cell::from(item.item.clone()),
@@ -244,7 +274,8 @@ fn item_row(item: &ItemStatus) -> Row<'static> {
 fn draw_events(frame: &mut Frame, model: &TopModel, area: Rect) {
     let [head, rest] = Layout::vertical([Length(1), Min(0)]).areas(area);
     frame.render_widget(Line::styled("EVENTS", header_style(TopPane::Events, model)), head);
-    let back = model.cursors[2];
+
+    let back = model.cursor(TopPane::Events);
     let mut lines = Vec::new();
     for (when, what, more) in group_similar_events(model.events.iter().rev().skip(back), rest.height.into()) {
         let more = if more == 0 { String::new() } else { format!(" (and {more} like this)") };
@@ -260,20 +291,24 @@ fn group_similar_events<'e>(
     events: impl Iterator<Item = &'e (String, String)>,
     max_groups: usize,
 ) -> Vec<(&'e str, &'e str, usize)> {
-    // The fields begin at the first word with an equals sign.
-    let text =
-        |what: &'e str| what.split('=').next().and_then(|text| text.rsplit_once(' ')).map(|(text, _)| text);
     let mut groups: Vec<(&str, &str, usize)> = Vec::new();
     for (when, what) in events {
         let is_full = groups.len() == max_groups;
-        let near = groups.iter_mut().rev().take(MAX_GROUPING_DISTANCE);
-        match near.into_iter().find(|(_, other, _)| what.contains('=') && text(other) == text(what)) {
+        let mut near = groups.iter_mut().rev().take(MAX_GROUPING_DISTANCE);
+        match near.find(|(_, other, _)| what.contains('=') && without_fields(other) == without_fields(what)) {
             Some((.., more)) => *more += 1,
             None if is_full => break,
             None => groups.push((when, what, 0)),
         }
     }
     groups
+}
+
+/// Returns the text of an event before its fields, which begin at the first word with an equals
+/// sign.
+fn without_fields(event: &str) -> Option<&str> {
+    let (text, _) = event.split('=').next()?.rsplit_once(' ')?;
+    Some(text)
 }
 
 fn footer_line(model: &TopModel) -> Line<'static> {
@@ -294,39 +329,44 @@ fn footer_line(model: &TopModel) -> Line<'static> {
 }
 
 fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
-    let area = frame.area();
-    // Clears a centred area for this many lines and a border, and returns it.
-    let mut inner = |height: u16| {
-        let height = height.saturating_add(2).min(area.height.saturating_sub(2));
-        let width = area.width.saturating_sub(8).min(100);
-        let at = Rect::new((area.width - width) / 2, (area.height - height) / 2, width, height);
-        frame.render_widget(Clear, at);
-        at
-    };
-    let framed = |title: &str| Block::bordered().title(format!(" {title} ")).border_style(Color::Cyan);
     match popup {
         TopPopup::Text { title, text, scroll } => {
-            let at = inner(u16::try_from(text.lines().count()).unwrap_or(u16::MAX).max(8));
+            let at = clear_popup_area(frame, clamp_lines(text.lines().count(), u16::MAX).max(8));
             let text = Paragraph::new(text.as_str()).wrap(Wrap { trim: false }).scroll((*scroll, 0));
             frame.render_widget(text.block(framed(title)), at);
         }
         TopPopup::Confirm { question, .. } => {
-            let at = inner(2);
+            let at = clear_popup_area(frame, 2);
             let keys = Line::from("y or enter: yes   any other key: no").dark_gray();
             let lines = vec![Line::from(question.as_str()), keys];
             frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(framed("drain")), at);
         }
         TopPopup::Choose { item, servers, at: chosen } => {
-            let at = inner(u16::try_from(servers.len()).unwrap_or(u16::MAX).max(1));
+            let at = clear_popup_area(frame, clamp_lines(servers.len(), u16::MAX).max(1));
             let list = List::new(servers.iter().map(String::as_str))
                 .highlight_style(Style::new().add_modifier(Modifier::REVERSED))
                 .block(framed(&format!("move {item} to")));
             frame.render_stateful_widget(list, at, &mut ListState::default().with_selected(Some(*chosen)));
         }
         TopPopup::Filter => {
-            let at = inner(1);
+            let at = clear_popup_area(frame, 1);
             let input = Paragraph::new(format!("{}_", model.filter));
             frame.render_widget(input.block(framed("filter items")), at);
         }
     }
+}
+
+/// Clears a centred area for this many lines and a border, and returns it.
+fn clear_popup_area(frame: &mut Frame, lines: u16) -> Rect {
+    let screen = frame.area();
+    let height = lines.saturating_add(2).min(screen.height.saturating_sub(2));
+    let width = screen.width.saturating_sub(8).min(100);
+    let area = Rect::new((screen.width - width) / 2, (screen.height - height) / 2, width, height);
+
+    frame.render_widget(Clear, area);
+    area
+}
+
+fn framed(title: &str) -> Block<'static> {
+    Block::bordered().title(format!(" {title} ")).border_style(Color::Cyan)
 }

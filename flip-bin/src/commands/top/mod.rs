@@ -56,24 +56,19 @@ pub fn run(args: ClientArgs) -> Outcome {
         let error = anyhow!("flip top requires a terminal; in scripts, use flip status --watch --json");
         return Err(error.into());
     }
+
     // This comes before any change of the terminal, so that an error appears on the ordinary
     // screen.
     let client = ApiClient::from_args(&args)?;
     client.get_text("/v1/status")?;
+
     let args = Arc::new(args);
     let (messages, inbox) = channel();
     spawn_stream_reader(&args, &messages, "/v1/status/watch", TopMessage::Status);
     spawn_stream_reader(&args, &messages, "/v1/events?from=1", TopMessage::Event);
-    let keys = messages.clone();
-    std::thread::spawn(move || {
-        while let Ok(event) = event::read() {
-            if keys.send(TopMessage::Terminal(event)).is_err() {
-                return;
-            }
-        }
-        // The program may be exiting by now.
-        let _ = keys.send(TopMessage::TerminalClosed);
-    });
+
+    spawn_terminal_reader(messages.clone());
+
     let mut terminal = ratatui::try_init()?;
     let result = run_event_loop(&mut terminal, &args, &messages, &inbox);
     ratatui::restore();
@@ -90,6 +85,7 @@ fn run_event_loop(
     let mut response_at = None;
     loop {
         terminal.draw(|frame| draw::draw(frame, &model))?;
+
         // The screen is drawn at least once a second, because ages grow and answers expire.
         let first = inbox.recv_timeout(Duration::from_secs(1)).ok();
         // All waiting messages are drawn together.
@@ -120,10 +116,24 @@ fn run_event_loop(
                 TopMessage::Terminal(_) => {}
             }
         }
+
         if response_at.is_some_and(|at| at.elapsed() > RESPONSE_DISPLAY_PERIOD) {
             model.last_response = None;
         }
     }
+}
+
+/// Reads keys and size changes in a thread of its own.
+fn spawn_terminal_reader(to: Sender<TopMessage>) {
+    std::thread::spawn(move || {
+        while let Ok(event) = event::read() {
+            if to.send(TopMessage::Terminal(event)).is_err() {
+                return;
+            }
+        }
+        // The program may be exiting by now.
+        let _ = to.send(TopMessage::TerminalClosed);
+    });
 }
 
 /// Reads a stream in a thread of its own, and reopens it when it ends.
@@ -133,7 +143,8 @@ fn spawn_stream_reader<T: DeserializeOwned + 'static>(
     path: &'static str,
     to_message: fn(T) -> TopMessage,
 ) {
-    let (args, to) = (Arc::clone(args), to.clone());
+    let args = Arc::clone(args);
+    let to = to.clone();
     std::thread::spawn(move || {
         loop {
             let stream = ApiClient::from_args(&args).and_then(|client| client.stream(path));
@@ -160,7 +171,8 @@ fn spawn_stream_reader<T: DeserializeOwned + 'static>(
 
 /// Sends a command to the daemon in a thread of its own, so that the screen keeps updating.
 fn spawn_request(args: &Arc<ClientArgs>, request: TopRequest, to: &Sender<TopMessage>) {
-    let (args, to) = (Arc::clone(args), to.clone());
+    let args = Arc::clone(args);
+    let to = to.clone();
     std::thread::spawn(move || {
         let result = ApiClient::from_args(&args).and_then(|client| send_request(&client, &request));
         // The program may be exiting by now.
@@ -189,6 +201,7 @@ fn send_request(client: &ApiClient, request: &TopRequest) -> Result<TopMessage, 
             "/v1/edit".to_owned()
         }
     };
+
     // An edit has to wait for the disks of other servers.
     let timeout = if body.is_some() { REQUEST_TIMEOUT * 2 } else { REQUEST_TIMEOUT };
     let answer: Value = client.send(Method::POST, &path, body.as_ref(), timeout)?;

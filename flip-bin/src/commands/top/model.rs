@@ -61,8 +61,8 @@ pub struct TopModel {
     /// The reason why the status is out of date; none while the daemon answers.
     pub connection_error: Option<String>,
     pub focus: TopPane,
-    /// One cursor for each pane: 0 the selected member, 1 the selected item, 2 how far the events are
-    /// scrolled back.
+    /// One cursor for each [`TopPane`]: the selected member, the selected item, and how far the
+    /// events are scrolled back.
     pub cursors: [usize; 3],
     pub filter: String,
     pub popup: Option<TopPopup>,
@@ -82,10 +82,16 @@ impl TopModel {
             self.events.pop_front();
         }
         self.events.push_back((when, what));
-        if self.cursors[2] > 0 {
+
+        let scrolled_back = &mut self.cursors[TopPane::Events as usize];
+        if *scrolled_back > 0 {
             // Someone who reads older events keeps seeing the same ones.
-            self.cursors[2] = (self.cursors[2] + 1).min(self.events.len());
+            *scrolled_back = (*scrolled_back + 1).min(self.events.len());
         }
+    }
+
+    pub const fn cursor(&self, pane: TopPane) -> usize {
+        self.cursors[pane as usize]
     }
 
     pub fn members(&self) -> &[MemberStatus] {
@@ -108,9 +114,11 @@ impl TopModel {
             // A key without a meaning does not even close a window.
             return KeyEffect::Nothing;
         }
+
         if let Some(popup) = self.popup.take() {
             return self.handle_popup_key(popup, key);
         }
+
         match key {
             KeyCode::Tab => {
                 self.focus = match self.focus {
@@ -132,6 +140,7 @@ impl TopModel {
             KeyCode::Char('r') => return self.request_for_selected_item(TopRequest::Retry),
             _ => self.move_cursor(lines_moved(key).into()),
         }
+
         self.clamp_cursors();
         KeyEffect::Nothing
     }
@@ -149,7 +158,7 @@ impl TopModel {
             }
             (TopPopup::Text { .. }, _) => {}
             (TopPopup::Choose { item, servers, at }, KeyCode::Enter) => {
-                let system = self.items().find(|i| i.item == item).map(|i| i.system.clone());
+                let system = self.items().find(|known| known.item == item).map(|known| known.system.clone());
                 if let (Some(to), Some(system)) = (servers.get(at).cloned(), system) {
                     return KeyEffect::Send(TopRequest::Move { system, item, to });
                 }
@@ -166,12 +175,15 @@ impl TopModel {
             (TopPopup::Filter, key) => {
                 match key {
                     KeyCode::Char(letter) => self.filter.push(letter),
-                    KeyCode::Backspace => drop(self.filter.pop()),
+                    KeyCode::Backspace => {
+                        self.filter.pop();
+                    }
                     _ => {}
                 }
                 self.popup = Some(TopPopup::Filter);
             }
         }
+
         self.clamp_cursors();
         KeyEffect::Nothing
     }
@@ -180,11 +192,14 @@ impl TopModel {
         if self.focus != TopPane::Members {
             return KeyEffect::Nothing;
         }
-        let Some(member) = self.members().get(self.cursors[0]) else { return KeyEffect::Nothing };
+        let Some(member) = self.members().get(self.cursor(TopPane::Members)) else {
+            return KeyEffect::Nothing;
+        };
         let id = member.id.clone();
         if member.drained {
             return KeyEffect::Send(TopRequest::Undrain(id));
         }
+
         let items = self.status.iter().flat_map(|status| &status.items);
         let held = items.filter(|item| active_servers(&item.holders).contains(&id.as_str())).count();
         let question = format!("Move the {held} items of {id} to other servers until {id} is undrained?");
@@ -195,8 +210,13 @@ impl TopModel {
     fn open_move_popup(&mut self) {
         let Some(item) = self.selected_item() else { return };
         let active = active_servers(&item.holders);
-        let servers = self.members().iter().filter(|m| !m.arbiter).map(|m| m.id.clone());
-        let servers = servers.filter(|id| !active.contains(&id.as_str())).collect();
+        let servers = self
+            .members()
+            .iter()
+            .filter(|member| !member.arbiter && !active.contains(&member.id.as_str()))
+            .map(|member| member.id.clone())
+            .collect();
+
         let item = item.item.clone();
         self.popup = Some(TopPopup::Choose { item, servers, at: 0 });
     }
@@ -206,7 +226,7 @@ impl TopModel {
     }
 
     fn selected_item(&self) -> Option<&ItemStatus> {
-        if self.focus == TopPane::Items { self.items().nth(self.cursors[1]) } else { None }
+        if self.focus == TopPane::Items { self.items().nth(self.cursor(TopPane::Items)) } else { None }
     }
 
     fn move_cursor(&mut self, by: isize) {
@@ -217,9 +237,9 @@ impl TopModel {
     }
 
     fn clamp_cursors(&mut self) {
-        let most = [self.members().len(), self.items().count(), self.events.len()];
-        for (at, most) in self.cursors.iter_mut().zip(most) {
-            *at = (*at).min(most.saturating_sub(1));
+        let lengths = [self.members().len(), self.items().count(), self.events.len()];
+        for (at, length) in self.cursors.iter_mut().zip(lengths) {
+            *at = (*at).min(length.saturating_sub(1));
         }
     }
 }

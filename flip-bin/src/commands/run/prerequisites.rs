@@ -1,9 +1,9 @@
-//! Runs the `first` commands of an item for `flip run ITEM`: start/stop pairs that must succeed before the
-//! item's address is added.
+//! Runs the prerequisites of an item for `flip run ITEM`: the start/stop pairs under its key
+//! `first`, which must succeed before the item's address is added.
 //!
-//! The commands report progress as lines on a pipe (`ready`, `stuck REASON`), which are forwarded to the
-//! daemon. An undo log on disk records what was started, so that the next `flip run` can stop the leftovers
-//! of one that was killed.
+//! The commands report progress as lines on a pipe (`ready`, `stuck REASON`), which are forwarded
+//! to the daemon. An undo log on disk records what was started, so that the next `flip run` can
+//! stop the leftovers of one that was killed.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -52,6 +52,7 @@ impl Prerequisites {
         if self.undo_outcome == Some(UndoOutcome::All) || !is_due {
             return Ok(false);
         }
+
         let mut undo_log = UndoLog::read(&self.undo_log)
             .with_context(|| format!("cannot read {}", self.undo_log.display()))?;
         self.undo_outcome =
@@ -80,11 +81,14 @@ impl Prerequisites {
 
     /// Starts the commands.
     pub fn start(&mut self, containment: Containment) -> anyhow::Result<ProcessTree> {
-        (self.undo_outcome, self.is_stuck) = (Some(UndoOutcome::All), false);
+        self.undo_outcome = Some(UndoOutcome::All);
+        self.is_stuck = false;
+
         let (reader, writer) = io::pipe().context("cannot create a pipe")?;
         rustix::fs::fcntl_setfl(&reader, rustix::fs::OFlags::NONBLOCK).context("cannot set up a pipe")?;
         self.progress_pipe = Some(File::from(std::os::fd::OwnedFd::from(reader)));
         let writer = File::from(std::os::fd::OwnedFd::from(writer));
+
         let running = ProcessTree::start_first(&self.commands, &writer, &self.undo_log, containment);
         running.context("cannot start the commands")
     }
@@ -92,10 +96,12 @@ impl Prerequisites {
     /// Returns the complete lines that the commands have reported since the last call.
     pub fn read_progress(&mut self) -> Vec<String> {
         let Some(reader) = &mut self.progress_pipe else { return Vec::new() };
-        // The pipe does not block: while it is open, this keeps what it has read and returns an error.
+        // The pipe does not block: while it is open, this keeps what it has read and returns an
+        // error.
         if reader.read_to_end(&mut self.buffer).is_ok() {
             self.progress_pipe = None;
         }
+
         let end = self.buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         let complete: Vec<u8> = self.buffer.drain(..end).collect();
         let lines: Vec<_> = String::from_utf8_lossy(&complete).lines().map(str::to_owned).collect();

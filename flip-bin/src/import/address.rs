@@ -11,6 +11,7 @@ pub fn parse(word: &str) -> Option<(IpAddr, Option<u8>)> {
     if ip.is_unspecified() || ip.is_multicast() {
         return None;
     }
+
     let Some(mask) = mask else { return Some((ip, None)) };
     let prefix = match mask.parse::<IpAddr>() {
         Ok(mask) => ipnet::ip_mask_to_prefix(mask).ok()?,
@@ -36,19 +37,20 @@ pub fn duration_to_millis(text: &str, min: u64, max: u64) -> Option<u64> {
     let mut rest = text.trim();
     let mut sum = 0.0;
     while !rest.is_empty() {
-        let end = rest.find(|c: char| c.is_ascii_alphabetic())?;
-        let number: f64 = rest[..end].parse().ok()?;
-        let unit =
-            rest[end..].find(|c: char| !c.is_ascii_alphabetic()).map_or(rest.len(), |length| end + length);
-        sum += number
-            * match rest[end..unit].to_ascii_lowercase().as_str() {
-                "ms" => 1.0,
-                "s" => 1000.0,
-                "m" => 60_000.0,
-                "h" => 3_600_000.0,
-                _ => return None,
-            };
-        rest = &rest[unit..];
+        let unit_start = rest.find(|c: char| c.is_ascii_alphabetic())?;
+        let (number, after) = rest.split_at(unit_start);
+        let unit_end = after.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after.len());
+        let (unit, after) = after.split_at(unit_end);
+
+        let unit_ms = match unit.to_ascii_lowercase().as_str() {
+            "ms" => 1.0,
+            "s" => 1000.0,
+            "m" => 60_000.0,
+            "h" => 3_600_000.0,
+            _ => return None,
+        };
+        sum += number.parse::<f64>().ok()? * unit_ms;
+        rest = after;
     }
     (sum.is_finite() && !text.trim().is_empty()).then(|| (sum.round() as u64).clamp(min, max))
 }
@@ -57,8 +59,12 @@ pub fn duration_to_millis(text: &str, min: u64, max: u64) -> Option<u64> {
 pub fn parse_notify_target(word: &str) -> Option<String> {
     let (ip, prefix) = parse(word)?;
     let net = IpNet::new(ip, prefix.unwrap_or(if ip.is_ipv4() { 32 } else { 128 })).ok()?;
-    let hosts = net.max_prefix_len() - net.prefix_len();
-    (hosts <= 12).then(|| if hosts == 0 { ip.to_string() } else { net.trunc().to_string() })
+    let host_bits = net.max_prefix_len() - net.prefix_len();
+    match host_bits {
+        0 => Some(ip.to_string()),
+        1..=12 => Some(net.trunc().to_string()),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -18,14 +18,17 @@ pub fn run(args: &ImportArgs) -> Outcome {
     let imported = files.and_then(|files| convert(&files, args.from, args.trial));
     let ImportedConfig { text, lost, mut notes, programs } =
         imported.map_err(|error| Failure { code: 2, error })?;
+
     match &args.out {
         None => io::stdout().write_all(text.as_bytes())?,
         Some(path) => write(path, &text).map_err(|error| Failure { code: 2, error })?,
     }
+
     let warnings = programs.iter().flat_map(|(run, is_check)| lint::replaced_tool_warnings(run, *is_check));
     for warning in warnings {
         notes.push_unique(format!("{}; {}", warning.message, warning.help));
     }
+
     let mut errors = io::stderr().lock();
     for line in &lost {
         writeln!(errors, "error: {line}")?;

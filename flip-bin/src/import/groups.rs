@@ -1,5 +1,5 @@
-//! Builds items for vippy and wackamole. Both list groups of addresses that move together; each group
-//! becomes one item of the system `ip`.
+//! Builds items for vippy and wackamole. Both list groups of addresses that move together; each
+//! group becomes one item of the system `ip`.
 
 use std::cmp::Reverse;
 
@@ -48,45 +48,58 @@ pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> I
     let default_interface = most_frequent(addresses.filter_map(|address| address.interface.as_deref()));
     let default_interface = default_interface.unwrap_or("auto").to_owned();
     system.config.push(ConfigSetting::new("interface", default_interface.clone()));
+
     let mut seen: Vec<(String, Option<String>)> = Vec::new();
     for AddressGroup { mut comments, prefer, addresses } in groups {
         let mut values = Vec::new();
         for GroupAddress { ip, interface, location } in addresses {
             let interface = interface.filter(|interface| *interface != default_interface);
             let bare = ip.split('/').next().unwrap_or_default().to_owned();
+
             if seen.contains(&(bare.clone(), interface.clone())) {
                 report.note(format!("{location}: {ip} is listed twice; ignoring the duplicate"));
                 comments.push_unique(format!("{ip} is omitted: it already belongs to an item above."));
                 continue;
             }
+
             seen.push((bare, interface.clone()));
             let mut keys = Map::from_iter([("ip".to_owned(), json!(ip))]);
-            keys.extend(interface.map(|interface| ("interface".to_owned(), json!(interface))));
+            if let Some(interface) = interface {
+                keys.insert("interface".to_owned(), json!(interface));
+            }
             values.push(keys);
         }
+
         report_split("a group", values.len(), &mut comments, report);
         if values.is_empty() && !comments.is_empty() {
             system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value: Value::Null });
         }
-        for part in values.chunks(MAX_GROUP_ADDRESSES) {
-            // An address without other keys is written as a plain string.
-            let short =
-                |keys: &Map<String, Value>| if keys.len() == 1 { keys["ip"].clone() } else { json!(keys) };
 
-            let mut keys = match part {
-                [only] => only.clone(),
-                several => Map::from_iter([("ip".to_owned(), several.iter().map(short).collect())]),
-            };
-            match &prefer[..] {
-                [] => {}
-                [one] => drop(keys.insert("prefer".into(), json!(one))),
-                several => drop(keys.insert("prefer".into(), json!(several))),
-            }
-            let value = if part.len() == 1 { short(&keys) } else { keys.into() };
+        for part in values.chunks(MAX_GROUP_ADDRESSES) {
+            let value = item_value(part, &prefer);
             system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value });
         }
     }
     system
+}
+
+/// Returns the config of an item with these addresses and preferred servers.
+fn item_value(addresses: &[Map<String, Value>], prefer: &[String]) -> Value {
+    let mut keys = match addresses {
+        [only] => only.clone(),
+        several => Map::from_iter([("ip".to_owned(), several.iter().map(shortest_form).collect())]),
+    };
+    if !prefer.is_empty() {
+        let prefer = if let [one] = prefer { json!(one) } else { json!(prefer) };
+        keys.insert("prefer".into(), prefer);
+    }
+
+    if addresses.len() == 1 { shortest_form(&keys) } else { keys.into() }
+}
+
+/// Writes an address without other keys as a plain string.
+fn shortest_form(keys: &Map<String, Value>) -> Value {
+    if keys.len() == 1 { keys["ip"].clone() } else { json!(keys) }
 }
 
 /// Reports that `name` is split into several items, if it has too many addresses for one.

@@ -51,10 +51,12 @@ impl JsNode {
 
 /// Reads a file with one value in it.
 pub fn parse(source: &SourceFile) -> anyhow::Result<JsNode> {
-    let (path, json) = (source.path.display(), to_json(&source.text));
+    let path = source.path.display();
+    let json = to_json(&source.text);
     let options = ParseOptions { allow_missing_commas: false, ..ParseOptions::default() };
     let parsed = parse_to_ast(&json, &CollectOptions::default(), &options)
         .map_err(|error| anyhow!("{path}:{}: {}", error.line_display(), error.kind()))?;
+
     let line_ends: Vec<_> = json.match_indices('\n').map(|(at, _)| at).collect();
     Ok(to_node(&parsed.value.with_context(|| format!("{path}: expected a value"))?, &line_ends))
 }
@@ -62,14 +64,18 @@ pub fn parse(source: &SourceFile) -> anyhow::Result<JsNode> {
 fn to_node(value: &Value, line_ends: &[usize]) -> JsNode {
     let line = 1 + line_ends.partition_point(|end| *end < value.start());
     let value = match value {
-        Value::Array(list) => JsValue::List(list.elements.iter().map(|it| to_node(it, line_ends)).collect()),
-        Value::Object(object) => {
-            let parts = object.properties.iter();
-            JsValue::Object(
-                parts.map(|it| (it.name.as_str().into(), to_node(&it.value, line_ends))).collect(),
-            )
+        Value::Array(list) => {
+            JsValue::List(list.elements.iter().map(|element| to_node(element, line_ends)).collect())
         }
-        text => JsValue::Text(text.as_string_lit().map(|it| it.value.to_string()).unwrap_or_default()),
+        Value::Object(object) => {
+            let mut parts = Vec::new();
+            for property in &object.properties {
+                parts.push((property.name.as_str().into(), to_node(&property.value, line_ends)));
+            }
+            JsValue::Object(parts)
+        }
+        // `to_json` has turned every other value into a string.
+        other => JsValue::Text(other.as_string_lit().map(|text| text.value.to_string()).unwrap_or_default()),
     };
     JsNode { line, value }
 }
@@ -93,7 +99,9 @@ fn to_json(mut rest: &str) -> String {
         } else {
             (if first.is_whitespace() { ' ' } else { first }.to_string(), first.len_utf8())
         };
+
         json += &replacement;
+        // Keep the line feeds, so that line numbers stay right.
         json.extend(rest[..length].matches('\n'));
         rest = &rest[length..];
     }
@@ -107,22 +115,28 @@ fn unquote(quoted: &str) -> Option<(String, usize)> {
     let mut characters = quoted.char_indices();
     let (_, quote) = characters.next()?;
     loop {
-        text.push(match characters.next()? {
+        match characters.next()? {
             (at, c) if c == quote => return Some((text, at + 1)),
             (_, '\n') => return None,
-            (_, '\\') => match characters.next()?.1 {
-                'n' => '\n',
-                't' => '\t',
-                'u' => {
-                    let digits: String = characters.by_ref().take(4).map(|(_, c)| c).collect();
-                    let code = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
-                    code.unwrap_or(char::REPLACEMENT_CHARACTER)
-                }
-                other => other,
-            },
-            (_, c) => c,
-        });
+            (_, '\\') => text.push(unescape(&mut characters)?),
+            (_, c) => text.push(c),
+        }
     }
+}
+
+/// Reads an escape sequence after its backslash; `None` at the end of the text.
+fn unescape(characters: &mut std::str::CharIndices) -> Option<char> {
+    let (_, letter) = characters.next()?;
+    Some(match letter {
+        'n' => '\n',
+        't' => '\t',
+        'u' => {
+            let digits: String = characters.take(4).map(|(_, c)| c).collect();
+            let code = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
+            code.unwrap_or(char::REPLACEMENT_CHARACTER)
+        }
+        other => other,
+    })
 }
 
 fn is_word_char(c: char) -> bool {

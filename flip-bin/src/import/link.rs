@@ -17,12 +17,17 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
     for file in files {
         let settings = parse(&file.text);
         let get = |key: &str| settings.iter().rev().find(|(name, _)| *name == key).map(|(_, value)| *value);
+
         let server = sanitize_id(get("HOSTNAME").unwrap_or(&file.guess_server_id()));
         let port = get("PORT").unwrap_or("1313");
         let list = format!("link-client --host {server}:{port} list");
-        report.note(format!("the addresses of {server} are in etcd, not in the file. List them with `{list}` and add them to `data`"));
+        report.note(format!(
+            "the addresses of {server} are in etcd, not in the file. List them with `{list}` and add them to \
+             `data`"
+        ));
         system.comments.push(format!("LINK keeps the addresses of {server} in etcd. To list them:"));
         system.comments.push(format!("\t{list}"));
+
         interfaces.push(get("INTERFACE").unwrap_or("auto"));
         if cluster.servers.is_empty() {
             convert_settings(&settings, &mut cluster, &mut system);
@@ -31,6 +36,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         let interface = own.map(|&interface| interface.to_owned());
         cluster.servers.push(ImportedServer { id: server, interface, ..ImportedServer::default() });
     }
+
     let advice = "List each address in `data` (without duplicates), or add it at run time:";
     system.comments.extend([advice.to_owned(), "\tflip item add ip 10.0.0.9/32".to_owned()]);
     system.settings.push(failback_never(ImportSource::Link));
@@ -57,13 +63,15 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
         let reason = match *key {
             "HOSTNAME" | "INTERFACE" => continue,
             "ARP_GRATUITOUS_INTERVAL" | "PLUGIN_ENSURE_INTERVAL" => {
-                let refresh = duration_to_millis(value, 1000, 86_400_000);
-                announce.extend(refresh.map(|refresh| ("refresh".to_owned(), json!(refresh))));
+                if let Some(refresh) = duration_to_millis(value, 1000, 86_400_000) {
+                    announce.insert("refresh".to_owned(), json!(refresh));
+                }
                 continue;
             }
             "ARP_GRATUITOUS_COUNT" => {
-                let count = value.parse::<u64>().ok().map(|count| count.clamp(1, 50));
-                announce.extend(count.map(|count| ("count".to_owned(), json!(count))));
+                if let Ok(count) = value.parse::<u64>() {
+                    announce.insert("count".to_owned(), json!(count.clamp(1, 50)));
+                }
                 continue;
             }
             "HEALTH_CHECK_INTERVAL" | "HEALTH_CHECK_TIMEOUT" | "FAIL_COUNT_BEFORE_FAILOVER" => {
@@ -85,6 +93,7 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
         };
         ignored.push(((*key).to_owned(), reason));
     }
+
     if !announce.is_empty() {
         system.config.push(ConfigSetting::new("announce", announce));
     }

@@ -23,9 +23,9 @@ mod yaim;
 
 use std::collections::HashSet;
 
+use anyhow::Result;
 use flip_core::config::Executable;
 
-use anyhow::Result;
 pub use command::run;
 pub use direct::{YaimServer, read_config_text, sole_local_address, source_address};
 use model::ConfigSetting;
@@ -108,7 +108,11 @@ pub fn convert(files: &[SourceFile], tool: Option<ImportSource>, trial: bool) ->
     if let Some(empty) = files.iter().find(|file| file.text.trim().is_empty()) {
         anyhow::bail!("{} is empty", empty.path.display());
     }
-    let tool = tool.map_or_else(|| source::detect_common_tool(files), Ok)?;
+
+    let tool = match tool {
+        Some(tool) => tool,
+        None => source::detect_common_tool(files)?,
+    };
     let mut report = ImportMessages::default();
     let mut cluster = match tool {
         ImportSource::Keepalived => keepalived::read(files, &mut report)?,
@@ -117,6 +121,7 @@ pub fn convert(files: &[SourceFile], tool: Option<ImportSource>, trial: bool) ->
         ImportSource::Wackamole => wackamole::read(files, &mut report)?,
         ImportSource::Link => link::read(files, &mut report)?,
     };
+
     if trial {
         let comment = format!("{tool} continues to manage the addresses until you run `flip trial end`.");
         let setting = ConfigSetting::new("trial", true).with_comment(comment);
@@ -124,6 +129,7 @@ pub fn convert(files: &[SourceFile], tool: Option<ImportSource>, trial: bool) ->
             system.settings.push(setting.clone());
         }
     }
+
     let programs = cluster.programs();
     let text = write::render_config(cluster, tool, files, &mut report);
     Ok(ImportedConfig { text, lost: report.lost, notes: report.notes, programs })

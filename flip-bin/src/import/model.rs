@@ -35,27 +35,35 @@ impl ImportedCluster {
 
 /// Adds the programs in the value of a key.
 fn collect_programs(key: &str, value: &Value, found: &mut Vec<(Executable, bool)>) {
-    let words = |value: &Value| -> Vec<String> {
-        value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
-    };
     match value {
         Value::Object(check) if check.contains_key("command") => {
             let path = check["command"].as_str().unwrap_or_default().to_owned();
-            let args = check.get("args").map(words).unwrap_or_default();
+            let args = check.get("args").map(strings_of).unwrap_or_default();
             found.push((Executable { path, args }, true));
         }
-        Value::Object(keys) => keys.iter().for_each(|(key, value)| collect_programs(key, value, found)),
-        Value::Array(list) if key == "checks" => {
-            list.iter().for_each(|check| collect_programs("", check, found))
+        Value::Object(keys) => {
+            for (key, value) in keys {
+                collect_programs(key, value, found);
+            }
+        }
+        Value::Array(checks) if key == "checks" => {
+            for check in checks {
+                collect_programs("", check, found);
+            }
         }
         Value::Array(_) if ["alive", "down", "notify"].contains(&key) => {
-            let mut words = words(value);
+            let mut words = strings_of(value);
             if !words.is_empty() {
                 found.push((Executable { path: words.remove(0), args: words }, false));
             }
         }
         _ => {}
     }
+}
+
+/// Returns the strings in an array.
+fn strings_of(value: &Value) -> Vec<String> {
+    value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 /// The key that all servers share.
@@ -77,13 +85,14 @@ pub struct ConfigSetting {
 }
 
 impl ConfigSetting {
+    pub fn new(key: &'static str, value: impl Into<Value>) -> Self {
+        Self { comments: Vec::new(), key, value: value.into() }
+    }
+
     /// Puts a comment above the setting.
     pub fn with_comment(mut self, comment: impl Into<String>) -> Self {
         self.comments.push(comment.into());
         self
-    }
-    pub fn new(key: &'static str, value: impl Into<Value>) -> Self {
-        Self { comments: Vec::new(), key, value: value.into() }
     }
 }
 
@@ -127,10 +136,13 @@ pub fn hoist_common_settings(system: &mut ImportedSystem) {
     if items.len() < 2 {
         return;
     }
+
     for key in ["failback", "checks", "when_all_fail", "notify"] {
         let Some(value) = items[0].get(key).cloned() else { continue };
         if items.iter().all(|item| item.get(key) == Some(&value)) {
-            items.iter_mut().for_each(|item| drop(item.shift_remove(key)));
+            for item in &mut items {
+                item.shift_remove(key);
+            }
             system.settings.push(ConfigSetting::new(key, value));
         }
     }

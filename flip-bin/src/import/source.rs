@@ -3,8 +3,9 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use crate::cli::ImportSource;
 use anyhow::{Context, bail};
+
+use crate::cli::ImportSource;
 
 /// A larger file is no configuration.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -28,9 +29,11 @@ impl SourceFile {
         let cannot_read = || format!("cannot read {name}");
         let file = std::fs::File::open(path).with_context(cannot_read)?;
         file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).with_context(cannot_read)?;
+
         if bytes.len() as u64 > MAX_FILE_BYTES {
             bail!("{name} is larger than {} MiB: expected a configuration file", MAX_FILE_BYTES >> 20);
         }
+
         let text = decode(&bytes).with_context(cannot_read)?;
         Ok(Self { path: path.to_owned(), text })
     }
@@ -38,15 +41,21 @@ impl SourceFile {
     /// Returns the name of its server, as far as the path tells: that of the file, or of the first
     /// folder above it that is not named after the tool.
     pub fn guess_server_id(&self) -> String {
-        let common = |part: &str| GENERIC_PATH_PARTS.iter().any(|word| part.eq_ignore_ascii_case(word));
         let parts = self.path.ancestors().take(4).filter_map(|part| part.file_name()?.to_str());
-        let mut named = parts.map(|name| {
-            let name = name.split('.').filter(|part| !common(part)).collect::<Vec<_>>().join(".");
-            let name = name.trim_start_matches("keepalived").trim_end_matches("keepalived");
-            name.trim_matches(['-', '_']).to_owned()
-        });
-        sanitize_id(&named.find(|name| !name.is_empty()).unwrap_or_default())
+        let name = parts.map(without_generic_parts).find(|name| !name.is_empty());
+        sanitize_id(&name.unwrap_or_default())
     }
+}
+
+/// Returns what is particular to one server in the name of a file or folder.
+fn without_generic_parts(name: &str) -> String {
+    let parts: Vec<_> = name
+        .split('.')
+        .filter(|part| !GENERIC_PATH_PARTS.iter().any(|word| part.eq_ignore_ascii_case(word)))
+        .collect();
+    let name = parts.join(".");
+    let name = name.trim_start_matches("keepalived").trim_end_matches("keepalived");
+    name.trim_matches(['-', '_']).to_owned()
 }
 
 /// Names that files and folders have on every server.
@@ -67,8 +76,11 @@ const GENERIC_PATH_PARTS: [&str; 12] = [
 
 /// Returns a text as the id of a server: other characters than those of an id become `-`.
 pub fn sanitize_id(text: &str) -> String {
-    let fits = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
-    let id: String = text.chars().map(|c| if fits(c) { c } else { '-' }).take(64).collect();
+    let id: String = text
+        .chars()
+        .map(|c| if c.is_ascii_alphanumeric() || ".-_".contains(c) { c } else { '-' })
+        .take(64)
+        .collect();
     let id = id.trim_matches(['-', '.']).to_owned();
     if id.is_empty() { "server1".to_owned() } else { id }
 }
@@ -81,6 +93,7 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
     if bytes.contains(&0) {
         bail!("not a text file");
     }
+
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
     let text = match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
@@ -100,6 +113,7 @@ pub fn detect_common_tool(files: &[SourceFile]) -> anyhow::Result<ImportSource> 
                  the tool with --from"
             );
         };
+
         let (first, other) = *found.get_or_insert((tool, file));
         if first != tool {
             let other = other.path.display();
@@ -111,48 +125,57 @@ pub fn detect_common_tool(files: &[SourceFile]) -> anyhow::Result<ImportSource> 
 
 /// Returns the tool whose keywords start the lines of a file.
 pub fn detect_tool(file: &SourceFile) -> Option<ImportSource> {
-    let comments = |c: char| c == '#' || c == '!';
-    let lines =
-        || file.text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(comments));
-    let begins = |words: &[&str]| {
-        lines().any(|line| {
-            let word = line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '-').next();
-            word.is_some_and(|word| words.iter().any(|known| word.eq_ignore_ascii_case(known)))
-        })
-    };
-    let of_keepalived = |line: &str| {
-        let words = ["vrrp_", "virtual_server", "global_defs", "static_", "include", "garp_group", "@", "$"];
-        words.iter().any(|word| line.starts_with(word))
-    };
-    // Keys of an object, which may stand in one line.
-    let padding = [' ', '\'', '"'];
-    let has_key = |words: &[&str]| {
-        let keys = lines().flat_map(|line| line.split([',', '{', '(']));
-        let keys = keys.map(|key| key.trim_start_matches(padding));
-        let mut rests = keys.flat_map(|key| words.iter().filter_map(move |word| key.strip_prefix(word)));
-        rests.any(|rest| rest.trim_start_matches(padding).starts_with(':'))
-    };
-    let yaim_keys =
+    const KEEPALIVED_PREFIXES: [&str; 8] =
+        ["vrrp_", "virtual_server", "global_defs", "static_", "include", "garp_group", "@", "$"];
+    const WACKAMOLE_WORDS: [&str; 5] = ["VirtualInterfaces", "VifS", "Vips", "Spread", "SpreadRetryInterval"];
+    const YAIM_WORDS: [&str; 6] =
         ["dcs-endpoints", "dcs-type", "checker-type", "endpoints", "pgbouncer_address", "dcs-namespace"];
-    // Other formats have these words too, so they count only as keys at the top level of YAML.
-    let has_older_yaim_key = file.text.lines().filter_map(|line| line.split_once(':')).any(|(key, _)| {
-        ["service", "etcd_endpoints", "etcd_user", "pgbouncer_port"].contains(&key.trim_end())
-    });
-    if lines().any(of_keepalived) {
+    const LINK_WORDS: [&str; 4] = ["INTERFACE", "ETCD_HOSTS", "KEEPALIVE_INTERVAL", "export"];
+
+    let text = &file.text;
+    if content_lines(text).any(|line| KEEPALIVED_PREFIXES.iter().any(|prefix| line.starts_with(prefix))) {
         Some(ImportSource::Keepalived)
-    } else if begins(&["VirtualInterfaces", "VifS", "Vips", "Spread", "SpreadRetryInterval"])
-        && !has_key(&["vips"])
-    {
+    } else if has_first_word(text, &WACKAMOLE_WORDS) && !has_object_key(text, &["vips"]) {
         Some(ImportSource::Wackamole)
-    } else if has_key(&["vips", "chat", "nodes"]) {
+    } else if has_object_key(text, &["vips", "chat", "nodes"]) {
         Some(ImportSource::Vippy)
-    } else if begins(&yaim_keys) || has_older_yaim_key {
+    } else if has_first_word(text, &YAIM_WORDS) || has_older_yaim_key(text) {
         Some(ImportSource::Yaim)
-    } else if begins(&["INTERFACE", "ETCD_HOSTS", "KEEPALIVE_INTERVAL", "export"]) {
+    } else if has_first_word(text, &LINK_WORDS) {
         Some(ImportSource::Link)
     } else {
         None
     }
+}
+
+/// Returns the trimmed lines that are neither empty nor comments.
+fn content_lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', '!']))
+}
+
+/// Returns whether a line begins with one of these words, in any case.
+fn has_first_word(text: &str, words: &[&str]) -> bool {
+    content_lines(text).any(|line| {
+        let word = line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '-').next();
+        word.is_some_and(|word| words.iter().any(|known| word.eq_ignore_ascii_case(known)))
+    })
+}
+
+/// Returns whether an object has one of these keys. Several keys may stand in one line.
+fn has_object_key(text: &str, keys: &[&str]) -> bool {
+    const PADDING: [char; 3] = [' ', '\'', '"'];
+    content_lines(text).flat_map(|line| line.split([',', '{', '('])).any(|entry| {
+        let entry = entry.trim_start_matches(PADDING);
+        let mut rests = keys.iter().filter_map(|key| entry.strip_prefix(key));
+        rests.any(|rest| rest.trim_start_matches(PADDING).starts_with(':'))
+    })
+}
+
+/// Returns whether a text has a key of an older yaim. Other formats have these words too, so they
+/// count only as keys at the top level of YAML.
+fn has_older_yaim_key(text: &str) -> bool {
+    const KEYS: [&str; 4] = ["service", "etcd_endpoints", "etcd_user", "pgbouncer_port"];
+    text.lines().filter_map(|line| line.split_once(':')).any(|(key, _)| KEYS.contains(&key.trim_end()))
 }
 
 #[cfg(test)]

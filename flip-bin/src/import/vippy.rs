@@ -21,13 +21,14 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         }
         read.push((file, node));
     }
-    let version =
-        |node: &JsNode| node.get("version").and_then(|node| node.text()?.parse::<u64>().ok()).unwrap_or(0);
+
     let newest = read.iter().min_by_key(|(_, node)| std::cmp::Reverse(version(node)));
     let Some((main, node)) = newest else { bail!("expected a file") };
     let highest = version(node);
+
     for (other, theirs) in &read {
-        let (one, two) = (main.path.display(), other.path.display());
+        let one = main.path.display();
+        let two = other.path.display();
         for key in ["vips", "nodes"] {
             if theirs.get(key) != node.get(key) {
                 report.note(format!(
@@ -36,12 +37,17 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
             }
         }
     }
+
     let mut cluster = read_cluster(main, node, report);
     set_server_ips(&read, &mut cluster);
     if highest > 0 {
         cluster.settings.insert(0, ConfigSetting::new("version", highest));
     }
     Ok(cluster)
+}
+
+fn version(node: &JsNode) -> u64 {
+    node.get("version").and_then(|version| version.text()?.parse().ok()).unwrap_or(0)
 }
 
 /// Finds the address of each host that its own file names, if the file is named after the host.
@@ -58,8 +64,8 @@ fn set_server_ips(read: &[(&SourceFile, JsNode)], cluster: &mut ImportedCluster)
 fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -> ImportedCluster {
     let name = file.path.display();
     let mut cluster = ImportedCluster::default();
+
     let nodes: &[JsNode] = node.get("nodes").map_or(&[], JsNode::list);
-    let mut ignored = Vec::new();
     for node in nodes {
         match node.text() {
             Some(text) => {
@@ -71,22 +77,27 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
     if nodes.is_empty() {
         report.note(format!("{name} has no `nodes`: add the servers"));
     }
+
     let vips: &[JsNode] = node.get("vips").map_or(&[], JsNode::list);
     let groups = vips.iter().map(|vip| read_group(vip, file, &cluster.servers, report)).collect();
     let mut system = groups::build_system(groups, report);
+
     let JsValue::Object(parts) = &node.value else { return cluster };
+    let mut ignored = Vec::new();
     for (key, node) in parts {
         let text = node.text().unwrap_or_default();
         let reason = match key.as_str() {
             "vips" | "nodes" | "version" => continue,
             "mature" => {
-                let delay = seconds_to_millis(text, 0, 600_000);
-                cluster.settings.extend(delay.map(|delay| ConfigSetting::new("start_delay", delay)));
+                if let Some(delay) = seconds_to_millis(text, 0, 600_000) {
+                    cluster.settings.push(ConfigSetting::new("start_delay", delay));
+                }
                 continue;
             }
             "arp-cache" => {
-                let seconds = seconds_to_millis(text, 0, 86_400_000).map(|time| time / 1000);
-                system.config.extend(seconds.map(|seconds| ConfigSetting::new("arp_cache", seconds)));
+                if let Some(millis) = seconds_to_millis(text, 0, 86_400_000) {
+                    system.config.push(ConfigSetting::new("arp_cache", millis / 1000));
+                }
                 continue;
             }
             "notify" => {
@@ -106,6 +117,7 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
             if matches!(key.as_str(), "interval" | "stale") { format!("{key} {text}") } else { key.clone() };
         ignored.push((setting, reason));
     }
+
     comment_ignored_settings(&mut cluster.server_comments, &ignored);
     cluster.systems.push(system);
     cluster
@@ -119,10 +131,13 @@ fn read_group(
     report: &mut ImportMessages,
 ) -> AddressGroup {
     let mut group = AddressGroup::default();
-    let one = std::slice::from_ref(node);
-    for part in if let JsValue::List(list) = &node.value { list } else { one } {
+    let parts = match &node.value {
+        JsValue::List(list) => list,
+        _ => std::slice::from_ref(node),
+    };
+    for part in parts {
         let location = format!("{}:{}", file.path.display(), part.line);
-        let written_as = part.get("ip").or(Some(part)).and_then(JsNode::text);
+        let written_as = part.get("ip").unwrap_or(part).text();
         let known = written_as.and_then(parse);
         match (written_as, known) {
             (Some(_), Some(ip)) => {
@@ -144,6 +159,7 @@ fn read_group(
                 group.addresses.push(GroupAddress { ip: text, interface: None, location });
             }
         }
+
         if let Some(state) = part.get("state").and_then(JsNode::text) {
             let why = "not needed; flip adds and removes the addresses automatically";
             group.comments.push_unique(format!("state {state}: {why}."));
@@ -153,16 +169,17 @@ fn read_group(
 }
 
 fn read_notify(node: &JsNode, report: &mut ImportMessages, file: &SourceFile) -> ConfigSetting {
-    let (mut all, mut comments) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut comments = Vec::new();
     for entry in node.list() {
         let text = entry.get("ip").unwrap_or(entry).text().unwrap_or_default();
-        match parse_notify_target(text) {
-            _ if text == "arp-cache" => all.push(json!(text)),
-            Some(net) => all.push(json!(net)),
-            None => {
-                report.note(format!("{}:{}: flip cannot notify `{text}`", file.path.display(), entry.line));
-                comments.push_unique(format!("{text} is omitted: expected a network of up to 4096 hosts."));
-            }
+        if text == "arp-cache" {
+            all.push(json!(text));
+        } else if let Some(net) = parse_notify_target(text) {
+            all.push(json!(net));
+        } else {
+            report.note(format!("{}:{}: flip cannot notify `{text}`", file.path.display(), entry.line));
+            comments.push_unique(format!("{text} is omitted: expected a network of up to 4096 hosts."));
         }
     }
     all.truncate(16);

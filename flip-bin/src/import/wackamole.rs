@@ -1,5 +1,5 @@
-//! Reads wackamole.conf. The file lists no hosts, because wackamole discovers them through the Spread
-//! toolkit. So each imported file becomes one server, named after its path.
+//! Reads wackamole.conf. The file lists no hosts, because wackamole discovers them through the
+//! Spread toolkit. So each imported file becomes one server, named after its path.
 
 use anyhow::bail;
 use serde_json::json;
@@ -32,31 +32,21 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
     let mut cluster = ImportedCluster::default();
     let mut first: Option<WackamoleHost> = None;
     for file in files {
-        let words = tokenize(file)?;
-        let mut host = WackamoleHost::default();
-        let mut at = 0;
-        while at < words.len() {
-            at = read_setting(&words, at, file, &mut host, report);
-        }
+        let host = read_host(file, report)?;
+
         let mut id = file.guess_server_id();
         while cluster.servers.iter().any(|server| server.id == id) {
             id.push_str("-2");
         }
+
         let first = first.get_or_insert_with(|| host.clone());
         if !first.groups.iter().flat_map(group_ips).eq(host.groups.iter().flat_map(group_ips)) {
-            let (one, two) = (files[0].path.display(), file.path.display());
+            let one = files[0].path.display();
+            let two = file.path.display();
             report.note(format!("{one} and {two} have different `VirtualInterfaces`; merging both lists"));
-            for group in host.groups {
-                let mut missing = group.clone();
-                missing.addresses.retain(|address| {
-                    !first.groups.iter().flat_map(group_ips).any(|ip| ip == ip_without_prefix(address))
-                });
-                if !missing.addresses.is_empty() {
-                    missing.comments.push_unique(format!("Only in {two}."));
-                    first.groups.push(missing);
-                }
-            }
+            add_missing_groups(&mut first.groups, host.groups, file);
         }
+
         for group in &mut first.groups {
             if group_ips(group).next().is_some_and(|ip| host.prefer.iter().any(|prefer| prefer == ip)) {
                 group.prefer.push(id.clone());
@@ -64,6 +54,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         }
         cluster.servers.push(ImportedServer { id, ..ImportedServer::default() });
     }
+
     let host = first.unwrap_or_default();
     if files.len() == 1 {
         let note =
@@ -71,12 +62,36 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         report.note(note.to_owned());
         cluster.server_comments.push_unique(format!("{note}."));
     }
+
     comment_ignored_settings(&mut cluster.server_comments, &host.ignored_settings);
     cluster.settings = host.settings;
     let mut system = groups::build_system(host.groups, report);
     system.config.extend(host.config);
     cluster.systems.push(system);
     Ok(cluster)
+}
+
+fn read_host(file: &SourceFile, report: &mut ImportMessages) -> anyhow::Result<WackamoleHost> {
+    let words = tokenize(file)?;
+    let mut host = WackamoleHost::default();
+    let mut at = 0;
+    while at < words.len() {
+        at = read_setting(&words, at, file, &mut host, report);
+    }
+    Ok(host)
+}
+
+/// Adds the addresses that only the groups `others` of another `file` have.
+fn add_missing_groups(groups: &mut Vec<AddressGroup>, others: Vec<AddressGroup>, file: &SourceFile) {
+    for mut group in others {
+        group
+            .addresses
+            .retain(|address| !groups.iter().flat_map(group_ips).any(|ip| ip == ip_without_prefix(address)));
+        if !group.addresses.is_empty() {
+            group.comments.push_unique(format!("Only in {}.", file.path.display()));
+            groups.push(group);
+        }
+    }
 }
 
 fn ip_without_prefix(address: &GroupAddress) -> &str {
@@ -112,6 +127,7 @@ fn tokenize(file: &SourceFile) -> anyhow::Result<Vec<WackamoleToken<'_>>> {
             rest = rest[end..].trim_start();
         }
     }
+
     if let Some(number) = open.pop() {
         bail!("{name}:{number}: this `{{` is never closed");
     }
@@ -128,6 +144,8 @@ fn read_setting(
 ) -> usize {
     let key = words[at].1;
     let lower = key.to_ascii_lowercase();
+
+    // A setting is `key { block }`, `key = value` or `key value`.
     let open = words.get(at + 1).is_some_and(|(_, word)| *word == "{");
     let end = if open { closing_brace(words, at + 1) } else { at };
     let block = &words[(at + 2).min(end)..end];
@@ -135,6 +153,7 @@ fn read_setting(
     let next = if open { end + 1 } else { value + 1 };
     let file_name = file.path.display();
     let text = words.get(value).map_or("", |(_, word)| word);
+
     match lower.as_str() {
         "virtualinterfaces" | "vifs" | "vips" if open => host.groups.extend(read_groups(block, file, report)),
         "prefer" if open => host.prefer.extend(block.iter().map(|(_, word)| preferred_ip(word))),
@@ -142,12 +161,15 @@ fn read_setting(
         "prefer" => host.prefer.push(preferred_ip(text)),
         "notify" if open => host.config.push(read_notify(block, report, file)),
         "notify" => host.config.push(read_notify(words.get(value..next).unwrap_or_default(), report, file)),
-        "mature" => host.settings.extend(
-            duration_to_millis(text, 0, 600_000).map(|delay| ConfigSetting::new("start_delay", delay)),
-        ),
+        "mature" => {
+            if let Some(delay) = duration_to_millis(text, 0, 600_000) {
+                host.settings.push(ConfigSetting::new("start_delay", delay));
+            }
+        }
         "arp-cache" => {
-            let seconds = duration_to_millis(text, 0, 86_400_000).map(|time| time / 1000);
-            host.config.extend(seconds.map(|seconds| ConfigSetting::new("arp_cache", seconds)));
+            if let Some(millis) = duration_to_millis(text, 0, 86_400_000) {
+                host.config.push(ConfigSetting::new("arp_cache", millis / 1000));
+            }
         }
         "rundynamic" => {
             let line = words[at].0;
@@ -157,18 +179,7 @@ fn read_setting(
             return (value + 3).min(words.len());
         }
         _ => {
-            let reason = match lower.as_str() {
-                "spread" | "spreadretryinterval" | "group" => "flip does not use Spread",
-                "control" => "`flip status` finds the socket automatically",
-                "balance" => {
-                    "flip distributes items evenly, and rebalances them as soon as a server returns \
-                     (`failback`)"
-                }
-                "moduledir" | "perluse" | "perluselib" => NO_CODE,
-                "logfacility" => "flip logs to standard error, at the level set by `log_level`",
-                _ => super::UNKNOWN_SETTING,
-            };
-            host.ignored_settings.push((key.to_owned(), reason));
+            host.ignored_settings.push((key.to_owned(), why_ignored(&lower)));
 
             for (line, word) in &words[at..next.min(words.len())] {
                 if parse(split_interface(word).1).is_some() {
@@ -179,6 +190,20 @@ fn read_setting(
         }
     }
     next
+}
+
+/// Returns why flip ignores a setting, whose key is given in lower case.
+fn why_ignored(key: &str) -> &'static str {
+    match key {
+        "spread" | "spreadretryinterval" | "group" => "flip does not use Spread",
+        "control" => "`flip status` finds the socket automatically",
+        "balance" => {
+            "flip distributes items evenly, and rebalances them as soon as a server returns (`failback`)"
+        }
+        "moduledir" | "perluse" | "perluselib" => NO_CODE,
+        "logfacility" => "flip logs to standard error, at the level set by `log_level`",
+        _ => super::UNKNOWN_SETTING,
+    }
 }
 
 /// Returns the index of the brace that closes the one at `open`, or the end.
@@ -215,16 +240,24 @@ fn read_groups(
     for (line, word) in block {
         match *word {
             "{" => group = Some(AddressGroup::default()),
-            "}" => groups.extend(group.take()),
+            "}" => {
+                if let Some(group) = group.take() {
+                    groups.push(group);
+                }
+            }
             word => {
                 let location = format!("{}:{line}", file.path.display());
                 let (interface, ip) = split_interface(word);
                 let interface = interface.map(str::to_owned);
                 let mut comments = Vec::new();
-                let ip = parse(ip).map(format_address).unwrap_or_else(|| {
-                    report.invalid_address(word, &location, "eth0:10.0.0.9/24", &mut comments);
-                    word.to_owned()
-                });
+                let ip = match parse(ip) {
+                    Some(address) => format_address(address),
+                    None => {
+                        report.invalid_address(word, &location, "eth0:10.0.0.9/24", &mut comments);
+                        word.to_owned()
+                    }
+                };
+
                 let addresses = vec![GroupAddress { ip, interface, location }];
                 match &mut group {
                     Some(group) => {
@@ -236,32 +269,39 @@ fn read_groups(
             }
         }
     }
-    groups.extend(group);
+
+    if let Some(group) = group {
+        groups.push(group);
+    }
     groups
 }
 
 fn read_notify(words: &[WackamoleToken], report: &mut ImportMessages, file: &SourceFile) -> ConfigSetting {
-    let (mut all, mut comments) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut comments = Vec::new();
     let mut words = words.iter();
     while let Some((line, word)) = words.next() {
-        let lower = word.to_ascii_lowercase();
-        match parse_notify_target(split_interface(word).1) {
-            _ if lower == "arp-cache" => all.push(json!(lower)),
-            _ if lower == "none" => {}
-            _ if lower == "throttle" => {
+        match word.to_ascii_lowercase().as_str() {
+            "arp-cache" => all.push(json!("arp-cache")),
+            "none" => {}
+            "throttle" => {
                 let rate = words.next().map_or("", |(_, rate)| rate);
                 comments
                     .push_unique(format!("throttle {rate}: use the global setting `announce_rate` instead."));
             }
-            _ if lower == "ping" => comments
+            "ping" => comments
                 .push_unique("ping: announcing addresses with ICMP echo requests is not supported.".into()),
-            Some(net) => all.push(json!(net)),
-            None => {
-                report.note(format!("{}:{line}: flip cannot notify `{word}`", file.path.display()));
-                comments.push_unique(format!("{word} is omitted: expected a network of up to 4096 hosts."));
-            }
+            _ => match parse_notify_target(split_interface(word).1) {
+                Some(net) => all.push(json!(net)),
+                None => {
+                    report.note(format!("{}:{line}: flip cannot notify `{word}`", file.path.display()));
+                    comments
+                        .push_unique(format!("{word} is omitted: expected a network of up to 4096 hosts."));
+                }
+            },
         }
     }
+
     all.truncate(16);
     ConfigSetting { comments, key: "notify", value: all.into() }
 }

@@ -48,25 +48,30 @@ pub fn render_config(
     report: &mut ImportMessages,
 ) -> String {
     let small_cluster_advice = handle_small_cluster(&mut cluster, tool, report);
-    let mut parts = match cluster.key {
+
+    let mut parts = vec![ConfigSetting::new("edition", flip_core::config::EDITION).into()];
+    match cluster.key {
         ImportedKey::New => {
             let comment = "The key that all servers share. Create it with `flip keygen --out /etc/flip/key`.";
-            vec![ConfigSetting::new("key_file", "/etc/flip/key").with_comment(comment).into()]
+            parts.push(ConfigSetting::new("key_file", "/etc/flip/key").with_comment(comment).into());
         }
-        ImportedKey::Existing(Some(key)) => vec![ConfigSetting::new("key", key).into()],
-        ImportedKey::Existing(None) => Vec::new(),
-    };
-    parts.insert(0, ConfigSetting::new("edition", flip_core::config::EDITION).into());
+        ImportedKey::Existing(Some(key)) => parts.push(ConfigSetting::new("key", key).into()),
+        ImportedKey::Existing(None) => {}
+    }
+
     parts.extend(cluster.settings.into_iter().map(CommentedEntry::from));
+
     let names: Vec<_> = cluster.systems.iter().map(|system| system.name.clone()).collect();
     let servers = cluster.servers.into_iter().map(|found| server_entry(found, &names, report)).collect();
     let mut servers = CommentedEntry::new("servers", CommentedJson::Object(servers));
     servers.comments = cluster.server_comments;
     servers.comments.extend(small_cluster_advice);
     parts.push(servers);
+
     let systems = CommentedJson::Object(cluster.systems.into_iter().map(system_entry).collect());
     let section = CommentedJson::Object(vec![CommentedEntry::new("system", systems)]);
     parts.push(CommentedEntry::new("cluster", section));
+
     let files: Vec<_> = files.iter().map(|file| file.path.display().to_string()).collect();
     let mut text = String::new();
     let header =
@@ -100,6 +105,7 @@ fn handle_small_cluster(
         }
         return Vec::new();
     }
+
     let as_before = if tool == ImportSource::Yaim { String::new() } else { format!(", as with {tool}") };
     let comment = format!(
         "With fewer than three servers, a failure leaves no majority, so each server takes over the items \
@@ -145,6 +151,7 @@ fn server_entry(server: ImportedServer, systems: &[String], report: &mut ImportM
             json!(format!("FILL IN the address of {id}"))
         }
     };
+
     let mut keys = json!({ "ip": ip, "systems": systems });
     if let Some(interface) = server.interface {
         keys["config"] = json!({ "interface": interface });
@@ -175,11 +182,13 @@ fn write_value(text: &mut String, depth: usize, tree: &CommentedJson) {
         CommentedJson::Object(parts) => ('{', parts, '}'),
         CommentedJson::List(parts) => ('[', parts, ']'),
     };
+
     text.push(open);
     if parts.is_empty() {
         return text.push(close);
     }
     text.push('\n');
+
     for part in parts {
         for line in &part.comments {
             write_comment(text, depth + 1, line);
@@ -203,6 +212,7 @@ fn write_plain(text: &mut String, depth: usize, plain: &Value) {
     let column = text.len() - text.rfind('\n').map_or(0, |end| end + 1);
     let short = format_inline(plain);
     let is_too_long = column + short.len() >= MAX_LINE_WIDTH;
+
     let parts: Vec<(Option<&String>, &Value)> = match plain {
         Value::Object(object) if is_too_long && !object.is_empty() => {
             object.iter().map(|(key, value)| (Some(key), value)).collect()
@@ -214,6 +224,7 @@ fn write_plain(text: &mut String, depth: usize, plain: &Value) {
         }
         _ => return text.push_str(&short),
     };
+
     text.push_str(if plain.is_object() { "{\n" } else { "[\n" });
     for (key, part) in parts {
         write_indent(text, depth + 1);
@@ -251,6 +262,7 @@ fn write_comment(text: &mut String, depth: usize, words: &str) {
         let line: String = line.chars().filter(|c| !c.is_control()).collect();
         return text.push_str(&format!("//     {line}\n"));
     }
+
     let mut column = MAX_LINE_WIDTH;
     for word in words.split_whitespace() {
         let length = word.chars().count();
@@ -275,8 +287,12 @@ pub fn comment_ignored_settings(comments: &mut Vec<String>, settings: &[(String,
     reasons.extend_unique(settings.iter().map(|(_, reason)| *reason));
     for reason in reasons {
         let mut seen = HashSet::new();
-        let with_reason = settings.iter().filter(|(setting, other)| *other == reason && seen.insert(setting));
-        let named: Vec<&str> = with_reason.map(|(setting, _)| setting.as_str()).collect();
+        let mut named = Vec::new();
+        for (setting, other) in settings {
+            if *other == reason && seen.insert(setting) {
+                named.push(setting.as_str());
+            }
+        }
         comments.push_unique(format!("{}: {reason}", named.join(", ")));
     }
 }

@@ -1,7 +1,7 @@
 //! Reads yaim.yml and yaim.yaml.
 //!
-//! yaim keeps its addresses in etcd, not in the file. The imported system gets a `pool`, which reads them
-//! from the same place.
+//! yaim keeps its addresses in etcd, not in the file. The imported system gets a `pool`, which
+//! reads them from the same place.
 
 use std::collections::BTreeMap;
 
@@ -61,6 +61,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
     let mut cluster = ImportedCluster::default();
     let mut system = ImportedSystem::new("ip");
     system.settings.push(failback_never(ImportSource::Yaim));
+
     let mut first: Option<YaimSettings> = None;
     for file in files {
         let settings = parse(file)?;
@@ -75,12 +76,9 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
                 cluster.servers.push(ImportedServer { id: server, ..ImportedServer::default() });
             }
             Some(first) => {
-                let own = ["nodename", "interface"];
-                let shared = |all: &YaimSettings| {
-                    BTreeMap::from_iter(all.iter().filter(|(key, _)| !own.contains(&key.as_str())).cloned())
-                };
-                if shared(first) != shared(&settings) {
-                    let (one, two) = (files[0].path.display(), file.path.display());
+                if shared_settings(first) != shared_settings(&settings) {
+                    let one = files[0].path.display();
+                    let two = file.path.display();
                     report.note(format!("{one} and {two} differ; using {one}"));
                 }
                 let interface = interface.filter(|interface| get(first, &["interface"]) != Some(interface));
@@ -90,6 +88,11 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
     }
     cluster.systems.push(system);
     Ok(cluster)
+}
+
+/// Returns the settings that are not particular to one host.
+fn shared_settings(settings: &YaimSettings) -> BTreeMap<String, Vec<String>> {
+    settings.iter().filter(|(key, _)| !["nodename", "interface"].contains(&key.as_str())).cloned().collect()
 }
 
 fn get<'a>(settings: &'a YaimSettings, keys: &[&str]) -> Option<&'a str> {
@@ -107,11 +110,14 @@ fn parse(file: &SourceFile) -> anyhow::Result<YaimSettings> {
         Value,
         ListEntry,
     }
+
     let path = file.path.display();
-    let (mut settings, mut expect) = (YaimSettings::new(), Expect::Mapping);
+    let mut settings = YaimSettings::new();
+    let mut expect = Expect::Mapping;
     for event in Parser::new_from_str(&file.text) {
         let (event, span) = event
             .map_err(|error| anyhow!("{path}:{}: invalid YAML: {}", error.marker().line(), error.info()))?;
+
         expect = match (event, expect) {
             (Event::StreamStart | Event::DocumentStart(_), expect) => expect,
             (Event::MappingEnd | Event::StreamEnd, _) => break,
@@ -124,7 +130,7 @@ fn parse(file: &SourceFile) -> anyhow::Result<YaimSettings> {
             }
             (Event::Scalar(text, style, ..), expect @ (Expect::Value | Expect::ListEntry)) => {
                 let is_null = style == ScalarStyle::Plain && NULL_SPELLINGS.contains(&&*text);
-                if let Some((_, values)) = settings.last_mut().filter(|_| !is_null) {
+                if !is_null && let Some((_, values)) = settings.last_mut() {
                     values.push(text.into_owned());
                 }
                 if matches!(expect, Expect::Value) { Expect::Key } else { expect }
@@ -151,7 +157,17 @@ fn convert_settings(
     system: &mut ImportedSystem,
     report: &mut ImportMessages,
 ) {
+    if let Some(check) = convert_check(settings) {
+        system.settings.push(ConfigSetting::new("checks", Value::Array(vec![check])));
+    }
+    add_etcd_pool(settings, system, report);
+    comment_ignored_settings(&mut cluster.server_comments, &ignored_settings(settings));
+}
+
+/// Returns the health check, if the file has one.
+fn convert_check(settings: &YaimSettings) -> Option<Value> {
     let number = |key: &str| get(settings, &[key]).and_then(|value| value.parse::<u64>().ok());
+
     let mut check = if let Some(url) = get(settings, &["http-url"]) {
         let mut check = json!({ "type": "http", "url": url });
         let names = [
@@ -163,7 +179,7 @@ fn convert_settings(
         if let Some(code) = number("http-expected-code") {
             check["status"] = code.into();
         }
-        Some(check)
+        check
     } else if get(settings, &["pgbouncer-address", "pgbouncer-port"]).is_some() {
         let mut check = json!({ "type": "pgbouncer" });
         let names =
@@ -172,16 +188,18 @@ fn convert_settings(
         if let Some(port) = number("pgbouncer-port") {
             check["port"] = port.into();
         }
-        Some(check)
+        check
     } else {
-        None
+        return None;
     };
-    if let Some(check) = &mut check {
-        check["interval"] = number("interval").unwrap_or(1000).clamp(50, 3_600_000).into();
-        check["fall"] = number("retry-num").unwrap_or(3).clamp(1, 1000).into();
-        system.settings.push(ConfigSetting::new("checks", Value::Array(vec![check.take()])));
-    }
-    add_etcd_pool(settings, system, report);
+
+    check["interval"] = number("interval").unwrap_or(1000).clamp(50, 3_600_000).into();
+    check["fall"] = number("retry-num").unwrap_or(3).clamp(1, 1000).into();
+    Some(check)
+}
+
+/// Returns the settings that are not imported, each with the reason.
+fn ignored_settings(settings: &YaimSettings) -> Vec<(String, &'static str)> {
     let mut ignored = Vec::new();
     for (key, values) in settings {
         let reason = match key.as_str() {
@@ -208,23 +226,23 @@ fn convert_settings(
             "checker-type" | "manager-type" => "set `type` in each check",
             _ => super::UNKNOWN_SETTING,
         };
+
         // Passwords are not repeated.
         let shown = !key.contains("password") && !key.contains("token") && !key.contains("user");
         let value = if shown && values.len() == 1 { format!(" {}", values[0]) } else { String::new() };
         ignored.push((format!("{key}{value}"), reason));
     }
-    comment_ignored_settings(&mut cluster.server_comments, &ignored);
+    ignored
 }
 
 /// Returns the members of etcd as the file names them: in a list, or with commas.
 fn etcd_endpoints(settings: &YaimSettings) -> Vec<String> {
     let keys = ["dcs-endpoints", "endpoints", "etcd-endpoints"];
-    let members = settings.iter().rfind(|(key, values)| keys.contains(&key.as_str()) && !values.is_empty());
-    let each = |(_, values): &(_, Vec<String>)| {
-        let members = values.iter().flat_map(|value| value.split(',')).map(str::trim);
-        members.filter(|member| !member.is_empty()).map(str::to_owned).collect()
-    };
-    members.map_or_else(|| vec!["127.0.0.1:2379".to_owned()], each)
+    let found = settings.iter().rfind(|(key, values)| keys.contains(&key.as_str()) && !values.is_empty());
+    let Some((_, values)) = found else { return vec!["127.0.0.1:2379".to_owned()] };
+
+    let members = values.iter().flat_map(|value| value.split(',')).map(str::trim);
+    members.filter(|member| !member.is_empty()).map(str::to_owned).collect()
 }
 
 /// Returns a path with one slash before and after each of its parts.
@@ -240,6 +258,7 @@ fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &
         ("", service) if !service.is_empty() => [service, "", ""],
         (namespace, _) => [namespace, text("dcs-clustername"), "/"],
     };
+
     let folder = etcd_folder(&parts.join("/"));
     // yaim puts no slash between the parts.
     let yaim_folder = etcd_folder(&format!("{}ips", parts.concat()));
@@ -252,11 +271,14 @@ fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &
         comments.push(format!("{remark}."));
         report.note(remark);
     }
-    let members = etcd_endpoints(settings);
-    let url = |member: String| if member.contains("://") { member } else { format!("http://{member}") };
-    let members: Vec<_> = members.into_iter().map(url).collect();
+
+    let members: Vec<_> = etcd_endpoints(settings)
+        .into_iter()
+        .map(|member| if member.contains("://") { member } else { format!("http://{member}") })
+        .collect();
     let urls = members.join(", ");
     report.note(format!("the addresses stay in etcd: flip reads the key prefix {folder}ips from {urls}"));
+
     let mut pool = json!({ "etcd": members, "service": folder });
     if let Some(prefix) = get(settings, &["netmask"]).and_then(|prefix| prefix.parse::<u8>().ok()) {
         pool["prefix"] = prefix.into();

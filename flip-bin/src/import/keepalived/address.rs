@@ -1,5 +1,5 @@
-//! Parses the `virtual_ipaddress`, `virtual_routes` and `virtual_rules` blocks of a keepalived.conf into
-//! the keys of flip's config. Unsupported options become comments.
+//! Parses the `virtual_ipaddress`, `virtual_routes` and `virtual_rules` blocks of a keepalived.conf
+//! into the keys of flip's config. Unsupported options become comments.
 
 use std::net::IpAddr;
 
@@ -41,14 +41,20 @@ pub fn read(
         if line.has_braces {
             report.invalid_address("{ ... }", &line.location.to_string(), "10.0.0.9/24", comments);
         }
-        let mut words = line.words.iter().map(String::as_str).peekable();
+
+        let mut words = line.words.iter().map(String::as_str);
         while let Some(word) = words.next() {
             let mut next = || words.next().unwrap_or_default().to_owned();
-            // The first word of a line is an address; the others are mostly options of the last address.
-            let Some(last) = found.last_mut().filter(|_| word != line.keyword()) else {
-                found.push(parse_virtual_address(word, line, comments, report));
-                continue;
+            // The first word of a line is an address; the others are mostly options of the last
+            // address.
+            let last = match found.last_mut() {
+                Some(last) if word != line.keyword() => last,
+                _ => {
+                    found.push(parse_virtual_address(word, line, comments, report));
+                    continue;
+                }
             };
+
             match word {
                 "dev" => last.interface = Some(next()),
                 "scope" => {
@@ -60,24 +66,16 @@ pub fn read(
                         comments.push(format!("{}: scope {scope} is not supported", last.text));
                     }
                 }
-                "noprefixroute" => drop(last.keys.insert("noprefixroute".into(), true.into())),
+                "noprefixroute" => {
+                    last.keys.insert("noprefixroute".into(), true.into());
+                }
                 "peer" => {
                     let problem = format!("{}: peer {} is not supported", last.text, next());
                     report.note(format!("{}: {problem}", line.location));
                     comments.push(problem);
                 }
                 "label" | "brd" | "broadcast" | "preferred_lft" | "track_group" => {
-                    let value = next();
-                    let why = match word {
-                        "label" => {
-                            "labels are not supported; `ip -d address` shows flip's addresses with proto 0x66"
-                        }
-                        "preferred_lft" => {
-                            "flip adds IPv6 addresses as deprecated, so they are not used as source addresses"
-                        }
-                        _ => "not needed with flip",
-                    };
-                    comments.push(format!("{word} {value}: {why}"));
+                    comments.push(format!("{word} {}: {}", next(), why_option_is_ignored(word)));
                 }
                 "home" | "-nodad" | "nodad" | "mngtmpaddr" | "autojoin" | "no_track" | "use_vmac" => {
                     let why = "not supported for individual addresses";
@@ -94,6 +92,14 @@ pub fn read(
     found
 }
 
+fn why_option_is_ignored(option: &str) -> &'static str {
+    match option {
+        "label" => "labels are not supported; `ip -d address` shows flip's addresses with proto 0x66",
+        "preferred_lft" => "flip adds IPv6 addresses as deprecated, so they are not used as source addresses",
+        _ => "not needed with flip",
+    }
+}
+
 fn parse_virtual_address(
     word: &str,
     line: &ConfigBlock,
@@ -103,11 +109,14 @@ fn parse_virtual_address(
     if word.split_once('/').is_some_and(|(_, mask)| mask.contains('.')) {
         comments.push(format!("{word}: imported with this netmask, though keepalived reads it as /32"));
     }
+
     let found = parse(word);
     if found.is_none() {
         report.invalid_address(word, &line.location.to_string(), "10.0.0.9/24", comments);
     }
-    let (text, ip) = (found.map_or_else(|| word.to_owned(), format_address), found.map(|(ip, _)| ip));
+
+    let text = found.map_or_else(|| word.to_owned(), format_address);
+    let ip = found.map(|(ip, _)| ip);
     VirtualAddress { text, ip, interface: None, keys: Map::new() }
 }
 
@@ -121,33 +130,40 @@ pub fn parse_route(line: &ConfigBlock) -> (RouteOrRule, Option<String>) {
     let mut words = line.words.iter().map(String::as_str);
     while let Some(word) = words.next() {
         let mut next = || words.next().unwrap_or_default();
-        match word {
-            "src" => drop(keys.insert("src".into(), next().into())),
-            "to" => drop(keys.insert("to".into(), normalize_network(next()).into())),
-            "via" | "gw" => drop(keys.insert("via".into(), next().into())),
-            "dev" => interface = Some(next().to_owned()),
+        let (key, value): (&str, Value) = match word {
+            "src" => ("src", next().into()),
+            "to" => ("to", normalize_network(next()).into()),
+            "via" | "gw" => ("via", next().into()),
             "table" => match parse_table(next()) {
-                Some(table) => drop(keys.insert("table".into(), table.into())),
+                Some(table) => ("table", table.into()),
                 None => return (Err("the table must be given as a number".into()), interface),
             },
-            "metric" | "priority" | "preference" => {
-                drop(keys.insert("metric".into(), parse_positive(next())))
+            "metric" | "priority" | "preference" => ("metric", parse_positive(next())),
+            "dev" => {
+                interface = Some(next().to_owned());
+                continue;
             }
-            "scope" | "proto" | "protocol" => drop(next()),
-            "no_track" | "add" | "prepend" | "append" | "inet6" | "unicast" => {}
-            _ if !keys.contains_key("to")
-                && (normalize_network(word) == "default" || parse_ip_or_net(word).is_some()) =>
-            {
-                keys.insert("to".into(), normalize_network(word).into());
+            // These are skipped together with their value.
+            "scope" | "proto" | "protocol" => {
+                next();
+                continue;
             }
+            "no_track" | "add" | "prepend" | "append" | "inet6" | "unicast" => continue,
+            _ if !keys.contains_key("to") && is_destination(word) => ("to", normalize_network(word).into()),
             _ => return (Err(format!("`{word}` is not supported in routes")), interface),
-        }
+        };
+        keys.insert(key.into(), value);
     }
+
     keys.retain(|_, value| !value.is_null());
     // keepalived takes `0.0.0.0` for a single host, not for the default route.
     let is_valid =
         keys.get("to").is_some_and(|to| to != "0.0.0.0") && is_same_family(&keys, &["to", "via", "src"]);
     (if is_valid { Ok(keys) } else { Err("this route is not supported".into()) }, interface)
+}
+
+fn is_destination(word: &str) -> bool {
+    normalize_network(word) == "default" || parse_ip_or_net(word).is_some()
 }
 
 /// Reads a line of `virtual_rules`.
@@ -156,16 +172,16 @@ pub fn parse_rule(line: &ConfigBlock) -> RouteOrRule {
     let mut words = line.words.iter().map(String::as_str);
     while let Some(word) = words.next() {
         let mut next = || words.next().unwrap_or_default();
-        match word {
-            "from" | "to" => drop(keys.insert(word.into(), normalize_network(next()).into())),
-            "table" | "lookup" => drop(keys.insert("table".into(), json!(parse_table(next())))),
-            "preference" | "priority" | "pref" | "order" => {
-                drop(keys.insert("priority".into(), parse_positive(next())))
-            }
-            "no_track" | "inet6" => {}
+        let (key, value): (&str, Value) = match word {
+            "from" | "to" => (word, normalize_network(next()).into()),
+            "table" | "lookup" => ("table", json!(parse_table(next()))),
+            "preference" | "priority" | "pref" | "order" => ("priority", parse_positive(next())),
+            "no_track" | "inet6" => continue,
             _ => return Err(format!("`{word}` is not supported in rules")),
-        }
+        };
+        keys.insert(key.into(), value);
     }
+
     keys.retain(|_, value| !value.is_null());
     if !keys.contains_key("to") {
         // flip's default is the address of the item.

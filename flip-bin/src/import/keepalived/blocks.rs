@@ -1,5 +1,6 @@
-//! Parses the preprocessed lines of a keepalived.conf into a tree of blocks. A block is a line of words,
-//! optionally followed by child blocks in braces. Unbalanced braces are reported and repaired.
+//! Parses the preprocessed lines of a keepalived.conf into a tree of blocks. A block is a line of
+//! words, optionally followed by child blocks in braces. Unbalanced braces are reported and
+//! repaired.
 
 use super::lines::{ConfigLine, LineLocation};
 use crate::import::ImportMessages;
@@ -36,9 +37,21 @@ impl ConfigBlock {
 
     /// Returns the line as it was written, with quotes only where they matter.
     pub fn text(&self) -> String {
-        let needs_quotes = |word: &str| word.is_empty() || word.contains(char::is_whitespace);
-        let quoted = |word: &String| if needs_quotes(word) { format!("\"{word}\"") } else { word.clone() };
-        self.words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+        self.words.iter().map(|word| quote_if_needed(word)).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Returns whether this block can be inside `outer`. If not, a closing brace is missing.
+    fn may_be_inside(&self, outer: &Self) -> bool {
+        let are_both_leaves = LEAF_BLOCKS.contains(&self.keyword()) && LEAF_BLOCKS.contains(&outer.keyword());
+        !TOP_LEVEL_BLOCKS.contains(&self.keyword()) && !are_both_leaves
+    }
+}
+
+fn quote_if_needed(word: &str) -> String {
+    if word.is_empty() || word.contains(char::is_whitespace) {
+        format!("\"{word}\"")
+    } else {
+        word.to_owned()
     }
 }
 
@@ -100,10 +113,10 @@ pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBloc
                     let last = before.pop_if(|last| words.is_empty() && !last.has_braces);
                     let mut block = last.unwrap_or_else(|| new_block(location, std::mem::take(&mut words)));
                     block.has_braces = true;
-                    let is_top_level = TOP_LEVEL_BLOCKS.contains(&block.keyword());
-                    let is_leaf = |block: &ConfigBlock| LEAF_BLOCKS.contains(&block.keyword());
-                    let is_unclosed = |outer: &ConfigBlock| is_top_level || is_leaf(&block) && is_leaf(outer);
-                    while let Some(outer) = open.last().filter(|outer| is_unclosed(outer)) {
+
+                    while let Some(outer) = open.last()
+                        && !block.may_be_inside(outer)
+                    {
                         problems.push(format!("{}: `{}` has no closing brace", outer.location, outer.text()));
                         close_block(&mut open, &mut done);
                     }
@@ -119,6 +132,7 @@ pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBloc
         }
         add_line(&mut open, &mut done, location, &mut words);
     }
+
     while let Some(block) = open.last() {
         problems.push(format!("{}: `{}` has no closing brace", block.location, block.text()));
         close_block(&mut open, &mut done);
@@ -152,17 +166,24 @@ fn close_block(open: &mut Vec<ConfigBlock>, done: &mut Vec<ConfigBlock>) -> bool
 
 /// Splits a command into its program and arguments. Empty if a quote is not closed.
 pub fn split_command(command: &str) -> Vec<String> {
-    let word = |token| if let BlockToken::Word(word) = token { Some(word) } else { None };
-    tokenize(command, true).into_iter().filter_map(word).collect()
+    let mut words = Vec::new();
+    for token in tokenize(command, true) {
+        if let BlockToken::Word(word) = token {
+            words.push(word);
+        }
+    }
+    words
 }
 
 /// Returns the character of the escape sequence at the start of `text`, and the sequence's length.
 fn unescape(text: &str) -> (char, usize) {
+    // `\x` takes any number of hexadecimal digits, and `\` up to three octal ones.
     let (start, radix, max) = if text.starts_with('x') { (1, 16, usize::MAX) } else { (0, 8, 3) };
     let end = start + text[start..].chars().take(max).take_while(|c| c.is_digit(radix)).count();
     if let Ok(code) = u64::from_str_radix(&text[start..end], radix) {
         return (char::from(code as u8), end);
     }
+
     let letter = text.chars().next().unwrap_or_default();
     let control = "abEfnrtv".find(letter).map(|at| char::from(b"\x07\x08\x1b\x0c\n\r\t\x0b"[at]));
     (control.unwrap_or(letter), 1)
@@ -198,15 +219,23 @@ fn tokenize(text: &str, is_command: bool) -> Vec<BlockToken> {
                 word.get_or_insert_default().push(c);
             }
             (None, '{' | '}') if !is_command => {
-                tokens.extend(word.take().map(BlockToken::Word));
+                end_word(&mut word, &mut tokens);
                 tokens.push(if c == '{' { BlockToken::Open } else { BlockToken::Close });
             }
-            (None, c) if c.is_whitespace() => tokens.extend(word.take().map(BlockToken::Word)),
+            (None, c) if c.is_whitespace() => end_word(&mut word, &mut tokens),
             (None, c) => word.get_or_insert_default().push(c),
         }
     }
-    tokens.extend(word.map(BlockToken::Word));
+    end_word(&mut word, &mut tokens);
+
     if is_command && quote.is_some() { Vec::new() } else { tokens }
+}
+
+/// Makes a token of the word that is being read, if there is one.
+fn end_word(word: &mut Option<String>, tokens: &mut Vec<BlockToken>) {
+    if let Some(word) = word.take() {
+        tokens.push(BlockToken::Word(word));
+    }
 }
 
 #[cfg(test)]

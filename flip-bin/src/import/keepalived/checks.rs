@@ -33,20 +33,32 @@ pub fn read_track_block(
             "track_interface" => Some(scripts::carrier_check(name)),
             _ => defined.iter().find(|script| is_named(script)).cloned(),
         };
+
         let Some(mut script) = found else {
             line.report_ignored(&format!("{kind} finds no definition above this line"), report);
             continue;
         };
-        if line.words.len() > 1 && (line.words.len() == 2 || line.words[1] != "weight") {
+
+        let is_malformed = line.words.len() == 2 || line.word(1).is_some_and(|word| word != "weight");
+        if is_malformed {
             line.report_ignored("only `weight` and a number may follow the name", report);
-        } else if !unit.checks.iter().any(is_named) {
-            if line.word(3) == Some("reverse") || script.inverted && line.word(3) != Some("noreverse") {
-                script.check = scripts::invert_check(&script.check);
-            }
-            script.weight = line.number(2).parse().unwrap_or(script.weight);
-            unit.comments.append(&mut script.comments);
-            unit.checks.push(script);
+            continue;
         }
+        if unit.checks.iter().any(is_named) {
+            continue;
+        }
+
+        let is_inverted = match line.word(3) {
+            Some("reverse") => true,
+            Some("noreverse") => false,
+            _ => script.inverted,
+        };
+        if is_inverted {
+            script.check = scripts::invert_check(&script.check);
+        }
+        script.weight = line.number(2).parse().unwrap_or(script.weight);
+        unit.comments.append(&mut script.comments);
+        unit.checks.push(script);
     }
 }
 
@@ -57,6 +69,27 @@ pub fn remove_weighted(unit: &mut VrrpUnit, place: &str) {
     }
 }
 
+/// One check as each host has it, with the index of that host. It is never empty.
+type CheckVersions<'a> = Vec<(usize, &'a TrackScript)>;
+
+/// Puts together the checks of several hosts that have the same name and kind.
+fn group_checks(draft: &ItemDraft) -> Vec<(&str, CheckVersions<'_>)> {
+    let mut groups: Vec<(&str, CheckVersions)> = Vec::new();
+    for (host, unit) in draft {
+        for check in &unit.checks {
+            let group = groups.iter_mut().find(|(name, versions)| {
+                *name == check.name
+                    && versions.iter().all(|(at, other)| at != host && other.kind == check.kind)
+            });
+            match group {
+                Some((_, versions)) => versions.push((*host, check)),
+                None => groups.push((&check.name, vec![(*host, check)])),
+            }
+        }
+    }
+    groups
+}
+
 /// Returns the checks of an item, and whether its last holder keeps it if they fail everywhere.
 pub fn item_checks(
     draft: &ItemDraft,
@@ -64,36 +97,34 @@ pub fn item_checks(
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) -> (Vec<Value>, bool) {
-    // For each name of a check: the index of each host that has it, and that host's version.
-    let mut found: Vec<(&str, Vec<(usize, &TrackScript)>)> = Vec::new();
-    for (host, unit) in draft {
-        for check in &unit.checks {
-            let fits = |of: &[(usize, &TrackScript)]| {
-                of.iter().all(|(at, other)| at != host && other.kind == check.kind)
-            };
-            match found.iter_mut().find(|(name, of)| *name == check.name && fits(of)) {
-                Some((_, of)) => of.push((*host, check)),
-                None => found.push((&check.name, vec![(*host, check)])),
-            }
+    let found = group_checks(draft);
+
+    let mut weighted = Vec::new();
+    for (name, versions) in &found {
+        let (_, first) = versions[0];
+        if first.weight != 0 {
+            weighted.push(format!("{name} ({})", first.weight));
         }
     }
-    let weighted: Vec<_> = found.iter().filter(|(_, of)| of[0].1.weight != 0).collect();
     let keep = !found.is_empty() && weighted.len() == found.len();
     if !weighted.is_empty() {
-        let named: Vec<_> =
-            weighted.iter().map(|(name, of)| format!("{name} ({})", of[0].1.weight)).collect();
         let when = if keep {
             "if the check also fails on all other servers"
         } else {
             "after the check passes again"
         };
         let effect = format!("A server that fails such a check holds the item only {when}.");
-        comments.push_unique(format!("{}: weights are not supported. {effect}", named.join(", ")));
+        comments.push_unique(format!("{}: weights are not supported. {effect}", weighted.join(", ")));
     }
-    let mut checks: Vec<Value> =
-        found.iter().map(|(name, of)| merge_check(name, of, draft.len(), hosts, comments)).collect();
+
+    let mut checks = Vec::new();
+    for (name, versions) in &found {
+        checks.push(merge_check(name, versions, draft.len(), hosts, comments));
+    }
+
     if checks.len() > MAX_CHECKS {
-        let (name, count) = (&draft[0].1.name, checks.len());
+        let name = &draft[0].1.name;
+        let count = checks.len();
         report.note(format!("{name} has {count} checks; only the first {MAX_CHECKS} are imported"));
         let rest: Vec<_> = found[MAX_CHECKS..].iter().map(|(name, _)| *name).collect();
         comments
@@ -103,16 +134,16 @@ pub fn item_checks(
     (checks, keep)
 }
 
-/// Returns one check for all hosts.
+/// Returns one check for all `host_count` hosts of an item.
 fn merge_check(
     name: &str,
-    of: &[(usize, &TrackScript)],
-    count: usize,
+    versions: &[(usize, &TrackScript)],
+    host_count: usize,
     hosts: &[KeepalivedHost],
     comments: &mut Vec<String>,
 ) -> Value {
-    let value = of[0].1.check.clone();
-    for (host, script) in &of[1..] {
+    let value = versions[0].1.check.clone();
+    for (host, script) in &versions[1..] {
         for key in ["interval", "timeout", "rise", "fall"] {
             if let Some(theirs) = script.check.get(key).filter(|theirs| value.get(key) != Some(theirs)) {
                 comments
@@ -120,11 +151,15 @@ fn merge_check(
             }
         }
     }
-    let commands: Vec<_> =
-        of.iter().map(|(host, script)| (&hosts[*host].id, scripts::shell_command(&script.check))).collect();
-    if of.len() == count && commands.iter().all(|(_, command)| *command == commands[0].1) {
+
+    let commands: Vec<_> = versions
+        .iter()
+        .map(|(host, script)| (&hosts[*host].id, scripts::shell_command(&script.check)))
+        .collect();
+    if versions.len() == host_count && commands.iter().all(|(_, command)| *command == commands[0].1) {
         return value;
     }
+
     let mut cases: Vec<(Vec<&str>, &str)> = Vec::new();
     for (id, command) in &commands {
         match cases.iter_mut().find(|(_, known)| known == command) {
@@ -132,12 +167,14 @@ fn merge_check(
             None => cases.push((vec![id], command)),
         }
     }
-    // A host that has no such check succeeds. Without `exec`, `pgrep -f` would find the shell.
-    let exec = |command: &str| if command.starts_with('!') { "" } else { "exec " };
-    let cases: Vec<_> = cases
-        .iter()
-        .map(|(ids, command)| format!("{}) {}{command};;", ids.join("|"), exec(command)))
-        .collect();
-    let line = format!("case \"$FLIP_NODE\" in {} esac", cases.join(" "));
+
+    // A host that has no such check succeeds.
+    let mut arms = Vec::new();
+    for (ids, command) in cases {
+        // Without `exec`, `pgrep -f` would find the shell.
+        let exec = if command.starts_with('!') { "" } else { "exec " };
+        arms.push(format!("{}) {exec}{command};;", ids.join("|")));
+    }
+    let line = format!("case \"$FLIP_NODE\" in {} esac", arms.join(" "));
     scripts::with_shell_command(value, &line)
 }

@@ -1,5 +1,5 @@
-//! Reads the top-level blocks of one host's keepalived.conf: global settings, track scripts, VRRP instances
-//! and sync groups. Other blocks, such as `virtual_server`, are reported as not imported.
+//! Reads the top-level blocks of one host's keepalived.conf: global settings, track scripts, VRRP
+//! instances and sync groups. Other blocks, such as `virtual_server`, are reported as not imported.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -43,32 +43,26 @@ pub struct KeepalivedHost {
 /// Reads the blocks of a host.
 pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -> KeepalivedHost {
     let mut host = KeepalivedHost { file, interface: "eth0".to_owned(), ..KeepalivedHost::default() };
-    let named = |words: &'static [&str]| blocks.iter().filter(move |block| words.contains(&block.keyword()));
     let mut ignored = Vec::new();
-    for line in named(&["global_defs"]).flat_map(|block| &block.children) {
-        let value = line.word(1).unwrap_or_default();
-        let short = line.keyword().strip_prefix("vrrp_").unwrap_or_default();
-        host.is_strict |= short == "strict";
-        match line.keyword() {
-            "router_id" => host.router_id = line.word(1).map(str::to_owned),
-            "default_interface" => value.clone_into(&mut host.interface),
-            "vrrp_startup_delay" | "vrrp_delay_after_boot" => {
-                host.start_delay = host.start_delay.max(seconds_to_millis(value, 0, 600_000));
-            }
-            _ if instance::read_garp_setting(short, value, &mut host.announce_keys) => {}
-            word => match unsupported::reason(word) {
-                reason if unsupported::is_common(reason) => ignored.push((word.to_owned(), reason)),
-                reason => ignored.push((line.text(), reason)),
-            },
-        }
+    for block in blocks.iter().filter(|block| block.keyword() == "global_defs") {
+        host.read_global_defs(block, &mut ignored);
     }
+
     // Only scripts that are defined above a block count for it. Groups may stand anywhere.
     let mut groups = Vec::new();
     let mut defined = HashSet::new();
     for block in blocks {
         match block.keyword() {
-            "vrrp_script" => host.scripts.extend(scripts::read_vrrp_script(block, report)),
-            "vrrp_track_process" => host.scripts.extend(scripts::read_track_process(block, report)),
+            "vrrp_script" => {
+                if let Some(script) = scripts::read_vrrp_script(block, report) {
+                    host.scripts.push(script);
+                }
+            }
+            "vrrp_track_process" => {
+                if let Some(script) = scripts::read_track_process(block, report) {
+                    host.scripts.push(script);
+                }
+            }
             "vrrp_instance" | "vrrp_sync_group" if !defined.insert(&block.words) => {
                 block.report_ignored("it is already defined", report);
             }
@@ -77,12 +71,18 @@ pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -
             _ => {}
         }
     }
-    let groups = groups.into_iter().filter_map(|(block, scripts)| {
-        instance::read_sync_group(block, &host.scripts[..scripts], &mut host.units, report)
-    });
-    let groups: Vec<_> = groups.collect();
-    host.units.extend(groups);
+
+    // Each group takes its instances out of `units`, and must not find an earlier group there.
+    let mut merged = Vec::new();
+    for (block, script_count) in groups {
+        let scripts = &host.scripts[..script_count];
+        if let Some(group) = instance::read_sync_group(block, scripts, &mut host.units, report) {
+            merged.push(group);
+        }
+    }
+    host.units.extend(merged);
     host.collect_addresses();
+
     let known = ["global_defs", "vrrp_script", "vrrp_track_process", "vrrp_instance", "vrrp_sync_group"];
     for block in blocks.iter().filter(|block| !known.contains(&block.keyword())) {
         report_unsupported_block(block, &mut host, &mut ignored, report);
@@ -139,6 +139,28 @@ impl KeepalivedHost {
     pub fn display_name(&self, hosts: &[Self]) -> String {
         let alone = hosts.iter().filter(|host| host.file == self.file).count() < 2;
         if alone { self.file.clone() } else { format!("{} in {}", self.id, self.file) }
+    }
+
+    /// Reads a `global_defs` block, and adds the settings that flip does not have to `ignored`.
+    fn read_global_defs(&mut self, block: &ConfigBlock, ignored: &mut Vec<(String, &'static str)>) {
+        for line in &block.children {
+            let value = line.word(1).unwrap_or_default();
+            let short = line.keyword().strip_prefix("vrrp_").unwrap_or_default();
+            self.is_strict |= short == "strict";
+
+            match line.keyword() {
+                "router_id" => self.router_id = line.word(1).map(str::to_owned),
+                "default_interface" => value.clone_into(&mut self.interface),
+                "vrrp_startup_delay" | "vrrp_delay_after_boot" => {
+                    self.start_delay = self.start_delay.max(seconds_to_millis(value, 0, 600_000));
+                }
+                _ if instance::read_garp_setting(short, value, &mut self.announce_keys) => {}
+                word => match unsupported::reason(word) {
+                    reason if unsupported::is_common(reason) => ignored.push((word.to_owned(), reason)),
+                    reason => ignored.push((line.text(), reason)),
+                },
+            }
+        }
     }
 
     /// Collects the virtual, own and peer addresses of its instances.

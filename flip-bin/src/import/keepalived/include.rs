@@ -1,7 +1,7 @@
 //! Finds and reads the files that match the pattern of an `include` line.
 //!
-//! The import often runs on a copy of /etc/keepalived. A pattern under that directory is then tried next to
-//! the copy first.
+//! The import often runs on a copy of /etc/keepalived. A pattern under that directory is then tried
+//! next to the copy first.
 
 use std::path::{Path, PathBuf};
 
@@ -22,13 +22,16 @@ pub fn find(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
     let patterns = expand_braces(pattern);
     let mut files = Vec::new();
     for pattern in &patterns {
-        let beside = pattern.strip_prefix(KEEPALIVED_DIR).filter(|_| !is_original);
-        let mut found = beside.map_or_else(|| Ok(Vec::new()), |pattern| read_glob(folder, pattern))?;
+        let mut found = Vec::new();
+        if !is_original && let Some(relative) = pattern.strip_prefix(KEEPALIVED_DIR) {
+            found = read_glob(folder, relative)?;
+        }
         if found.is_empty() {
             found = read_glob(folder, pattern)?;
         }
         files.append(&mut found);
     }
+
     // On the original host, an empty folder is no error: keepalived found no files there either.
     if files.is_empty() && !(is_original && patterns.iter().any(|pattern| has_folder(folder, pattern))) {
         bail!("`include {pattern}` matches no files: copy the included files next to this file");
@@ -54,30 +57,38 @@ fn read_glob(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
     let mut found = vec![if pattern.starts_with('/') { PathBuf::from("/") } else { folder.to_owned() }];
     for part in pattern.split('/').filter(|part| !part.is_empty()) {
         if !part.contains(['*', '?', '[']) {
-            found.iter_mut().for_each(|path| path.push(part));
+            for path in &mut found {
+                path.push(part);
+            }
             continue;
         }
-        let mut next = Vec::new();
-        for folder in &found {
-            let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-            let Ok(entries) = std::fs::read_dir(folder) else { continue };
-            for entry in entries.flatten() {
-                let name = entry.file_name();
-                let name = name.to_string_lossy();
-                let is_hidden = name.starts_with('.') && !part.starts_with('.');
-                if !is_hidden && glob_matches(part.as_bytes(), name.as_bytes()) {
-                    next.push(entry.path());
-                }
-            }
-        }
-        next.sort();
-        found = next;
+
+        found = found.iter().flat_map(|folder| matching_entries(folder, part)).collect();
+        found.sort();
         if found.len() > MAX_INCLUDED_FILES {
             bail!("`include {pattern}` matches more than {MAX_INCLUDED_FILES} files");
         }
     }
+
     let files = found.iter().filter(|path| path.is_file()).map(|path| SourceFile::read(path));
     files.collect::<anyhow::Result<_>>().with_context(|| format!("`include {pattern}` was skipped"))
+}
+
+/// Returns the entries of a folder that match a pattern of one part of a path.
+fn matching_entries(folder: &Path, pattern: &str) -> Vec<PathBuf> {
+    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
+    let Ok(entries) = std::fs::read_dir(folder) else { return Vec::new() };
+
+    let mut matching = Vec::new();
+    for entry in entries.flatten() {
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        let is_hidden = name.starts_with('.') && !pattern.starts_with('.');
+        if !is_hidden && glob_matches(pattern.as_bytes(), name.as_bytes()) {
+            matching.push(entry.path());
+        }
+    }
+    matching
 }
 
 /// Returns whether a name matches a pattern of one part of a path.

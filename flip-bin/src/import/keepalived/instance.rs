@@ -1,5 +1,6 @@
-//! Reads a `vrrp_instance` or `vrrp_sync_group` of one host into a [`VrrpUnit`]: the addresses and scripts
-//! that fail over together. A sync group replaces the units of its instances with one merged unit.
+//! Reads a `vrrp_instance` or `vrrp_sync_group` of one host into a [`VrrpUnit`]: the addresses and
+//! scripts that fail over together. A sync group replaces the units of its instances with one
+//! merged unit.
 
 use std::net::IpAddr;
 
@@ -50,6 +51,7 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
     let name = block.word(1).unwrap_or("instance").to_owned();
     // Of a repeated line, the last one counts.
     let find = |word: &str| block.children.iter().rfind(|line| line.keyword() == word)?.word(1);
+
     let state = initial_state(block);
     let priority = match find("priority") {
         Some(word) => parse_priority(word).unwrap_or(100),
@@ -57,10 +59,12 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
         None => 100,
     };
     let is_master = state.unwrap_or(priority == OWNER_PRIORITY);
+
     let mut unit = VrrpUnit { name: name.clone(), priority, is_master, ..VrrpUnit::default() };
     let id = find("virtual_router_id").unwrap_or_default().to_owned();
     let interface = find("interface").unwrap_or(&host.interface).to_owned();
     let interface = interface_name(&interface, block, &mut unit.comments, report);
+
     let mut vmac = None;
     let mut ignored = Vec::new();
     for line in &block.children {
@@ -104,24 +108,26 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
             },
         }
     }
+
     comment_ignored_settings(&mut unit.comments, &ignored);
     read_preemption(block, host.is_strict, &mut unit);
     if unit.priority == OWNER_PRIORITY {
         checks::remove_weighted(&mut unit, "with priority 255, which is the default of state MASTER");
     }
-    let lists = block.children.iter().filter(|line| line.keyword() == "virtual_ipaddress");
-    let listed = lists.flat_map(|list| &list.children).filter_map(|line| Some(parse(line.keyword())?.0));
-    let ips: Vec<_> = listed.chain(unit.own_ips.iter().chain(&unit.peers).copied()).collect();
-    if ips.iter().any(IpAddr::is_ipv4) && ips.iter().any(IpAddr::is_ipv6) {
+    if mixes_address_families(block, &unit) {
         unit.comments
             .push(format!("{name} mixes IPv4 and IPv6: keepalived ignores the second, flip does not"));
     }
+
     for address in &mut unit.addresses {
         // `dev` may name the link with the virtual MAC address, which flip creates itself.
-        let named =
-            address.interface.take().filter(|dev| Some(dev) != vmac.as_ref() && !dev.starts_with("vrrp."));
-        let named = named.map(|dev| interface_name(&dev, block, &mut unit.comments, report));
-        address.interface = Some(named.unwrap_or_else(|| interface.clone()));
+        let name = match &address.interface {
+            Some(dev) if Some(dev) != vmac.as_ref() && !dev.starts_with("vrrp.") => {
+                interface_name(dev, block, &mut unit.comments, report)
+            }
+            _ => interface.clone(),
+        };
+        address.interface = Some(name);
     }
     if !unit.addresses.iter().any(|address| address.interface.as_ref() == Some(&interface)) {
         unit.comments
@@ -131,23 +137,35 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
     unit
 }
 
+/// Returns whether the virtual, own and peer addresses of an instance have both IPv4 and IPv6.
+fn mixes_address_families(block: &ConfigBlock, unit: &VrrpUnit) -> bool {
+    let lists = block.children.iter().filter(|line| line.keyword() == "virtual_ipaddress");
+    let listed = lists.flat_map(|list| &list.children).filter_map(|line| Some(parse(line.keyword())?.0));
+    let ips: Vec<_> = listed.chain(unit.own_ips.iter().chain(&unit.peers).copied()).collect();
+    ips.iter().any(IpAddr::is_ipv4) && ips.iter().any(IpAddr::is_ipv6)
+}
+
 fn parse_priority(word: &str) -> Option<u32> {
     word.parse().ok().filter(|priority| (1..=OWNER_PRIORITY).contains(priority))
 }
 
 /// Returns whether the `state` of an instance is MASTER. None if it has no such line.
 fn initial_state(block: &ConfigBlock) -> Option<bool> {
-    let lines = block.children.iter().filter(|line| line.keyword() == "state");
-    // BACKUP does not override MASTER, but an unknown state does, such as `master`.
-    lines.fold(None, |before, line| match line.word(1) {
-        Some("BACKUP") => before.or(Some(false)),
-        state => Some(state == Some("MASTER")),
-    })
+    let mut is_master = None;
+    for line in block.children.iter().filter(|line| line.keyword() == "state") {
+        // BACKUP does not override MASTER, but an unknown state does, such as `master`.
+        is_master = match line.word(1) {
+            Some("BACKUP") => is_master.or(Some(false)),
+            state => Some(state == Some("MASTER")),
+        };
+    }
+    is_master
 }
 
 /// Reads the `failback` of an instance, which depends on its state and priority.
 fn read_preemption(block: &ConfigBlock, mut is_strict: bool, unit: &mut VrrpUnit) {
-    let (mut never, mut delay) = (false, 0);
+    let mut never = false;
+    let mut delay = 0;
     for line in &block.children {
         match (line.keyword(), line.word(1)) {
             ("preempt" | "nopreempt", _) => never = line.keyword() == "nopreempt",
@@ -156,6 +174,7 @@ fn read_preemption(block: &ConfigBlock, mut is_strict: bool, unit: &mut VrrpUnit
             _ => {}
         }
     }
+
     let is_owner = unit.priority == OWNER_PRIORITY;
     let starts_as_master = if is_strict { is_owner } else { unit.is_master };
     if never && !is_owner && !starts_as_master {
@@ -178,10 +197,11 @@ fn interface_name(
 ) -> String {
     // `eth0:1` was once a way to write a second address of eth0.
     let real = name.split(':').next().unwrap_or(name);
-    let is_forbidden = |c: char| c.is_whitespace() || "/${<".contains(c);
-    if (1..16).contains(&real.len()) && !real.contains(is_forbidden) {
+    let has_forbidden_char = real.contains(|c: char| c.is_whitespace() || "/${<".contains(c));
+    if (1..16).contains(&real.len()) && !has_forbidden_char {
         return real.to_owned();
     }
+
     let problem = format!("`{name}` is not an interface name; using `auto`, which selects by subnet");
     report.note(format!("{}: {problem}", block.location));
     comments.push_unique(format!("{problem}."));
@@ -198,7 +218,9 @@ pub fn attach_routes_and_rules(unit: &mut VrrpUnit, report: &mut ImportMessages)
             "virtual_routes" => ("route", address::parse_route(line)),
             _ => ("rule", (address::parse_rule(line), None)),
         };
-        let (location, text) = (&line.location, line.text());
+
+        let location = &line.location;
+        let text = line.text();
         match found.and_then(|keys| attach(addresses, &format!("{what}s"), line, keys, interface, home)) {
             Ok(()) if what == "route" => report.note(format!(
                 "{location}: `{text}`: unlike keepalived, flip fails to take over if the host has a route \
@@ -225,15 +247,20 @@ fn attach(
 ) -> Result<(), String> {
     let is_ipv6 = line.words.iter().any(|word| word == "inet6" || word.contains(':'));
     let via = keys.get("via").and_then(|via| via.as_str()?.parse::<IpAddr>().ok());
+
     let fitting = addresses.iter_mut().filter(|address| {
         address.ip.is_some_and(|ip| ip.is_ipv6() == is_ipv6)
             && interface.as_ref().is_none_or(|interface| address.interface.as_ref() == Some(interface))
             && address.keys.get(key).and_then(Value::as_array).is_none_or(|list| list.len() < 16)
     });
-    let has_gateway = |net: IpNet| via.is_some_and(|via| net.contains(&via));
+
     let target = fitting.min_by_key(|address| {
-        (!address.text.parse().is_ok_and(has_gateway), address.interface.as_deref() != Some(home))
+        let has_gateway =
+            address.text.parse::<IpNet>().is_ok_and(|net| via.is_some_and(|via| net.contains(&via)));
+        let is_at_home = address.interface.as_deref() == Some(home);
+        (!has_gateway, !is_at_home)
     });
+
     let target = target.ok_or("the item has no address on the same interface")?;
     if let Some(list) = target.keys.entry(key).or_insert_with(|| json!([])).as_array_mut() {
         list.push_unique(Value::from(keys));
@@ -260,6 +287,7 @@ pub fn read_garp_setting(word: &str, value: &str, keys: &mut Map<String, Value>)
         "garp_interval" => ("interval", seconds_to_millis(value, 10, 60_000).map(Value::from)),
         _ => return false,
     };
+
     let Some(value) = value else { return false };
     let announce = keys.entry("announce").or_insert_with(|| json!({}));
     announce[key] = value;
@@ -275,6 +303,7 @@ pub fn read_sync_group(
 ) -> Option<VrrpUnit> {
     let name = block.word(1).unwrap_or("group").to_owned();
     let mut group = VrrpUnit { name: name.clone(), ..VrrpUnit::default() };
+
     let mut names: Vec<(&str, &ConfigBlock)> = Vec::new();
     let mut rest = Vec::new();
     for line in &block.children {
@@ -291,6 +320,7 @@ pub fn read_sync_group(
     if names.is_empty() {
         block.report_ignored("it has no `group { ... }`", report);
     }
+
     let keeps_weights =
         rest.iter().any(|line| ["sync_group_tracking_weight", "global_tracking"].contains(&line.keyword()));
     for (member, line) in names {
@@ -305,10 +335,12 @@ pub fn read_sync_group(
             checks::remove_weighted(&mut unit, "in a sync group without sync_group_tracking_weight");
         }
         if group.instances.is_empty() {
-            (group.priority, group.is_master) = (unit.priority, unit.is_master);
+            group.priority = unit.priority;
+            group.is_master = unit.is_master;
         }
         group.merge(unit);
     }
+
     // The group's own lines do not repeat those of its instances.
     let mut own = VrrpUnit::default();
     let mut ignored = Vec::new();
@@ -338,6 +370,7 @@ impl VrrpUnit {
                 ));
             }
         }
+
         self.instances.extend(other.instances);
         self.addresses.extend(other.addresses);
         self.routing.extend(other.routing);
@@ -347,9 +380,12 @@ impl VrrpUnit {
         self.ignored_settings.extend(other.ignored_settings);
         self.notify.merge(other.notify);
         self.comments.extend(other.comments);
+
         for (key, value) in other.keys {
             match self.keys.get_mut(&key) {
-                None => drop(self.keys.insert(key, value)),
+                None => {
+                    self.keys.insert(key, value);
+                }
                 Some(own) if *own != value => {
                     self.comments.push_unique(format!("{}: {key} was {value} for {}", self.name, other.name));
                 }

@@ -1,7 +1,7 @@
 //! Builds flip's items from the drafts of `merge.rs`, one item for each draft.
 //!
-//! Items with addresses go into the system `ip`. An instance that has only notify scripts gets a system of
-//! its own, whose hooks are those scripts.
+//! Items with addresses go into the system `ip`. An instance that has only notify scripts gets a
+//! system of its own, whose hooks are those scripts.
 
 use std::collections::HashSet;
 
@@ -32,8 +32,10 @@ pub fn build_systems(
             server.interface = Some(interface.clone());
         }
     }
+
     let mut addresses = ImportedSystem::new("ip");
     addresses.config.push(ConfigSetting::new("interface", main));
+
     let mut others = Vec::new();
     let mut seen: HashSet<(String, Option<String>)> = HashSet::new();
     let mut names: HashSet<String> = HashSet::new();
@@ -44,10 +46,12 @@ pub fn build_systems(
     for mut draft in drafts {
         // The highest priority wins; equal ones stay in the order of the files.
         draft.sort_by_key(|(_, unit)| std::cmp::Reverse((unit.priority, unit.is_master)));
+
         let mut comments = Vec::new();
         let mut keys = Map::new();
         let Some((_, first)) = draft.first() else { continue };
         let name = unique_name(&mut names, &first.name);
+
         let found = merge_addresses(&draft, hosts, &default_interfaces, &mut comments, report);
         let mut new = Vec::new();
         for (ip, interface, value) in found {
@@ -58,10 +62,12 @@ pub fn build_systems(
                 comments.push(format!("{ip} is omitted: it already belongs to an item above."));
             }
         }
+
         add_item_settings(&draft, hosts, servers, &mut comments, &mut keys, report);
         let scripts: Vec<_> =
             draft.iter().map(|(host, unit)| (hosts[*host].id.as_str(), &unit.notify)).collect();
         let notify = notify::notify_value(&scripts);
+
         if new.is_empty() {
             if notify.is_none() {
                 report.note(format!("{name} has neither addresses nor scripts, and is not imported"));
@@ -73,24 +79,24 @@ pub fn build_systems(
             }
             continue;
         }
-        if notify.is_some() && !std::mem::replace(&mut write_hint_added, true) {
-            let note = "notify: flip's systemd unit allows scripts to write only to /var/lib/flip. To log \
-                        to /var/log, add `ReadWritePaths=/var/log` with `systemctl edit flip`.";
-            comments.push_unique(note.to_owned());
-            addresses.settings.push(notify::timeout_setting());
+
+        if let Some(notify) = notify {
+            if !write_hint_added {
+                write_hint_added = true;
+                let note = "notify: flip's systemd unit allows scripts to write only to /var/lib/flip. To log \
+                            to /var/log, add `ReadWritePaths=/var/log` with `systemctl edit flip`.";
+                comments.push_unique(note.to_owned());
+                addresses.settings.push(notify::timeout_setting());
+            }
+            keys.insert("notify".to_owned(), notify);
         }
-        keys.extend(notify.map(|notify| ("notify".to_owned(), notify)));
+
         report_split(&name, new.len(), &mut comments, report);
         for (number, part) in new.chunks(MAX_GROUP_ADDRESSES).enumerate() {
             let name = if number == 0 { name.clone() } else { unique_name(&mut names, &name) };
-            let mut all = Map::from_iter([("name".to_owned(), json!(name))]);
-            let mut values: Vec<Value> = part.to_vec();
-            match &mut values[..] {
-                [Value::Object(only)] => all.append(only),
-                [only] => drop(all.insert("ip".into(), only.take())),
-                _ => drop(all.insert("ip".into(), values.into())),
-            }
+            let mut all = name_and_addresses(&name, part);
             all.extend(keys.clone());
+
             // The scripts run once.
             keys.shift_remove("notify");
             ensure_unique_mac(&mut all, &mut macs, &mut comments, report);
@@ -98,6 +104,21 @@ pub fn build_systems(
         }
     }
     (addresses, others)
+}
+
+/// Returns the first keys of an item. The keys of a single address become those of the item.
+fn name_and_addresses(name: &str, addresses: &[Value]) -> Map<String, Value> {
+    let mut keys = Map::from_iter([("name".to_owned(), json!(name))]);
+    match addresses {
+        [Value::Object(only)] => keys.extend(only.clone()),
+        [only] => {
+            keys.insert("ip".into(), only.clone());
+        }
+        several => {
+            keys.insert("ip".into(), several.into());
+        }
+    }
+    keys
 }
 
 /// Returns the interface that most addresses of a host are on.

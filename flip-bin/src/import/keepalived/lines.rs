@@ -1,7 +1,7 @@
 //! The preprocessor for keepalived.conf: returns the lines that apply to one host.
 //!
-//! It strips comments, inlines `include` files, drops the `@host` lines of other hosts, substitutes `$NAME`
-//! variables, and unrolls `~SEQ` and `~LST` loops.
+//! It strips comments, inlines `include` files, drops the `@host` lines of other hosts, substitutes
+//! `$NAME` variables, and unrolls `~SEQ` and `~LST` loops.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -83,6 +83,7 @@ impl PreprocessedLines {
                     whole.push_str(next);
                 }
             }
+
             let whole = whole.trim_end_matches('\\');
             self.variables.insert("_PWD".into(), folder.display().to_string());
             self.expand_line(whole, &location, host, depth)?;
@@ -94,8 +95,14 @@ impl PreprocessedLines {
         if depth >= MAX_EXPANSION_DEPTH {
             bail!("{location}: includes are nested more than {MAX_EXPANSION_DEPTH} levels deep");
         }
-        match include::find(Path::new(&*location.file).parent().unwrap_or(Path::new("")), pattern) {
-            Ok(files) => files.iter().try_for_each(|file| self.expand_file(file, host, depth + 1))?,
+
+        let folder = Path::new(&*location.file).parent().unwrap_or(Path::new(""));
+        match include::find(folder, pattern) {
+            Ok(files) => {
+                for file in &files {
+                    self.expand_file(file, host, depth + 1)?;
+                }
+            }
             Err(why) => self.missing_includes.push(format!("{location}: {why:#}")),
         }
         Ok(())
@@ -108,25 +115,25 @@ impl PreprocessedLines {
             let limit = format!("limit: {MAX_EXPANDED_LINES} lines");
             bail!("{location}: the definitions expand recursively or are too large ({limit})");
         }
+
         let text = text.trim();
         if let Some(rest) = text.strip_prefix('@') {
-            let (name, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-            let other = name.strip_prefix('^');
-            let named = other.unwrap_or(name).to_owned();
-            let applies = (named == host) != other.is_some();
-            // `@` before anything else than a name leaves the line out for everybody.
-            let is_host = !named.is_empty() && named.chars().all(|c| is_name_char(c) || c == '-' || c == '.');
-            if is_host && !self.hosts.contains(&named) {
-                self.hosts.push(named);
-            }
+            let (condition, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+            let is_negated = condition.starts_with('^');
+            let name = condition.strip_prefix('^').unwrap_or(condition);
+            self.note_host(name);
+
+            let applies = (name == host) != is_negated;
             return if applies { self.expand_line(rest, location, host, depth + 1) } else { Ok(()) };
         }
+
         if is_definition(text) {
             if let Some((name, value)) = text[1..].split_once('=') {
                 self.variables.insert(name.to_owned(), value.trim_start_matches('\n').to_owned());
             }
             return Ok(());
         }
+
         if let Some((iterations, rest)) = repeat::parse_loop(text) {
             for bindings in iterations {
                 self.variables.extend(bindings);
@@ -134,16 +141,19 @@ impl PreprocessedLines {
             }
             return Ok(());
         }
+
         let text = self.replace_env_references(text, location);
         let text = text.as_str();
         let replaced = self.substitute_variables(text);
         // A value may begin a comment, and so switch lines off.
         let replaced = if replaced == text { replaced } else { strip_comments(&replaced) };
-        if replaced != text && (replaced.contains('\n') || replaced.starts_with(['@', '~', '$'])) {
+        let has_changed = replaced != text;
+
+        if has_changed && (replaced.contains('\n') || replaced.starts_with(['@', '~', '$'])) {
             for part in replaced.split('\n') {
                 self.expand_line(part, location, host, depth + 1)?;
             }
-        } else if replaced != text && replaced.contains('$') {
+        } else if has_changed && replaced.contains('$') {
             self.expand_line(&replaced, location, host, depth + 1)?;
         } else if let Some(pattern) = include_pattern(&replaced) {
             self.include(pattern, location, host, depth)?;
@@ -151,6 +161,15 @@ impl PreprocessedLines {
             self.lines.push(ConfigLine { location: location.clone(), text: replaced });
         }
         Ok(())
+    }
+
+    /// Records the host that an `@` line names.
+    fn note_host(&mut self, name: &str) {
+        // `@` before anything else than a name leaves the line out for everybody.
+        let is_host = !name.is_empty() && name.chars().all(|c| is_name_char(c) || c == '-' || c == '.');
+        if is_host && !self.hosts.iter().any(|known| known == name) {
+            self.hosts.push(name.to_owned());
+        }
     }
 
     /// Replaces each `${_ENV NAME}` by the name, because only that host knows the value.
@@ -224,7 +243,9 @@ fn strip_comment(line: &str) -> &str {
     let mut characters = line.char_indices();
     while let Some((at, c)) = characters.next() {
         match (quote, c) {
-            (_, '\\') => drop(characters.next()),
+            (_, '\\') => {
+                characters.next();
+            }
             (None, '#' | '!') => return &line[..at],
             (None, '"') if line[at + 1..].contains(c) => quote = Some(c),
             (Some(open), c) if open == c => quote = None,

@@ -1,8 +1,8 @@
 //! Merges the files of several hosts into one cluster.
 //!
-//! Each host describes its own side of a VRRP instance or sync group, as a [`VrrpUnit`]. Units that share
-//! an address, or an instance name and router id, are grouped into an [`ItemDraft`], which becomes one
-//! item.
+//! Each host describes its own side of a VRRP instance or sync group, as a [`VrrpUnit`]. Units that
+//! share an address, or an instance name and router id, are grouped into an [`ItemDraft`], which
+//! becomes one item.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -25,24 +25,32 @@ pub fn merge(mut hosts: Vec<KeepalivedHost>, report: &mut ImportMessages) -> Imp
     for (_, unit) in drafts.iter_mut().flatten() {
         instance::attach_routes_and_rules(unit, report);
     }
+
     let mut cluster = ImportedCluster { servers, ..ImportedCluster::default() };
     if hosts.len() == 1 && cluster.servers.len() == 1 {
         let file = &hosts[0].file;
-        report.note(format!("{file} describes one server only: import the files of all servers together, or add the others to `servers`"));
+        report.note(format!(
+            "{file} describes one server only: import the files of all servers together, or add the others \
+             to `servers`"
+        ));
         cluster.server_comments.push(format!(
             "{file} does not list the other servers. Import the files of all servers together, \
             or add the missing servers here."
         ));
     }
+
     if hosts.iter().any(|host| host.router_id.as_ref() == Some(&host.id)) {
-        let comment = "These server ids come from router_id. Replace each id with the server's host name throughout this file.";
+        let comment = "These server ids come from router_id. Replace each id with the server's host name \
+                       throughout this file.";
         cluster.server_comments.push(comment.into());
     }
     let host_comments: Vec<_> = hosts.iter().map(|host| (host.id.as_str(), &host.comments)).collect();
     merge_comments(&host_comments, &mut cluster.server_comments);
+
     if let Some(delay) = hosts.iter().filter_map(|host| host.start_delay).max() {
         cluster.settings.push(ConfigSetting::new("start_delay", delay));
     }
+
     let units = drafts.iter().flatten().map(|(_, unit)| unit);
     let ignored: Vec<_> = units.flat_map(|unit| unit.ignored_settings.iter().cloned()).collect();
     let (mut system, others) = items::build_systems(drafts, &hosts, &mut cluster.servers, report);
@@ -50,6 +58,7 @@ pub fn merge(mut hosts: Vec<KeepalivedHost>, report: &mut ImportMessages) -> Imp
         system.config.push(ConfigSetting::new("announce", announce.clone()));
     }
     hoist_common_settings(&mut system);
+
     if !system.items.is_empty() || others.is_empty() {
         cluster.systems.push(system);
     }
@@ -87,8 +96,14 @@ fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
             same.dedup();
             // Two items of one host stay two, unless another host says otherwise.
             same.retain(|&index| drafts[index].iter().flatten().any(|(of, _)| *of != at));
+
+            // Merge the unit and all drafts that it connects into the first of them.
             let index = same.first().copied().unwrap_or(drafts.len());
-            let before: Vec<_> = same.iter().filter_map(|&index| drafts[index].take()).flatten().collect();
+            let mut before = Vec::new();
+            for &index in &same {
+                before.extend(drafts[index].take().unwrap_or_default());
+            }
+
             let mut draft: ItemDraft = Vec::new();
             for (of, other) in before.into_iter().chain([(at, unit)]) {
                 draft_indexes.extend(identities(&other).into_iter().map(|identity| (identity, index)));
@@ -97,6 +112,7 @@ fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
                     None => draft.push((of, other)),
                 }
             }
+
             if index == drafts.len() {
                 drafts.push(None);
             }
@@ -106,11 +122,16 @@ fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
     drafts.into_iter().flatten().collect()
 }
 
-/// Merges the comments of several hosts. A comment that only some hosts have is prefixed with their ids.
+/// Merges the comments of several hosts. A comment that only some hosts have is prefixed with their
+/// ids.
 pub fn merge_comments(hosts: &[(&str, &Vec<String>)], comments: &mut Vec<String>) {
     let sets: Vec<(&str, HashSet<_>)> = hosts.iter().map(|(id, own)| (*id, own.iter().collect())).collect();
     let mut seen = HashSet::new();
-    for comment in hosts.iter().flat_map(|(_, own)| *own).filter(|comment| seen.insert(*comment)) {
+    for comment in hosts.iter().flat_map(|(_, own)| *own) {
+        if !seen.insert(comment) {
+            continue;
+        }
+
         let with = sets.iter().filter(|(_, own)| own.contains(comment));
         let ids: Vec<_> = with.map(|(id, _)| *id).collect();
         let all = ids.len() == hosts.len();

@@ -22,10 +22,11 @@ mod strays;
 mod union;
 mod unsupported;
 
+use anyhow::Result;
+
 use super::ImportMessages;
 use super::model::ImportedCluster;
 use super::source::{SourceFile, sanitize_id};
-use anyhow::Result;
 use host::KeepalivedHost;
 
 /// Reads the files of all hosts.
@@ -36,20 +37,24 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> Result<Importe
         if files[..at].iter().any(|other| other.text == file.text) && !named.is_empty() {
             continue; // The same file for all hosts, with `@host` lines.
         }
+
         let of_this_one = named.iter().find(|name| **name == file.guess_server_id()).cloned();
         let mut names: Vec<Option<String>> = match of_this_one {
             Some(name) if files.len() > 1 => vec![Some(name)],
             _ => named.into_iter().map(Some).collect(),
         };
-        // `None` is a host that no `@host` line matches. It exists if the file has no such lines, or if
-        // the only file names a single host.
-        if names.is_empty() || names.len() == 1 && files.len() == 1 {
+
+        // `None` is a host that no `@host` line matches. It exists if the file has no such lines,
+        // or if the only file names a single host.
+        if names.is_empty() || (names.len() == 1 && files.len() == 1) {
             names.push(None);
         }
+
         for name in names {
             hosts.push(read_host(file, name, report)?);
         }
     }
+
     for host in hosts.iter().filter(|host| host.units.is_empty()) {
         report.note(format!("{} has no vrrp_instance: no addresses to import", host.file));
     }
@@ -63,6 +68,7 @@ fn read_host(file: &SourceFile, name: Option<String>, report: &mut ImportMessage
     let blocks = blocks::parse(&lines.lines, &mut lines.problems);
     let mut host = host::read(&blocks, file.path.display().to_string(), report);
     strays::report_stray_addresses(&blocks, &mut host, report);
+
     for missing in lines.missing_includes {
         host.comments.push(format!("{missing}. Addresses in those files are not imported."));
         report.lost_address(missing);
@@ -71,6 +77,7 @@ fn read_host(file: &SourceFile, name: Option<String>, report: &mut ImportMessage
         host.comments.push(problem.clone());
         report.note(problem);
     }
+
     let given_id = name.as_deref().or(host.router_id.as_deref());
     host.id = given_id.map_or_else(|| file.guess_server_id(), sanitize_id);
     Ok(host)

@@ -1,7 +1,8 @@
 //! Converts keepalived's notify scripts into one `notify` program for flip.
 //!
-//! keepalived has one script for each state; flip runs one program for all events. The result is a shell
-//! `case` on `$FLIP_EVENT`, inside a `case` on `$FLIP_NODE` if the hosts have different scripts.
+//! keepalived has one script for each state; flip runs one program for all events. The result is a
+//! shell `case` on `$FLIP_EVENT`, inside a `case` on `$FLIP_NODE` if the hosts have different
+//! scripts.
 
 use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
@@ -61,20 +62,29 @@ impl NotifyScripts {
             "notify" => &[(Master, "MASTER"), (Backup, "BACKUP"), (Fault, "FAULT"), (Stop, "STOP")],
             _ => return false,
         };
+
         if self.keywords.iter().any(|known| known == line.keyword()) {
             line.report_ignored("the first one counts", report);
             return true;
         }
+
         let script =
             read_command(line, report).iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ");
         if script.is_empty() {
             return true;
         }
+
         self.keywords.push(line.keyword().to_owned());
         for &(state, word) in states {
-            let arguments = format!(" {kind} {} {word} {priority}", shell_quote(name));
-            self.calls.push((state, format!("{script}{}", if word.is_empty() { "" } else { &arguments })));
+            // Only the script under `notify` gets arguments.
+            let command = if word.is_empty() {
+                script.clone()
+            } else {
+                format!("{script} {kind} {} {word} {priority}", shell_quote(name))
+            };
+            self.calls.push((state, command));
         }
+
         if line.words.len() > 2 {
             let user = line.words[2..].join(" ");
             let reason = unsupported::reason("user");
@@ -89,12 +99,17 @@ impl NotifyScripts {
         self.calls.extend(other.calls);
     }
 
+    /// Returns the scripts of exactly this state, as one shell line.
+    fn calls_of(&self, state: NotifyState) -> String {
+        let calls = self.calls.iter().filter(|(of, _)| *of == state);
+        calls.map(|(_, command)| command.as_str()).collect::<Vec<_>>().join("; ")
+    }
+
+    /// Returns the shell line for a state. At a shutdown, the stop scripts run instead of the
+    /// backup scripts.
     fn commands(&self, state: NotifyState) -> String {
-        let of = |state| {
-            let calls = self.calls.iter().filter(|(of, _)| *of == state);
-            calls.map(|(_, command)| command.as_str()).collect::<Vec<_>>().join("; ")
-        };
-        let (line, stop) = (of(state), of(NotifyState::Stop));
+        let line = self.calls_of(state);
+        let stop = self.calls_of(NotifyState::Stop);
         if state != NotifyState::Backup || stop.is_empty() {
             return line;
         }
@@ -103,9 +118,14 @@ impl NotifyScripts {
 
     /// Returns the line for these events.
     fn shell_case(&self, events: &[(&str, NotifyState)]) -> String {
-        let cases = events.iter().map(|(event, state)| (event, self.commands(*state)));
-        let cases = cases.filter(|(_, run)| !run.is_empty());
-        let cases: Vec<_> = cases.map(|(event, run)| format!("{event}) {run};;")).collect();
+        let mut cases = Vec::new();
+        for (event, state) in events {
+            let run = self.commands(*state);
+            if !run.is_empty() {
+                cases.push(format!("{event}) {run};;"));
+            }
+        }
+
         if cases.is_empty() {
             return String::new();
         }
@@ -137,17 +157,24 @@ pub fn hook_keys(hosts: &ScriptsByHost) -> Vec<(&'static str, Value)> {
     let run =
         |state| shell_program(hosts, |notify| notify.commands(state)).unwrap_or_else(|| json!(["/bin/true"]));
     let mut keys = vec![("alive", run(NotifyState::Master)), ("down", run(NotifyState::Backup))];
-    let notify = shell_program(hosts, |notify| notify.shell_case(&NON_HOOK_EVENT_STATES));
-    keys.extend(notify.map(|notify| ("notify", notify)));
+    if let Some(notify) = shell_program(hosts, |notify| notify.shell_case(&NON_HOOK_EVENT_STATES)) {
+        keys.push(("notify", notify));
+    }
     keys
 }
 
 /// Returns a program that runs the line of its host. None if all are empty. A server without a file
 /// of its own runs the line of the first host.
-fn shell_program(hosts: &ScriptsByHost, line: impl Fn(&NotifyScripts) -> String) -> Option<Value> {
-    let first = line(hosts.first()?.1);
-    let others = hosts.iter().map(|(id, notify)| (id, line(notify))).filter(|(_, line)| *line != first);
-    let cases: String = others.map(|(id, line)| format!("{id}) {line};; ")).collect();
+fn shell_program(hosts: &ScriptsByHost, line_of: impl Fn(&NotifyScripts) -> String) -> Option<Value> {
+    let first = line_of(hosts.first()?.1);
+    let mut cases = String::new();
+    for (id, notify) in hosts {
+        let line = line_of(notify);
+        if line != first {
+            cases += &format!("{id}) {line};; ");
+        }
+    }
+
     let line =
         if cases.is_empty() { first } else { format!("case \"$FLIP_NODE\" in {cases}*) {first};; esac") };
     (!line.is_empty()).then(|| json!([SHELL, "-c", line]))

@@ -23,23 +23,33 @@ pub fn parse_loop(text: &str) -> Option<(Vec<LoopBindings>, &str)> {
 fn expand_sequence(inner: &str, hexadecimal: bool) -> Option<Vec<LoopBindings>> {
     let mut words = inner.split(',').map(str::trim);
     let name = words.next()?;
-    let number = |word: &str| match word.strip_prefix("0x") {
-        Some(digits) => i64::from_str_radix(digits, 16).ok(),
-        None => word.parse().ok(),
-    };
-    let numbers: Option<Vec<i64>> = words.map(number).collect();
+    let numbers: Option<Vec<i64>> = words.map(parse_number).collect();
     let (start, step, end) = match numbers?[..] {
         [end] => (end.signum(), end.signum(), end),
         [start, end] => (start, if end < start { -1 } else { 1 }, end),
         [start, step, end] => (start, step, end),
         _ => return None,
     };
+
     let count = end.checked_sub(start)?.checked_div(step)?;
     if count > MAX_ITERATIONS {
         return None;
     }
-    let value = |number: i64| if hexadecimal { format!("{number:x}") } else { number.to_string() };
-    Some((0..=count).map(|iteration| vec![(name.to_owned(), value(start + iteration * step))]).collect())
+
+    let mut iterations = Vec::new();
+    for iteration in 0..=count {
+        let number = start + iteration * step;
+        let value = if hexadecimal { format!("{number:x}") } else { number.to_string() };
+        iterations.push(vec![(name.to_owned(), value)]);
+    }
+    Some(iterations)
+}
+
+fn parse_number(word: &str) -> Option<i64> {
+    match word.strip_prefix("0x") {
+        Some(digits) => i64::from_str_radix(digits, 16).ok(),
+        None => word.parse().ok(),
+    }
 }
 
 fn expand_list(inner: &str) -> Option<Vec<LoopBindings>> {
@@ -53,9 +63,9 @@ fn expand_list(inner: &str) -> Option<Vec<LoopBindings>> {
         groups.push(group.split(',').map(|word| word.trim().to_owned()).collect::<Vec<_>>());
         rest = after.trim_start().trim_start_matches(',').trim_start();
     }
-    let (names, values) = groups.split_first()?;
-    let iteration = |values: &Vec<String>| names.iter().cloned().zip(values.iter().cloned()).collect();
-    Some(values.iter().map(iteration).collect())
+
+    let (names, rows) = groups.split_first()?;
+    Some(rows.iter().map(|values| names.iter().cloned().zip(values.iter().cloned()).collect()).collect())
 }
 
 #[cfg(test)]

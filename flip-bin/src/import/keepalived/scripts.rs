@@ -32,14 +32,12 @@ pub struct TrackScript {
 /// itself, and starts it without a shell. Empty if keepalived ignores the line.
 pub fn read_command(line: &ConfigBlock, report: &mut ImportMessages) -> Vec<String> {
     let words = split_command(line.word(1).unwrap_or_default());
-    let is_shell_syntax = |word: &String| {
-        word.trim_start_matches(['1', '2']).starts_with(['|', '&', '<', '>', '$', '`']) || word.ends_with(';')
-    };
     let has_shell = words.iter().any(|word| word == "-c" || word.starts_with("</"));
-    let (location, text) = (&line.location, line.text());
     if words.is_empty() {
         line.report_ignored("no command, or a quote is not closed", report);
-    } else if !has_shell && words.iter().any(is_shell_syntax) {
+    } else if !has_shell && words.iter().any(|word| is_shell_syntax(word)) {
+        let location = &line.location;
+        let text = line.text();
         report.note(format!(
             "{location}: `{text}` looks meant for a shell, but keepalived starts it without one, and so does \
              flip; use /bin/sh -c if it needs one"
@@ -48,11 +46,20 @@ pub fn read_command(line: &ConfigBlock, report: &mut ImportMessages) -> Vec<Stri
     words
 }
 
+/// Returns whether a word is a pipe, a redirection, a substitution or the end of a command.
+fn is_shell_syntax(word: &str) -> bool {
+    word.trim_start_matches(['1', '2']).starts_with(['|', '&', '<', '>', '$', '`']) || word.ends_with(';')
+}
+
 /// Reads a `vrrp_script`. None without a command.
 pub fn read_vrrp_script(block: &ConfigBlock, report: &mut ImportMessages) -> Option<TrackScript> {
     let name = block.word(1).unwrap_or_default().to_owned();
     let mut found = TrackScript { name, kind: "track_script", ..TrackScript::default() };
-    let (mut interval, mut timeout, mut rise, mut fall) = (1000, None, 1, 1);
+
+    let mut interval = 1000;
+    let mut timeout = None;
+    let mut rise = 1;
+    let mut fall = 1;
     let mut command = Vec::new();
     for line in &block.children {
         let value = line.number(1);
@@ -66,7 +73,10 @@ pub fn read_vrrp_script(block: &ConfigBlock, report: &mut ImportMessages) -> Opt
                     let why = "keepalived ignores arguments outside the quotes, and so does the import";
                     report.note(format!("{}: `{}`: {why}", line.location, line.text()));
                 }
-                command = Some(read_command(line, report)).filter(|new| !new.is_empty()).unwrap_or(command);
+                let words = read_command(line, report);
+                if !words.is_empty() {
+                    command = words;
+                }
             }
             "interval" => interval = millis(3_600_000).unwrap_or(interval),
             "timeout" => timeout = millis(600_000).or(timeout),
@@ -82,6 +92,7 @@ pub fn read_vrrp_script(block: &ConfigBlock, report: &mut ImportMessages) -> Opt
             other => found.comments.push_unique(format!("{}: {}", line.text(), unsupported::reason(other))),
         }
     }
+
     found.check = command_check(command.first()?, &command[1..]);
     found.check["interval"] = interval.into();
     found.check["timeout"] = timeout.unwrap_or(interval).into();
@@ -116,12 +127,20 @@ pub fn read_track_process(block: &ConfigBlock, report: &mut ImportMessages) -> O
             }
         }
     }
+
     let process = process?;
     let is_full = block.children.iter().any(|line| line.keyword() == "full_command");
-    let end = end.or((process.len() > 1).then_some("$")).or(is_full.then_some("( |$)"));
+    if end.is_none() && process.len() > 1 {
+        end = Some("$");
+    } else if end.is_none() && is_full {
+        end = Some("( |$)");
+    }
+
     // A dot matches itself too, and is easier to read without a backslash.
-    let escape = |pattern: String, c: char| pattern.replace(c, &format!("\\{c}"));
-    let pattern = "\\^$*+?()[{|".chars().fold(process.join(" "), escape);
+    let mut pattern = process.join(" ");
+    for special in "\\^$*+?()[{|".chars() {
+        pattern = pattern.replace(special, &format!("\\{special}"));
+    }
     let args = match end {
         Some(end) => json!(["pgrep", "-f", format!("^{pattern}{end}")]),
         None => json!(["pgrep", "-x", pattern]),
@@ -137,9 +156,11 @@ pub fn invert_check(check: &Value) -> Value {
 
 /// Makes `check` run the shell command `line`, with the same timing.
 pub fn with_shell_command(mut check: Value, line: &str) -> Value {
-    for key in ["port", "host"] {
-        check.as_object_mut().map(|keys| keys.shift_remove(key));
+    if let Some(keys) = check.as_object_mut() {
+        keys.shift_remove("port");
+        keys.shift_remove("host");
     }
+
     check["type"] = "exec".into();
     check["command"] = SHELL.into();
     check["args"] = json!(["-c", line]);
@@ -165,11 +186,14 @@ fn command_check(program: &str, args: &[String]) -> Value {
         }
         return check;
     }
-    let (command, args) = match program {
+
+    let (command, args) = if program.starts_with("</") {
         // The one form for which keepalived starts a shell: it tests whether a file can be opened.
-        _ if program.starts_with("</") => (SHELL, vec!["-c".to_owned(), program.to_owned()]),
-        _ if program.starts_with('/') => (program, args.to_vec()),
-        _ => (ENV, [&[program.to_owned()], args].concat()),
+        (SHELL, vec!["-c".to_owned(), program.to_owned()])
+    } else if program.starts_with('/') {
+        (program, args.to_vec())
+    } else {
+        (ENV, [&[program.to_owned()], args].concat())
     };
     let mut check = json!({ "type": "exec", "command": command });
     if !args.is_empty() {
@@ -185,6 +209,7 @@ pub fn shell_command(check: &Value) -> String {
         let host = if text("host").is_empty() { "127.0.0.1" } else { text("host") };
         return format!("bash -c '</dev/tcp/{host}/{port}'");
     }
+
     let args = check.get("args").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
     std::iter::once(text("command")).chain(args).map(shell_quote).collect::<Vec<_>>().join(" ")
 }

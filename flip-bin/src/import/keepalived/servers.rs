@@ -1,7 +1,7 @@
 //! Derives the `servers` of the cluster from the keepalived hosts.
 //!
-//! A host's address comes from its `unicast_src_ip` or `mcast_src_ip`, or else from the `unicast_peer`
-//! lists of the other hosts. A peer without a file of its own becomes a server too.
+//! A host's address comes from its `unicast_src_ip` or `mcast_src_ip`, or else from the
+//! `unicast_peer` lists of the other hosts. A peer without a file of its own becomes a server too.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -23,6 +23,7 @@ pub fn assign_unique_ids(hosts: &mut [KeepalivedHost], report: &mut ImportMessag
             }
             host.id = SourceFile { path: host.file.clone().into(), text: String::new() }.guess_server_id();
         }
+
         let first = host.id.clone();
         let mut number = 2;
         while used.contains(&host.id) {
@@ -53,29 +54,38 @@ pub fn build_servers(hosts: &[KeepalivedHost], report: &mut ImportMessages) -> V
         virtual_ips: hosts.iter().flat_map(|host| &host.virtual_ips).copied().collect(),
         own_ips: hosts.iter().flat_map(|host| &host.own_ips).copied().collect(),
     };
+
     let mut servers: Vec<ImportedServer> = Vec::new();
     for host in hosts {
         let server = server_for_host(host, &known, &servers);
         servers.push(server);
     }
-    // Infer a missing address: it is the one peer that other hosts list, but this host does not.
-    for (at, host) in hosts.iter().enumerate() {
-        if servers[at].ip.is_some() {
-            continue;
-        }
-        let others =
-            hosts.iter().enumerate().filter(|(other, _)| *other != at).flat_map(|(_, other)| &other.peers);
-        let fits = |ip: &&IpAddr| {
-            known.is_usable_server_ip(**ip) && !known.own_ips.contains(ip) && !host.peers.contains(ip)
-        };
-        let candidates: HashSet<IpAddr> = others.filter(fits).copied().collect();
-        if let (1, Some(ip)) = (candidates.len(), candidates.into_iter().next()) {
-            servers[at].ip = Some(ip);
+
+    for (at, server) in servers.iter_mut().enumerate() {
+        if server.ip.is_none()
+            && let Some(ip) = infer_address(hosts, at, &known)
+        {
+            server.ip = Some(ip);
             known.own_ips.insert(ip);
         }
     }
+
     add_peer_only_servers(hosts, &known, &mut servers, report);
     servers
+}
+
+/// Infers the address of the host at `at`: it is the one peer that other hosts list, but this host
+/// does not.
+fn infer_address(hosts: &[KeepalivedHost], at: usize, known: &KnownAddresses) -> Option<IpAddr> {
+    let candidates: HashSet<IpAddr> = hosts
+        .iter()
+        .enumerate()
+        .filter(|(other, _)| *other != at)
+        .flat_map(|(_, other)| other.peers.iter().copied())
+        .filter(|ip| known.is_usable_server_ip(*ip) && !known.own_ips.contains(ip))
+        .filter(|ip| !hosts[at].peers.contains(ip))
+        .collect();
+    if candidates.len() == 1 { candidates.into_iter().next() } else { None }
 }
 
 fn server_for_host(
@@ -108,12 +118,18 @@ fn add_peer_only_servers(
     report: &mut ImportMessages,
 ) {
     let mut seen = known.own_ips.clone();
-    let mut first: Vec<String> = Vec::new();
+    let mut added_ids: Vec<String> = Vec::new();
     for unit in hosts.iter().flat_map(|host| &host.units) {
-        let peers: Vec<IpAddr> = unit.peers.iter().filter(|ip| seen.insert(**ip)).copied().collect();
-        if !first.is_empty() && first.len() == peers.len() {
+        let mut peers = Vec::new();
+        for &ip in &unit.peers {
+            if seen.insert(ip) {
+                peers.push(ip);
+            }
+        }
+
+        if !added_ids.is_empty() && added_ids.len() == peers.len() {
             // The same servers in another network, with another address each.
-            for (ip, main) in peers.iter().zip(&first) {
+            for (ip, main) in peers.iter().zip(&added_ids) {
                 if let Some(server) = servers.iter_mut().find(|server| server.id == *main) {
                     let instance = &unit.name;
                     let comment =
@@ -123,6 +139,7 @@ fn add_peer_only_servers(
             }
             continue;
         }
+
         for ip in &peers {
             let id = sanitize_id(&ip.to_string());
             report.note(format!(
@@ -132,9 +149,9 @@ fn add_peer_only_servers(
                 "The imported files list this server only as a peer. Replace its id with its host name, here \
                  and in the items.".into(),
             ];
-            let ip = Some(*ip).filter(|ip| known.is_usable_server_ip(*ip));
+            let ip = known.is_usable_server_ip(*ip).then_some(*ip);
             servers.push(ImportedServer { comments, id: id.clone(), ip, interface: None });
-            first.push(id);
+            added_ids.push(id);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! The keys of an item other than its addresses: `servers`, `prefer`, `checks`, `failback` and `mac`.
+//! The keys of an item other than its addresses: `servers`, `prefer`, `checks`, `failback` and
+//! `mac`.
 //!
-//! flip has one config for all servers, so where the hosts' files differ, the host with the highest VRRP
-//! priority wins, and a comment records the difference.
+//! flip has one config for all servers, so where the hosts' files differ, the host with the highest
+//! VRRP priority wins, and a comment records the difference.
 
 use serde_json::{Map, Value, json};
 
@@ -24,18 +25,44 @@ pub fn add_item_settings(
     keys: &mut Map<String, Value>,
     report: &mut ImportMessages,
 ) {
-    let (first, main) = &draft[0];
-    let display_name = |host: &usize| hosts[*host].display_name(hosts);
-    let id = |host: &usize| hosts[*host].id.clone();
-    let ids: Vec<_> = draft.iter().map(|(host, _)| id(host)).collect();
-    let is_peer = |server: &ImportedServer| {
-        draft.iter().any(|(_, unit)| unit.peers.iter().any(|peer| server.ip == Some(*peer)))
-    };
-    let allowed = servers.iter().filter(|server| ids.contains(&server.id) || is_peer(server));
-    let allowed: Vec<_> = allowed.map(|server| &server.id).collect();
+    add_placement(draft, hosts, servers, comments, keys);
+
+    let (_, main) = &draft[0];
+    keys.extend(main.keys.clone());
+
+    let (checks, keep) = checks::item_checks(draft, hosts, comments, report);
+    if !checks.is_empty() {
+        keys.insert("checks".into(), checks.into());
+        keys.insert("when_all_fail".into(), if keep { "keep" } else { "release" }.into());
+    }
+
+    let host_comments: Vec<_> =
+        draft.iter().map(|(host, unit)| (hosts[*host].id.as_str(), &unit.comments)).collect();
+    merge_comments(&host_comments, comments);
+    report_differences(draft, hosts, comments, report);
+}
+
+/// Adds `servers` and `prefer`.
+fn add_placement(
+    draft: &ItemDraft,
+    hosts: &[KeepalivedHost],
+    servers: &[ImportedServer],
+    comments: &mut Vec<String>,
+    keys: &mut Map<String, Value>,
+) {
+    let ids: Vec<_> = draft.iter().map(|(host, _)| &hosts[*host].id).collect();
+    let mut allowed = Vec::new();
+    for server in servers {
+        let is_peer = draft.iter().any(|(_, unit)| unit.peers.iter().any(|peer| server.ip == Some(*peer)));
+        if is_peer || ids.contains(&&server.id) {
+            allowed.push(&server.id);
+        }
+    }
     if allowed.len() < servers.len() && hosts.len() > 1 {
         keys.insert("servers".into(), json!(allowed));
     }
+
+    let (_, main) = &draft[0];
     let priority = main.priority;
     let differ = draft.iter().any(|(_, unit)| (unit.priority, unit.is_master) != (priority, main.is_master));
     if differ {
@@ -50,33 +77,39 @@ pub fn add_item_settings(
             "Only a BACKUP instance (priority {priority}) was imported: set `prefer` to the MASTER server."
         ));
     }
-    keys.extend(main.keys.clone());
-    let (checks, keep) = checks::item_checks(draft, hosts, comments, report);
-    if !checks.is_empty() {
-        keys.insert("checks".into(), checks.into());
-        keys.insert("when_all_fail".into(), if keep { "keep" } else { "release" }.into());
-    }
-    let host_comments: Vec<_> =
-        draft.iter().map(|(host, unit)| (hosts[*host].id.as_str(), &unit.comments)).collect();
-    merge_comments(&host_comments, comments);
+}
+
+/// Reports the keys in which other hosts differ from the first one.
+fn report_differences(
+    draft: &ItemDraft,
+    hosts: &[KeepalivedHost],
+    comments: &mut Vec<String>,
+    report: &mut ImportMessages,
+) {
+    let (first, main) = &draft[0];
     for (host, unit) in draft.iter().filter(|(host, _)| host != first) {
+        let id = &hosts[*host].id;
         let mut named: Vec<&String> = main.keys.keys().chain(unit.keys.keys()).collect();
         named.sort();
         named.dedup();
+
         for key in named.into_iter().filter(|key| main.keys.get(*key) != unit.keys.get(*key)) {
             if key == "failback" {
-                // Preemption only matters on the server with the highest priority, which is the first.
+                // Preemption only matters on the server with the highest priority, which is the
+                // first.
                 let setting =
                     if unit.keys.contains_key(key) { "nopreempt or preempt_delay" } else { "no nopreempt" };
-                let (other, used) = (id(host), id(first));
+                let used = &hosts[*first].id;
                 comments.push_unique(format!(
-                    "Server {other} has {setting}; using the preemption setting of server {used} instead."
+                    "Server {id} has {setting}; using the preemption setting of server {used} instead."
                 ));
                 continue;
             }
+
             let theirs = unit.keys.get(key).map_or_else(|| "nothing".to_owned(), Value::to_string);
-            comments.push_unique(format!("{} has a different `{key}`: {theirs}", id(host)));
-            let (one, other) = (display_name(first), display_name(host));
+            comments.push_unique(format!("{id} has a different `{key}`: {theirs}"));
+            let one = hosts[*first].display_name(hosts);
+            let other = hosts[*host].display_name(hosts);
             report.note(format!(
                 "{one} and {other} have different `{key}` values for {}; using the value from {one}",
                 main.name
@@ -101,6 +134,7 @@ pub fn ensure_unique_mac(
         comments.push_unique(format!("`mac` is omitted: {why}."));
         return;
     }
+
     if macs.contains(mac) {
         let text = mac.as_str().unwrap_or_default();
         comments.push_unique(format!("{text} is already in use; using the next free MAC address."));

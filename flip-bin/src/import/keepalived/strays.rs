@@ -1,5 +1,5 @@
-//! Reports stray addresses: those outside the `virtual_ipaddress` block of an instance, usually because a
-//! brace is missing. They are not imported, so the operator must be told.
+//! Reports stray addresses: those outside the `virtual_ipaddress` block of an instance, usually
+//! because a brace is missing. They are not imported, so the operator must be told.
 
 use super::blocks::ConfigBlock;
 use super::host::KeepalivedHost;

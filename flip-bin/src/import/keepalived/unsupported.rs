@@ -1,5 +1,5 @@
-//! The keywords of keepalived that the importer ignores, each with the reason. The reason is written as a
-//! comment into the config, after the keywords.
+//! The keywords of keepalived that the importer ignores, each with the reason. The reason is
+//! written as a comment into the config, after the keywords.
 
 const VRRP: &str = "not needed, because flip does not use VRRP";
 const KEY: &str = "flip encrypts its packets with the key in `key_file` instead";
@@ -26,9 +26,11 @@ pub fn is_common(reason: &str) -> bool {
 pub fn reason(word: &str) -> &'static str {
     let process =
         ["_rcv_bufs", "_rcv_bufs_force", "_rlimit_rtime", "_rlimit_rttime", "_cpu_affinity", "_rt_priority"];
-    if process.iter().any(|end| word.ends_with(end)) || word.starts_with("bfd_") && word != "bfd_instance" {
+    let is_for_bfd_process = word.starts_with("bfd_") && word != "bfd_instance";
+    if is_for_bfd_process || process.iter().any(|end| word.ends_with(end)) {
         return PROCESS;
     }
+
     match word {
         "virtual_router_id" | "version" | "vrrp_version" | "native_ipv6" | "debug" => VRRP,
         "vrrp_strict" | "strict_mode" | "skip_check_adv_addr" | "vrrp_skip_check_adv_addr" => VRRP,

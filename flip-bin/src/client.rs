@@ -164,9 +164,16 @@ impl ApiClient {
         if !self.path_prefix.is_empty() {
             return client.poll_status();
         }
-        let mut stream = client.stream("/v1/status/watch")?;
+
+        let stream = client.stream("/v1/status/watch")?;
         let (events, receiver) = channel();
-        std::thread::spawn(move || stream.all(|event| events.send(event).is_ok()));
+        std::thread::spawn(move || {
+            for event in stream {
+                if events.send(event).is_err() {
+                    return;
+                }
+            }
+        });
         Ok(receiver)
     }
 
@@ -228,6 +235,7 @@ impl ApiClient {
         body: Option<&Value>,
     ) -> ClientResult<Response<ResponseBody>> {
         let connection = self.connect().await.map_err(ClientError::NoDaemon)?;
+
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.path_prefix));
         request = match &self.target {
             ApiTarget::Socket(_) => request.header(HOST, "localhost"),
@@ -241,6 +249,7 @@ impl ApiClient {
         if body.is_some() {
             request = request.header(CONTENT_TYPE, "application/json");
         }
+
         let bytes = Bytes::from(body.map(Value::to_string).unwrap_or_default());
         let request = request.body(Full::new(bytes)).map_err(|error| self.no_response_error(error.into()))?;
         http_exchange(connection, request).await.map_err(|error| self.no_response_error(error.into()))
@@ -258,6 +267,7 @@ impl ApiClient {
                 let stream = stream.with_context(|| format!("no daemon at {}", self.target))?;
                 let _ = stream.set_nodelay(true);
                 let Some(tls) = &url.tls else { return Ok(Box::new(stream)) };
+
                 let name = ServerName::try_from(url.host.clone())
                     .with_context(|| format!("{} is not a valid TLS server name", url.host))?;
                 let handshake = TlsConnector::from(Arc::clone(tls)).connect(name, stream);
@@ -314,7 +324,8 @@ pub fn next_status(inbox: &EventInbox, limit: Duration, lost: &str) -> ClientRes
             Err(ClientError::NoDaemon(anyhow!("{lost}: {}", error.message)))
         }
         Err(RecvTimeoutError::Disconnected) => Err(ClientError::NoDaemon(anyhow!("{lost}"))),
-        event => Ok(event.ok().filter(|event| event.kind.is_empty()).map(|event| event.data)),
+        Ok(event) if event.kind.is_empty() => Ok(Some(event.data)),
+        Ok(_) | Err(RecvTimeoutError::Timeout) => Ok(None),
     }
 }
 
@@ -334,11 +345,13 @@ impl TcpTarget {
         else {
             bail!("--api {text}: {EXPECTED}");
         };
-        let tls = scheme == "https";
+
+        let is_https = scheme == "https";
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
-        let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
+        let port = authority.port_u16().unwrap_or(if is_https { 443 } else { 80 });
         let token = args.token_file.as_deref().map(read_token).transpose()?;
-        let tls = if tls {
+
+        let tls = if is_https {
             Some(Arc::new(tls_client_config(args.ca.as_deref(), args.client_cert.as_deref())?))
         } else if let Some(file) = args.ca.as_ref().or(args.client_cert.as_ref()) {
             bail!("{} requires TLS, but --api {text} is plain HTTP", file.display());
@@ -358,6 +371,7 @@ fn read_token(file: &Path) -> Result<HeaderValue> {
     // As in the daemon's own file, a name may come before the token.
     let token = line.and_then(|line| line.split_whitespace().last());
     let token = token.with_context(|| format!("no token found in {shown}"))?;
+
     let mut header = HeaderValue::from_str(&format!("Bearer {token}"))
         .with_context(|| format!("the token in {shown} contains invalid characters"))?;
     header.set_sensitive(true);
@@ -372,12 +386,14 @@ fn tls_client_config(ca: Option<&Path>, client_cert: Option<&Path>) -> Result<Cl
             anyhow!("no trusted CA certificates found: install ca-certificates, or specify a file with --ca")
         })?,
     };
+
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     let Some(client_cert) = client_cert else { return Ok(builder.with_no_client_auth()) };
+
     let key = PrivateKeyDer::from_pem_file(client_cert).map_err(|error| {
         anyhow!("cannot use the private key in {}: {}", client_cert.display(), describe_pem_error(&error))
     })?;
@@ -417,6 +433,7 @@ impl Iterator for SseStream {
                     return Some(event);
                 }
             }
+
             self.searched = self.buffer.len().saturating_sub(1);
             let frame = self.client.runtime.block_on(self.body.frame())?.ok()?;
             self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());

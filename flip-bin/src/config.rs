@@ -72,46 +72,46 @@ pub fn read_as_if_at(args: &ConfigArgs, place: &Path) -> Result<ConfigBundle, Co
 /// Finds settings of this host that keep clients from reaching the items. A running daemon repeats
 /// this check.
 fn host_warnings(source: &ConfigSource, config: &Config) -> Vec<ConfigProblem> {
-    let problem = |finding: HostFinding| {
-        let item =
-            finding.item.map(|(system, item)| (config.systems[system].name.as_str(), item.to_string()));
-        let path = match &item {
-            Some((system, item)) => vec!["cluster", "system", system, "data", item],
-            None => vec!["servers", &config.my().id, "ip"],
-        };
-        ConfigProblem::at(source, Severity::Warning, &path, &finding.text, Some(&finding.help))
+    let findings = flip_systems::internal::host::findings(config);
+    findings.iter().map(|finding| host_warning(source, config, finding)).collect()
+}
+
+/// Places a finding at its item or, if it has none, at this server's address.
+fn host_warning(source: &ConfigSource, config: &Config, finding: &HostFinding) -> ConfigProblem {
+    let path: &[&str] = match finding.item {
+        Some((system, item)) => {
+            &["cluster", "system", &config.systems[system].name, "data", &item.to_string()]
+        }
+        None => &["servers", &config.my().id, "ip"],
     };
-    flip_systems::internal::host::findings(config).into_iter().map(problem).collect()
+    ConfigProblem::at(source, Severity::Warning, path, &finding.text, Some(&finding.help))
 }
 
 fn check_interfaces(read: Result<ConfigBundle, ReadError>) -> Result<ConfigBundle, ConfigLoadError> {
-    let mut read = read.map_err(|error| match error {
+    let mut bundle = read.map_err(|error| match error {
         ReadError::File(why) => ConfigLoadError(format!("error: {why}")),
         ReadError::Config(problems) => ConfigLoadError(format_problems(&problems)),
     })?;
-    if !read.elsewhere {
-        let file = read.files.file();
-        read.warnings.extend(missing_interfaces(&read.files.source(&file), &read.config));
+
+    if !bundle.elsewhere {
+        let file = bundle.files.file();
+        bundle.warnings.extend(missing_interfaces(&bundle.files.source(&file), &bundle.config));
     }
-    Ok(read)
+    Ok(bundle)
 }
 
 fn missing_interfaces(source: &ConfigSource, config: &Config) -> Vec<ConfigProblem> {
     let Ok(present) = flip_systems::internal::interfaces::interfaces() else { return Vec::new() };
     let names: Vec<_> = present.iter().map(|interface| interface.name.as_str()).collect();
     let host = flip_systems::internal::host::read().unwrap_or_default();
+
     let mut problems = Vec::new();
-    let missing = |path: &[&str], name: &str| {
-        let message =
-            format!("interface \"{name}\" is not on this host, so no address can be assigned to it");
-        let help = format!("this host has: {}", names.join(", "));
-        ConfigProblem::at(source, Severity::Warning, path, &message, Some(&help))
-    };
     for system in config.my().systems.iter().map(|at| &config.systems[*at]) {
         let setting = system.config.get("interface").and_then(|name| name.as_str());
         // One warning per interface, because each warning reads the file again to find its place.
         let mut warned = BTreeSet::new();
         let mut auto_warning = None;
+
         for (index, item) in system.items.iter().enumerate() {
             let index = index.to_string();
             let item_path = ["cluster", "system", &system.name, "data", &index];
@@ -124,20 +124,38 @@ fn missing_interfaces(source: &ConfigSource, config: &Config) -> Vec<ConfigProbl
                     }
                     continue;
                 };
+
                 let exists = names.contains(&name.as_str()) || host.nic(name).is_some();
                 if exists || !warned.insert(name) {
                     continue;
                 }
-                if setting == Some(name) {
-                    problems.push(missing(&interface_path(source, &config.my().id, &system.name), name));
+
+                let path = if setting == Some(name) {
+                    interface_path(source, &config.my().id, &system.name)
                 } else {
-                    problems.push(missing(&item_path, name));
-                }
+                    item_path.to_vec()
+                };
+                problems.push(missing_interface_warning(source, name, &names, &path));
             }
         }
-        problems.extend(auto_warning);
+
+        if let Some(warning) = auto_warning {
+            problems.push(warning);
+        }
     }
     problems
+}
+
+/// Warns that the interface `name` is not among those that are `present`.
+fn missing_interface_warning(
+    source: &ConfigSource,
+    name: &str,
+    present: &[&str],
+    path: &[&str],
+) -> ConfigProblem {
+    let message = format!("interface \"{name}\" is not on this host, so no address can be assigned to it");
+    let help = format!("this host has: {}", present.join(", "));
+    ConfigProblem::at(source, Severity::Warning, path, &message, Some(&help))
 }
 
 /// Warns about an address with interface `auto`, unless exactly one interface is in its network.

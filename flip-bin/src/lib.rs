@@ -30,7 +30,7 @@ pub fn main() -> ExitCode {
     let mut matches = command.get_matches_mut();
     let has_default_config = ["check", "export"].iter().any(|name| {
         let arguments = matches.subcommand_matches(name);
-        arguments.is_some_and(|it| it.value_source("config") == Some(ValueSource::DefaultValue))
+        arguments.is_some_and(|arguments| arguments.value_source("config") == Some(ValueSource::DefaultValue))
     });
 
     let parsed = Cli::from_arg_matches_mut(&mut matches);
@@ -39,7 +39,20 @@ pub fn main() -> ExitCode {
         use_daemon_config(&mut cli);
     }
 
-    let outcome = match cli.command {
+    match dispatch(cli) {
+        Ok(code) => code,
+        Err(Failure { error, .. }) if is_broken_pipe(&error) => ExitCode::SUCCESS,
+        Err(Failure { code, error }) => {
+            // A closed standard error is no reason to fail.
+            let _ = writeln!(io::stderr(), "error: {error:#}");
+            ExitCode::from(code)
+        }
+    }
+}
+
+/// Runs the command or, without one, the daemon.
+fn dispatch(cli: Cli) -> Outcome {
+    match cli.command {
         Some(CliCommand::Check(args)) => check::run(&args),
         Some(CliCommand::Simulate(args)) => simulate::run(&args),
         Some(CliCommand::Status(args)) => status::run(&args),
@@ -79,15 +92,6 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Man) => man::run(),
         Some(CliCommand::Completions { shell }) => completions(shell),
         None => daemon::run(cli.config, cli.daemon),
-    };
-    match outcome {
-        Ok(code) => code,
-        Err(Failure { error, .. }) if is_broken_pipe(&error) => ExitCode::SUCCESS,
-        Err(Failure { code, error }) => {
-            // A closed standard error is no reason to fail.
-            let _ = writeln!(io::stderr(), "error: {error:#}");
-            ExitCode::from(code)
-        }
     }
 }
 

@@ -52,12 +52,14 @@ pub fn state_dir(args: &StateArgs) -> anyhow::Result<PathBuf> {
     if let Some(dir) = &args.state_dir {
         return Ok(dir.clone());
     }
+
     // A service that does not run as root has no other folder, and `flip status` finds it in the
     // same way.
     let from_systemd = std::env::var_os("STATE_DIRECTORY").and_then(|dirs| split_paths(&dirs).next());
     if let Some(dir) = from_systemd.filter(|dir| dir.is_absolute()) {
         return Ok(dir);
     }
+
     if rustix::process::geteuid().is_root() {
         return Ok(ROOT_STATE_DIR.into());
     }
@@ -79,8 +81,8 @@ pub fn record_config_path(server_dir: &Path, config: &Path) {
     let Ok(config) = std::path::absolute(config) else { return };
     let record = server_dir.join(CONFIG_PATH_FILE);
 
-    // The folder may belong to the daemon's user, so no link in it is followed. If this fails, those
-    // commands need `--config`.
+    // The folder may belong to the daemon's user, so no link in it is followed. If this fails,
+    // those commands need `--config`.
     let _ = std::fs::remove_file(&record);
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&record);
     let _ = file.and_then(|mut file| file.write_all(config.as_os_str().as_bytes()));
@@ -106,10 +108,12 @@ pub fn read_only_socket_path(state_dir: &Path, id: &str) -> PathBuf {
 /// Creates the directory for read-only sockets, owned by this user and group.
 pub fn create_read_only_socket_dir(state_dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let dir = state_dir.join(READ_ONLY_SOCKET_DIR);
-    match std::fs::create_dir(&dir) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
+    if let Err(error) = std::fs::create_dir(&dir)
+        && error.kind() != ErrorKind::AlreadyExists
+    {
+        return Err(error);
     }
+
     let found = dir.symlink_metadata()?;
     if !found.is_dir() {
         return Err(ErrorKind::NotADirectory.into());
@@ -132,13 +136,18 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
     if let Some(socket) = &args.socket {
         return Ok(socket.clone());
     }
+
     let dir = state_dir(args)?;
     let found = find_socket_in(args, &dir, id);
     if rustix::process::geteuid().is_root() || found.as_ref().is_ok_and(|path| path.exists()) {
         return found;
     }
-    let root_dir = args.state_dir.is_none().then(|| PathBuf::from(ROOT_STATE_DIR));
-    for dir in [Some(dir), root_dir].into_iter().flatten() {
+
+    let mut dirs = vec![dir];
+    if args.state_dir.is_none() {
+        dirs.push(PathBuf::from(ROOT_STATE_DIR));
+    }
+    for dir in dirs {
         let mut sockets = match std::fs::read_dir(dir.join(READ_ONLY_SOCKET_DIR)) {
             Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
             // Root's daemon may be an older release without a read-only socket, or the directory
@@ -148,6 +157,7 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
             }
             Err(_) => Vec::new(),
         };
+
         sockets.retain(|path| id.is_none_or(|id| *path == read_only_socket_path(&dir, id)));
         sockets.retain(|path| UnixStream::connect(path).is_ok());
         if !sockets.is_empty() {
@@ -167,10 +177,14 @@ fn single_socket(
     if sockets.len() == 1 {
         return Ok(sockets.remove(0));
     }
+
     sockets.sort();
     let names: Vec<_> = sockets.iter().filter_map(|path| Some(name(path)?.to_string_lossy())).collect();
-    let (dir, names) = (dir.display(), names.join(", "));
-    bail!("several daemons are using the state dir {dir}; select one with --id: {names}")
+    bail!(
+        "several daemons are using the state dir {}; select one with --id: {}",
+        dir.display(),
+        names.join(", ")
+    )
 }
 
 /// Finds the socket of a daemon with this state dir.
@@ -178,20 +192,23 @@ fn find_socket_in(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::Res
     if let Some(id) = id {
         return Ok(server_dir(dir, id).join(SOCKET_NAME));
     }
+
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => bail!("{}", not_allowed_message(dir)),
         read => read.with_context(|| no_daemon_message(args, dir))?,
     };
+
     let mut found: Vec<_> = entries.flatten().map(|entry| entry.path().join(SOCKET_NAME)).collect();
     // Only the daemon's user can access its directory.
-    let denied =
-        |path: &PathBuf| path.try_exists().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
-    let hidden = found.iter().any(denied);
+    let hidden = found
+        .iter()
+        .any(|path| path.try_exists().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied));
     found.retain(|path| path.exists());
     // A daemon that was killed leaves its socket behind, but does not answer there.
     if found.len() > 1 {
         found.retain(|path| UnixStream::connect(path).is_ok());
     }
+
     match found.as_slice() {
         [] if hidden => bail!("{}", not_allowed_message(dir)),
         [] => bail!("{}", no_daemon_message(args, dir)),

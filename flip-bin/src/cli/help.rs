@@ -20,6 +20,7 @@ const COMMAND_GROUPS: [(&str, &[&str]); 5] = [
 pub fn command() -> Command {
     let command = Cli::command();
     let width = command.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
+
     let mut page = "{about-with-newline}\n{usage-heading} {usage}\n\nDaemon options:\n{options}\n".to_owned();
     for (title, names) in COMMAND_GROUPS {
         page.push_str(&format!("\n{title}:\n"));
@@ -28,6 +29,7 @@ pub fn command() -> Command {
             page.push_str(&format!("  {:width$}  {}\n", command.get_name(), about.trim_end_matches('.')));
         }
     }
+
     page.push_str("\nRun `flip COMMAND --help` for help on a command.{after-help}");
     command.help_template(page)
 }

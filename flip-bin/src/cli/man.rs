@@ -30,6 +30,7 @@ fn render_page() -> std::io::Result<Vec<u8>> {
     man.render_synopsis_section(&mut page)?;
     man.render_description_section(&mut page)?;
     man.render_options_section(&mut page)?;
+
     let commands: String = Cli::command().get_subcommands().map(|one| render_command("", one)).collect();
     let config: String = sections().iter().map(render_config_section).collect();
     for part in [COMMANDS_HEADING, &commands, CONFIG_INTRO, &config, TRAILING_SECTIONS] {
@@ -47,6 +48,7 @@ fn render_command(parent: &str, command: &Command) -> String {
     let about = command.get_long_about().or(command.get_about()).map(ToString::to_string);
     let text = escape_roff(&about.unwrap_or_default());
     let usage = escape_roff(&command.clone().bin_name(format!("flip {name}")).render_usage().to_string());
+
     let options: String = command.get_opts().map(render_option).collect();
     let subcommand: String =
         command.get_subcommands().map(|subcommand| render_command(&format!("{name} "), subcommand)).collect();
@@ -75,6 +77,7 @@ fn render_key(key: &Key) -> String {
         DefaultValue::Required => "required".to_owned(),
         default => format!("default: {default}"),
     };
+
     let values = key.values.to_string();
     // An alternative spelling of a key has neither values nor a default.
     let values = if values.is_empty() {
@@ -82,6 +85,7 @@ fn render_key(key: &Key) -> String {
     } else {
         markdown_to_roff(&format!("{values}; {default}")) + "\n.br\n"
     };
+
     let is_structured = key.example.contains(['[', '{']);
     let example = if is_structured { format!(".br\n{}\n", escape_roff(key.example)) } else { String::new() };
     format!(".TP\n\\fB{}\\fR\n{values}{}\n{example}", key.name, markdown_to_roff(&key.text))
@@ -118,9 +122,11 @@ fn split_at_link(text: &str) -> Option<(&str, &str, &str)> {
 /// Escapes text for roff: backslashes, dashes, and dots or quotes at the start of a line.
 fn escape_roff(text: &str) -> String {
     let escaped = text.replace('\\', "\\e").replace('-', "\\-");
-    let line =
-        |line: &str| if line.starts_with(['.', '\'']) { format!("\\&{line}") } else { line.to_owned() };
-    escaped.lines().map(line).collect::<Vec<_>>().join("\n")
+    let lines: Vec<_> = escaped
+        .lines()
+        .map(|line| if line.starts_with(['.', '\'']) { format!("\\&{line}") } else { line.to_owned() })
+        .collect();
+    lines.join("\n")
 }
 
 #[cfg(test)]

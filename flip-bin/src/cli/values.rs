@@ -30,15 +30,23 @@ impl FromStr for NewSite {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut parts = text.split(',').map(str::trim);
-        let site = (|| {
-            let name = parts.next().filter(|name| !name.is_empty())?.to_owned();
-            let ip = parts.next()?.trim_matches(['[', ']']).parse::<IpAddr>().ok()?.to_string();
-            let port = parts.next().map_or(Some(DEFAULT_SITE_PORT), |port| port.parse().ok())?;
-            parts.next().is_none().then_some(Self { name, ip, port })
-        })();
-        site.ok_or_else(|| "expected NAME,IP,PORT, as in dc-1,192.168.0.99,9610".to_owned())
+        parse_site(text).ok_or_else(|| "expected NAME,IP,PORT, as in dc-1,192.168.0.99,9610".to_owned())
     }
+}
+
+fn parse_site(text: &str) -> Option<NewSite> {
+    let parts: Vec<_> = text.split(',').map(str::trim).collect();
+    let (name, ip, port) = match parts[..] {
+        [name, ip] => (name, ip, DEFAULT_SITE_PORT),
+        [name, ip, port] => (name, ip, port.parse().ok()?),
+        _ => return None,
+    };
+    if name.is_empty() {
+        return None;
+    }
+
+    let ip: IpAddr = ip.trim_matches(['[', ']']).parse().ok()?;
+    Some(NewSite { name: name.to_owned(), ip: ip.to_string(), port })
 }
 
 /// A tool whose configuration can be imported.
@@ -108,6 +116,7 @@ impl FromStr for HostPortArg {
         if let Ok(at) = text.parse::<SocketAddr>() {
             return Ok(Self(at.ip().to_string(), Some(at.port())));
         }
+
         let (host, port) = text.rsplit_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
         match port.map(str::parse).transpose() {
             Ok(port) if is_host_name(host) => Ok(Self(host.to_owned(), port)),

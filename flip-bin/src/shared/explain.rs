@@ -1,7 +1,8 @@
 //! The text of `flip why`: explains why an item is where it is.
 //!
-//! The node supplies the facts as an [`ItemExplanation`]. Each `describe_` function turns one part of it
-//! into the lines of one section. An item's home is the server on which it runs while all are healthy.
+//! The node supplies the facts as an [`ItemExplanation`]. Each `describe_` function turns one part
+//! of it into the lines of one section. An item's home is the server on which it runs while all are
+//! healthy.
 
 use std::fmt::Write;
 
@@ -9,8 +10,8 @@ use flip_core::event::ItemState;
 use flip_core::hint::shell_operand;
 use flip_core::status::Status;
 use flip_core::why::{
-    CandidateServer, HomeExplanation, ItemExplanation, MoveKind, MoveSummary, PlacementObstacle,
-    PlacementReason, WaitReason,
+    CandidateServer, CaseExplanation, HomeExplanation, ItemExplanation, MoveKind, MoveSummary,
+    PlacementObstacle, PlacementReason, WaitReason,
 };
 
 use super::durations::format_millis;
@@ -24,14 +25,18 @@ pub fn render(why: &ItemExplanation) -> String {
     if why.trial {
         out += "Trial mode: another failover tool manages the item; flip only reports what it would do\n";
     }
+
     section(&mut out, "Now", &describe_holders(why));
     section(&mut out, "Home", &[describe_home(why)]);
     section(&mut out, "Servers", &why.servers.iter().map(describe_candidate).collect::<Vec<_>>());
     section(&mut out, "Placement", &[describe_placement(why)]);
-    let idle = vec!["nothing: the item does not need to move".to_owned()];
-    section(&mut out, "Pending", &if why.waits.is_empty() { idle } else { describe_waits(why) });
+    if why.waits.is_empty() {
+        section(&mut out, "Pending", &["nothing: the item does not need to move".to_owned()]);
+    } else {
+        section(&mut out, "Pending", &describe_waits(why));
+    }
     section(&mut out, "Lease", &describe_lease(why));
-    section(&mut out, "Open cases", &describe_cases(why));
+    section(&mut out, "Open cases", &why.cases.iter().map(describe_case).collect::<Vec<_>>());
     section(&mut out, "Last moves", &describe_moves(why));
     printable(&out)
 }
@@ -72,6 +77,7 @@ fn describe_holders(why: &ItemExplanation) -> Vec<String> {
         };
         lines.push(format!("{} {what}, for {}", holder.server, format_millis(holder.since_ms)));
     }
+
     if !why.holders.iter().any(|holder| holder.state == ItemState::Active) {
         lines.insert(0, "no server holds it".to_owned());
     }
@@ -142,13 +148,18 @@ fn describe_obstacle(obstacle: &PlacementObstacle) -> String {
             format!("warming up; accepts no items for {}", format_millis(*for_ms))
         }
         PlacementObstacle::Unhealthy { checks, trouble } => {
-            let describe_check = |check: &flip_core::why::FailedCheck| match &check.error {
-                Some(error) => format!("{}: {error}", check.check),
-                None => check.check.clone(),
-            };
-            let texts: Vec<_> = trouble.iter().cloned().chain(checks.iter().map(describe_check)).collect();
-            let details = texts.join("; ");
-            if texts.is_empty() { "unhealthy".to_owned() } else { format!("unhealthy ({details})") }
+            let mut texts: Vec<_> = trouble.iter().cloned().collect();
+            for check in checks {
+                texts.push(match &check.error {
+                    Some(error) => format!("{}: {error}", check.check),
+                    None => check.check.clone(),
+                });
+            }
+            if texts.is_empty() {
+                "unhealthy".to_owned()
+            } else {
+                format!("unhealthy ({})", texts.join("; "))
+            }
         }
         PlacementObstacle::Unproven { returns_in_ms: Some(ms) } => {
             format!("the link has recovered, but must stay up for another {}", format_millis(*ms))
@@ -183,6 +194,7 @@ fn describe_placement(why: &ItemExplanation) -> String {
             shell_operand(&why.item)
         );
     }
+
     match why.because {
         PlacementReason::Home => format!("on {to}, its home"),
         PlacementReason::Fewest => {
@@ -284,48 +296,50 @@ fn describe_lease(why: &ItemExplanation) -> Vec<String> {
         (true, None) => format!("{} is waiting for the lease", why.node),
         (false, None) => format!("{} is not requesting the lease", why.node),
     }];
+
     if lease.claimed {
         let by = if lease.granted.is_empty() { "no voter".to_owned() } else { lease.granted.join(", ") };
         lines.push(format!("granted by {by}; {} grants required", lease.needed));
     }
     for refused in &lease.refused {
-        let (voter, wait) = (&refused.voter, format_millis(refused.for_ms));
-        lines.push(format!("{voter} will not grant the lease for the next {wait}"));
+        let wait = format_millis(refused.for_ms);
+        lines.push(format!("{} will not grant the lease for the next {wait}", refused.voter));
     }
     if let Some(to) = &lease.promised_to {
         lines.push(format!("{} has granted the lease to {to}", why.node));
     }
     if let Some(ms) = lease.silent_for_ms {
-        let (node, wait) = (&why.node, format_millis(ms));
-        lines.push(format!("{node} has just started and grants no leases for another {wait}"));
+        let wait = format_millis(ms);
+        lines.push(format!("{} has just started and grants no leases for another {wait}", why.node));
     }
     lines
 }
 
-fn describe_cases(why: &ItemExplanation) -> Vec<String> {
-    let line = |case: &flip_core::why::CaseExplanation| {
-        let by =
-            if case.ballots.is_empty() { String::new() } else { format!(" ({})", case.ballots.join(", ")) };
-        let abstains =
-            if case.abstains { "; this server abstains, because the fault may be local" } else { "" };
-        let ballots = format!("{} of {} ballots{by}", case.ballots.len(), case.quorum);
-        format!("{} for {} ({}): {ballots}{abstains}", case.server, format_millis(case.since_ms), case.cause)
-    };
-    why.cases.iter().map(line).collect()
+fn describe_case(case: &CaseExplanation) -> String {
+    let by = if case.ballots.is_empty() { String::new() } else { format!(" ({})", case.ballots.join(", ")) };
+    let abstains = if case.abstains { "; this server abstains, because the fault may be local" } else { "" };
+    let ballots = format!("{} of {} ballots{by}", case.ballots.len(), case.quorum);
+    format!("{} for {} ({}): {ballots}{abstains}", case.server, format_millis(case.since_ms), case.cause)
 }
 
 /// Lists the recent moves, newest first, with how long the item had no holder after a server
 /// failed.
 fn describe_moves(why: &ItemExplanation) -> Vec<String> {
-    let before = std::iter::once(None).chain(why.moves.iter().map(Some));
-    let line = |(summary, before): (&MoveSummary, Option<&MoveSummary>)| {
-        let lost = before.filter(|before| summary.what == MoveKind::Came && before.what == MoveKind::Died);
-        let gap = lost.map(|lost| {
-            format!(", after {} without a holder", format_millis(lost.ago_ms.saturating_sub(summary.ago_ms)))
-        });
-        describe_move(summary) + &gap.unwrap_or_default()
-    };
-    let mut lines: Vec<_> = why.moves.iter().zip(before).map(line).collect();
+    let mut lines = Vec::new();
+    let mut previous: Option<&MoveSummary> = None;
+    for summary in &why.moves {
+        let mut line = describe_move(summary);
+        if let Some(previous) = previous
+            && previous.what == MoveKind::Died
+            && summary.what == MoveKind::Came
+        {
+            let gap = format_millis(previous.ago_ms.saturating_sub(summary.ago_ms));
+            line += &format!(", after {gap} without a holder");
+        }
+        lines.push(line);
+        previous = Some(summary);
+    }
+
     lines.reverse();
     lines
 }

@@ -29,11 +29,15 @@ pub struct LintWarning {
 
 /// Returns all warnings about a program in the config. `is_check` is true for a health check.
 pub fn check_program(program: &Executable, is_check: bool) -> Vec<LintWarning> {
-    let read_only = find_read_only_write(program).map(|file| LintWarning {
-        message: format!("this program writes {file}, which is read-only in flip's systemd unit"),
-        help: READ_WRITE_PATHS_HELP,
-    });
-    read_only.into_iter().chain(replaced_tool_warnings(program, is_check)).collect()
+    let mut warnings = Vec::new();
+    if let Some(file) = find_read_only_write(program) {
+        warnings.push(LintWarning {
+            message: format!("this program writes {file}, which is read-only in flip's systemd unit"),
+            help: READ_WRITE_PATHS_HELP,
+        });
+    }
+    warnings.extend(replaced_tool_warnings(program, is_check));
+    warnings
 }
 
 /// Returns the lines of a program, and of the scripts that its arguments name, that stop or start a
@@ -46,14 +50,19 @@ pub fn replaced_tool_warnings(program: &Executable, is_check: bool) -> Vec<LintW
         let lines: Vec<_> = text.lines().collect();
         for (at, line) in lines.iter().enumerate() {
             let Some((command, stops)) = find_service_control(line) else { continue };
+            let help = if !stops {
+                "remove the command"
+            } else if !is_check {
+                "remove the command; use `flip drain` to move all items off this server"
+            } else if fails_after(&lines[at..]) {
+                // The check fails anyway, so another server takes over.
+                continue;
+            } else {
+                "use `exit 1` instead: the check then fails, and another server takes over"
+            };
+
             let place =
                 if place.starts_with('/') { format!("{place}, line {}", at + 1) } else { place.clone() };
-            let help = match (is_check, stops) {
-                (true, true) if fails_after(&lines[at..]) => continue,
-                (true, true) => "use `exit 1` instead: the check then fails, and another server takes over",
-                (false, true) => "remove the command; use `flip drain` to move all items off this server",
-                (_, false) => "remove the command",
-            };
             found.push(LintWarning { message: format!("{place}: `{command}` has no effect on flip"), help });
         }
     }
@@ -63,24 +72,37 @@ pub fn replaced_tool_warnings(program: &Executable, is_check: bool) -> Vec<LintW
 /// Finds a command in `line` that stops or starts a replaced tool. The flag is true if it stops it.
 fn find_service_control(line: &str) -> Option<(&str, bool)> {
     let commands = line.split([';', '&']).flat_map(|part| part.split("||")).map(str::trim);
-    commands.filter(|command| !command.starts_with('#')).find_map(|command| {
-        let words = command.split(|c: char| c.is_whitespace() || "'\"`()".contains(c));
-        let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
-        let is_replaced_tool = |word: &&str| {
-            let name = word.rsplit('/').next().and_then(|name| name.split('.').next());
-            name.is_some_and(|name| REPLACED_TOOLS.contains(&name))
-        };
-        let has_word = |list: &[&str]| {
-            words.iter().any(|word| list.contains(&word.rsplit('/').next().unwrap_or_default()))
-        };
-        let uses_service_manager =
-            has_word(&["systemctl", "service", "rc-service", "invoke-rc.d"]) || command.contains("init.d/");
-        let kills = has_word(&["kill", "killall", "pkill"]) && !words.contains(&"-0");
-        let stops = kills || uses_service_manager && has_word(&["stop"]);
-        let starts = uses_service_manager && has_word(&["start", "restart"]);
-        let prints = has_word(&["echo", "printf", "logger"]);
-        (words.iter().any(is_replaced_tool) && !prints && (stops || starts)).then_some((command, stops))
-    })
+    commands
+        .filter(|command| !command.starts_with('#'))
+        .find_map(|command| Some((command, stops_or_starts_tool(command)?)))
+}
+
+/// Returns true if a command stops a replaced tool, false if it starts one, and otherwise `None`.
+fn stops_or_starts_tool(command: &str) -> Option<bool> {
+    let words = command.split(|c: char| c.is_whitespace() || "'\"`()".contains(c));
+    let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
+    let has_word = |list: &[&str]| words.iter().any(|word| list.contains(&base_name(word)));
+
+    let only_prints = has_word(&["echo", "printf", "logger"]);
+    if only_prints || !words.iter().any(|word| is_replaced_tool(word)) {
+        return None;
+    }
+
+    let uses_service_manager =
+        has_word(&["systemctl", "service", "rc-service", "invoke-rc.d"]) || command.contains("init.d/");
+    let kills = has_word(&["kill", "killall", "pkill"]) && !words.contains(&"-0");
+    let stops = kills || (uses_service_manager && has_word(&["stop"]));
+    let starts = uses_service_manager && has_word(&["start", "restart"]);
+    (stops || starts).then_some(stops)
+}
+
+/// Returns whether a word names a replaced tool, also as a path or with an extension.
+fn is_replaced_tool(word: &str) -> bool {
+    base_name(word).split('.').next().is_some_and(|name| REPLACED_TOOLS.contains(&name))
+}
+
+fn base_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or_default()
 }
 
 /// Returns whether a nonzero `exit` follows before the current shell block ends.
@@ -94,23 +116,26 @@ fn fails_after(lines: &[&str]) -> bool {
 
 /// Returns a file that the program writes although the unit makes it read-only.
 fn find_read_only_write(program: &Executable) -> Option<String> {
-    let allowed = configured_writable_dirs();
+    let configured = configured_writable_dirs();
+    let mut writable = WRITABLE_DIRS.to_vec();
+    writable.extend(configured.iter().map(String::as_str));
+
     let mut texts = std::iter::once(program.args.join("\n")).chain(scripts(program).map(|(_, text)| text));
     texts.find_map(|text| {
-        written_paths(&text).find(|path| {
-            let is_below = |folder: &str| Path::new(path).starts_with(folder);
-            !WRITABLE_DIRS.into_iter().any(is_below) && !allowed.iter().any(|folder| is_below(folder))
-        })
+        written_paths(&text).find(|path| !writable.iter().any(|dir| Path::new(path).starts_with(dir)))
     })
 }
 
 /// Returns the path and text of a program, and of all files that its arguments name, if they are
 /// scripts.
 fn scripts(program: &Executable) -> impl Iterator<Item = (String, String)> {
-    let is_separator = |c: char| c.is_whitespace() || "'\"`;|&()<>".contains(c);
-    let words = program.args.iter().flat_map(move |arg| arg.split(is_separator));
+    let words = program.args.iter().flat_map(|arg| arg.split(is_shell_separator));
     let named = words.filter(|word| word.starts_with('/')).chain([program.path.as_str()]);
     named.filter_map(|path| Some((path.to_owned(), read_script(Path::new(path))?)))
+}
+
+fn is_shell_separator(c: char) -> bool {
+    c.is_whitespace() || "'\"`;|&()<>".contains(c)
 }
 
 /// Returns the text of a script; `None` for other files.
@@ -141,6 +166,7 @@ fn written_paths(text: &str) -> impl Iterator<Item = String> {
         let tees = line.match_indices("tee ").map(|(at, word)| at + word.len());
         ends.chain(tees).map(move |at| &line[at..])
     });
+
     places.filter_map(move |rest| {
         let rest = rest.trim_start().trim_start_matches("-a ").trim_start_matches(['"', '\'']);
         let word = rest.split(|c: char| c.is_whitespace() || "'\";|&)<>".contains(c)).next()?;
@@ -154,8 +180,7 @@ fn written_paths(text: &str) -> impl Iterator<Item = String> {
 
 /// Returns the value that a script gives to a variable.
 fn variable_value<'t>(text: &'t str, name: &str) -> Option<&'t str> {
-    let given = |line: &'t str| line.trim_start().strip_prefix(name)?.strip_prefix('=');
-    let value = text.lines().find_map(given)?;
+    let value = text.lines().find_map(|line| line.trim_start().strip_prefix(name)?.strip_prefix('='))?;
     value.trim_start_matches(['"', '\'']).split(|c: char| c.is_whitespace() || "'\";".contains(c)).next()
 }
 

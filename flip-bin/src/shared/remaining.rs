@@ -1,5 +1,5 @@
-//! Queries on a status: whether a server is up, what it holds, and which items remain on it while it
-//! is draining or shutting down.
+//! Queries on a status: whether a server is up, what it holds, and which items remain on it while
+//! it is draining or shutting down.
 
 use flip_core::event::ItemState;
 use flip_core::status::{HolderStatus, Status};
@@ -42,10 +42,13 @@ impl RemainingItems {
     pub fn of(status: &Status, server: &str) -> Self {
         let mut left = Self { moving: Vec::new(), staying: Vec::new(), unclean: Vec::new() };
         for item in &status.items {
-            let holder = item.holders.iter().find(|holder| holder.server == server);
-            // A server that does not answer may still have what it had.
-            let silent = item.silent_on.iter().any(|silent| silent == server).then_some(ItemState::Active);
-            let Some(state) = holder.map(|holder| holder.state).or(silent) else { continue };
+            let state = match item.holders.iter().find(|holder| holder.server == server) {
+                Some(holder) => holder.state,
+                // A server that does not answer may still have what it had.
+                None if item.silent_on.iter().any(|silent| silent == server) => ItemState::Active,
+                None => continue,
+            };
+
             if state == ItemState::Unclean {
                 left.unclean.push(item.item.clone());
             } else if holds(state) && item.wanted.iter().all(|wanted| wanted == server) {

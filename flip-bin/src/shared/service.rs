@@ -1,5 +1,6 @@
-//! Reports the state of the daemon to the service manager (sd_notify(3)). `flip_core::internal::supervise`
-//! decides when to send which message; the socket and the format are here.
+//! Reports the state of the daemon to the service manager (sd_notify(3)).
+//! `flip_core::internal::supervise` decides when to send which message; the socket and the format
+//! are here.
 //!
 //! The crate sd-notify is not used: it does not support sockets in the abstract namespace, and its
 //! sends block if the manager does not read. The loop must never block.
@@ -36,6 +37,7 @@ impl ServiceNotifier {
         let Some(name) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
             return Ok(None);
         };
+
         let number = |name: &str| env::var(name).ok()?.parse::<u64>().ok();
         let is_for_this_process =
             number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
@@ -50,10 +52,12 @@ impl ServiceNotifier {
             [b'/', ..] => SocketAddr::from_pathname(name),
             _ => bail!("NOTIFY_SOCKET is {shown}, expected a path or a name that begins with @"),
         };
+
         let unreachable = || format!("cannot reach the service manager at {shown} (NOTIFY_SOCKET)");
         let socket = UnixDatagram::unbound().with_context(unreachable)?;
         socket.set_nonblocking(true).with_context(unreachable)?;
         socket.connect_addr(&address.with_context(unreachable)?).with_context(unreachable)?;
+
         let supervisor = Supervisor::new(watchdog);
         Ok(Self { socket, supervisor, unsent: String::new(), failure_logged: false })
     }
@@ -72,8 +76,11 @@ impl ServiceNotifier {
     /// Reports what a server that has not joined its cluster waits for. With `is_ready`, also
     /// reports that startup is complete.
     pub fn notify_waiting(&mut self, reason: &str, is_ready: bool) {
-        let ready = if is_ready { &[SupervisorNotice::Ready, SupervisorNotice::Watchdog][..] } else { &[] };
-        self.notify(&[&[SupervisorNotice::Status(reason.to_owned())], ready].concat());
+        let mut notices = vec![SupervisorNotice::Status(reason.to_owned())];
+        if is_ready {
+            notices.extend([SupervisorNotice::Ready, SupervisorNotice::Watchdog]);
+        }
+        self.notify(&notices);
     }
 
     /// Extends the manager's stop timeout.
@@ -86,6 +93,7 @@ impl ServiceNotifier {
         if self.unsent.is_empty() {
             return;
         }
+
         match self.socket.send(self.unsent.as_bytes()) {
             Ok(_) => self.unsent.clear(),
             // The next turn tries again.
@@ -93,7 +101,8 @@ impl ServiceNotifier {
                 if error.kind() == io::ErrorKind::WouldBlock && self.unsent.len() < MAX_UNSENT_BYTES => {}
             Err(error) => {
                 self.unsent.clear();
-                if !std::mem::replace(&mut self.failure_logged, true) {
+                if !self.failure_logged {
+                    self.failure_logged = true;
                     tracing::warn!(%error, "cannot notify the service manager");
                 }
             }

@@ -147,6 +147,7 @@ enum RequestState {
     /// A duplicate whose original has this response.
     Done(FederationResponse),
 }
+
 /// Returns the sites that went up or down between two polls. A new site counts only once it is up.
 fn changed_sites<'a>(
     before: Option<&FederationStatus>,

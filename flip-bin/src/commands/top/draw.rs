@@ -341,7 +341,7 @@ fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
             let lines = vec![Line::from(question.as_str()), keys];
             frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(framed("drain")), at);
         }
-        TopPopup::Choose { item, servers, at: chosen } => {
+        TopPopup::Choose { item, servers, at: chosen, .. } => {
             let at = clear_popup_area(frame, clamp_lines(servers.len(), u16::MAX).max(1));
             let list = List::new(servers.iter().map(String::as_str))
                 .highlight_style(Style::new().add_modifier(Modifier::REVERSED))

@@ -188,8 +188,8 @@ fn format_error(error: ClientError) -> String {
 fn send_request(client: &ApiClient, request: &TopRequest) -> Result<TopMessage, ClientError> {
     let mut body = None;
     let path = match request {
-        TopRequest::Why(item) => {
-            let why = inspect::explain_item(client, item)?;
+        TopRequest::Why { system, item } => {
+            let why = inspect::explain_item(client, &format!("{system}/{item}"))?;
             return Ok(TopMessage::Why(format!("why {item}"), explain::render(&why)));
         }
         TopRequest::Drain(server) => format!("/v1/drain/{}", percent_encode(server)),

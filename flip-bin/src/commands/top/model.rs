@@ -29,7 +29,7 @@ pub enum TopPopup {
     /// A command that has to be confirmed.
     Confirm { question: String, request: TopRequest },
     /// The choice of the server to which an item moves.
-    Choose { item: String, servers: Vec<String>, at: usize },
+    Choose { system: String, item: String, servers: Vec<String>, at: usize },
     /// The text that items are filtered by.
     Filter,
 }
@@ -40,7 +40,7 @@ pub enum TopRequest {
     Drain(String),
     Undrain(String),
     Move { system: String, item: String, to: String },
-    Why(String),
+    Why { system: String, item: String },
     Announce(String),
     Retry(String),
 }
@@ -133,11 +133,19 @@ impl TopModel {
             KeyCode::Char('?') => self.popup = Some(help()),
             KeyCode::Char('d') => return self.toggle_drain(),
             KeyCode::Char('w') | KeyCode::Enter if self.selected_item().is_some() => {
-                return self.request_for_selected_item(TopRequest::Why);
+                return self.request_for_selected_item(|item| TopRequest::Why {
+                    system: item.system.clone(),
+                    item: item.item.clone(),
+                });
             }
             KeyCode::Char('m') => self.open_move_popup(),
-            KeyCode::Char('a') => return self.request_for_selected_item(TopRequest::Announce),
-            KeyCode::Char('r') => return self.request_for_selected_item(TopRequest::Retry),
+            // These two commands accept no system, and apply to all items of that name.
+            KeyCode::Char('a') => {
+                return self.request_for_selected_item(|item| TopRequest::Announce(item.item.clone()));
+            }
+            KeyCode::Char('r') => {
+                return self.request_for_selected_item(|item| TopRequest::Retry(item.item.clone()));
+            }
             _ => self.move_cursor(lines_moved(key).into()),
         }
 
@@ -157,19 +165,18 @@ impl TopModel {
                 self.popup = Some(TopPopup::Text { title, text, scroll });
             }
             (TopPopup::Text { .. }, _) => {}
-            (TopPopup::Choose { item, servers, at }, KeyCode::Enter) => {
-                let system = self.items().find(|known| known.item == item).map(|known| known.system.clone());
-                if let (Some(to), Some(system)) = (servers.get(at).cloned(), system) {
+            (TopPopup::Choose { system, item, servers, at }, KeyCode::Enter) => {
+                if let Some(to) = servers.get(at).cloned() {
                     return KeyEffect::Send(TopRequest::Move { system, item, to });
                 }
             }
-            (TopPopup::Choose { item, servers, at }, key) => {
+            (TopPopup::Choose { system, item, servers, at }, key) => {
                 let at = match key {
                     KeyCode::Up => at.saturating_sub(1),
                     KeyCode::Down => (at + 1).min(servers.len().saturating_sub(1)),
                     _ => at,
                 };
-                self.popup = Some(TopPopup::Choose { item, servers, at });
+                self.popup = Some(TopPopup::Choose { system, item, servers, at });
             }
             (TopPopup::Filter, KeyCode::Enter) => self.focus = TopPane::Items,
             (TopPopup::Filter, key) => {
@@ -217,12 +224,13 @@ impl TopModel {
             .map(|member| member.id.clone())
             .collect();
 
+        let system = item.system.clone();
         let item = item.item.clone();
-        self.popup = Some(TopPopup::Choose { item, servers, at: 0 });
+        self.popup = Some(TopPopup::Choose { system, item, servers, at: 0 });
     }
 
-    fn request_for_selected_item(&self, request: fn(String) -> TopRequest) -> KeyEffect {
-        self.selected_item().map_or(KeyEffect::Nothing, |item| KeyEffect::Send(request(item.item.clone())))
+    fn request_for_selected_item(&self, request: fn(&ItemStatus) -> TopRequest) -> KeyEffect {
+        self.selected_item().map_or(KeyEffect::Nothing, |item| KeyEffect::Send(request(item)))
     }
 
     fn selected_item(&self) -> Option<&ItemStatus> {

@@ -121,6 +121,10 @@ fn drain_needs_confirmation_and_undrain_does_not() {
     assert_eq!(model.handle_key(KeyCode::Char('d')), KeyEffect::Send(TopRequest::Undrain("b".to_owned())));
 }
 
+fn ask_why(system: &str, item: &str) -> KeyEffect {
+    KeyEffect::Send(TopRequest::Why { system: system.to_owned(), item: item.to_owned() })
+}
+
 #[test]
 fn why_is_asked_of_the_selected_item() {
     let mut model = model();
@@ -128,7 +132,7 @@ fn why_is_asked_of_the_selected_item() {
     model.handle_key(KeyCode::Tab);
     model.handle_key(KeyCode::Down);
     assert_eq!(model.focus, TopPane::Items);
-    assert_eq!(model.handle_key(KeyCode::Char('w')), KeyEffect::Send(TopRequest::Why("mail".to_owned())));
+    assert_eq!(model.handle_key(KeyCode::Char('w')), ask_why("items", "mail"));
     model.handle_key(KeyCode::Char('/'));
     for letter in "cr".chars() {
         model.handle_key(KeyCode::Char(letter));
@@ -136,10 +140,27 @@ fn why_is_asked_of_the_selected_item() {
     assert!(picture(&model).contains("cr_"));
     model.handle_key(KeyCode::Enter);
     assert_eq!(model.items().count(), 1);
-    assert_eq!(model.handle_key(KeyCode::Enter), KeyEffect::Send(TopRequest::Why("cron".to_owned())));
+    assert_eq!(model.handle_key(KeyCode::Enter), ask_why("items", "cron"));
     assert_eq!(model.handle_key(KeyCode::Esc), KeyEffect::Nothing, "the filter ends first");
     assert_eq!(model.items().count(), 4);
     assert_eq!(model.handle_key(KeyCode::Esc), KeyEffect::Quit);
+}
+
+#[test]
+fn items_of_the_same_name_are_told_apart_by_their_system() {
+    let mut status = status();
+    status.items[1].system = "other".to_owned();
+    status.items[1].item = "web".to_owned();
+    let mut model = model();
+    model.set_status(status);
+
+    model.handle_key(KeyCode::Tab);
+    model.handle_key(KeyCode::Down);
+    assert_eq!(model.handle_key(KeyCode::Char('w')), ask_why("other", "web"));
+
+    model.handle_key(KeyCode::Char('m'));
+    let request = TopRequest::Move { system: "other".to_owned(), item: "web".to_owned(), to: "a".to_owned() };
+    assert_eq!(model.handle_key(KeyCode::Enter), KeyEffect::Send(request));
 }
 
 #[test]

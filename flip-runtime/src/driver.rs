@@ -39,6 +39,8 @@ pub const MAX_DATAGRAMS_PER_TURN: usize = 256;
 const MAX_RECEIVE_TIME: Duration = Duration::from_millis(20);
 /// The time that a leaving node gets beyond its handover and hooks, before the loop gives up.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(5);
+/// How long a node that has ended waits for its last writes. A hung disk must not block a shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The channel for the result of a command.
 pub type CommandReply = oneshot::Sender<Result<String, CommandError>>;
@@ -233,6 +235,9 @@ impl Driver {
             let deadline = if self.exit.is_none() { self.end_turn(app) } else { None };
             if let Some(exit) = self.exit {
                 self.pending_commands.clear();
+                if exit != Exit::Aborted {
+                    self.flush_store().await;
+                }
                 return Ok(exit);
             }
 
@@ -245,6 +250,23 @@ impl Driver {
                 // Lets the other tasks of this thread run, including hooks.
                 () = tokio::task::yield_now(), if has_more_datagrams => {}
             }
+        }
+    }
+
+    /// Waits for the writes that are still queued, because the process may exit next.
+    async fn flush_store(&mut self) {
+        // Under a virtual clock, each write is done at once.
+        if self.env.has_virtual_clock() {
+            return;
+        }
+
+        if let Some(store) = &self.store
+            && !store.flush_within(FLUSH_TIMEOUT).await
+        {
+            tracing::warn!(
+                "the last writes to the state dir did not finish within {FLUSH_TIMEOUT:?}, and may be lost; \
+                 check its disk"
+            );
         }
     }
 

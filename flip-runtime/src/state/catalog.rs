@@ -77,10 +77,23 @@ impl StateWriter {
 
     /// Blocks until all queued writes are done.
     pub(crate) fn flush(&self) {
+        // This fails only if the thread has exited, and then there is nothing to wait for.
+        let _ = self.barrier().recv();
+    }
+
+    /// Waits until all queued writes are done. Returns false if they take longer than `timeout`.
+    pub(crate) async fn flush_within(&self, timeout: Duration) -> bool {
+        let barrier = self.barrier();
+        let waited = tokio::task::spawn_blocking(move || barrier.recv_timeout(timeout)).await;
+        matches!(waited, Ok(Ok(())))
+    }
+
+    /// Returns a channel that gets a message once all writes that are queued now are done.
+    fn barrier(&self) -> mpsc::Receiver<()> {
         let (done, barrier) = mpsc::channel();
-        // Both calls fail only if the thread has exited, and then there is nothing to wait for.
+        // If the thread has exited, the job is dropped, which closes the channel.
         let _ = self.jobs.send(WriteJob::Barrier(done));
-        let _ = barrier.recv();
+        barrier
     }
 }
 
@@ -215,6 +228,22 @@ mod tests {
         let (sender, receiver) = mpsc::channel();
         writer.store_catalog(bytes, whole, Box::new(move |result| sender.send(result).unwrap()));
         receiver.recv().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_flush_waits_for_a_slow_disk_but_not_for_ever() {
+        let dir = tempfile::tempdir().unwrap();
+        let writer = StateDir::open(dir.path()).unwrap().spawn_writer().unwrap();
+
+        // The callback of an earlier write holds up the thread, as a slow disk would.
+        let (resume, paused) = mpsc::channel();
+        writer.store_catalog(Vec::new(), true, Box::new(move |_| paused.recv().unwrap()));
+        writer.store_loaded_file(b"file".to_vec());
+        assert!(!writer.flush_within(Duration::from_millis(10)).await);
+
+        resume.send(()).unwrap();
+        assert!(writer.flush_within(Duration::from_secs(60)).await);
+        assert_eq!(std::fs::read(dir.path().join(LOADED_FILE)).unwrap(), b"file");
     }
 
     #[test]

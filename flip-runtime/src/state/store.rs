@@ -119,6 +119,11 @@ impl StateStore {
         self.writer.flush();
     }
 
+    /// Waits until all writes are done. Returns false if they take longer than `timeout`.
+    pub(crate) async fn flush_within(&self, timeout: Duration) -> bool {
+        self.writer.flush_within(timeout).await
+    }
+
     pub(crate) const fn note_event(&mut self, event: &Event) {
         if matches!(event, Event::ConfigChanged { .. } | Event::MemberUp { .. }) {
             self.has_new_addresses = true;

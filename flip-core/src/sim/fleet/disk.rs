@@ -133,6 +133,7 @@ impl Fleet {
             StateWrite::LongestLease(lease) => machine.disk.lease = Some(lease),
             StateWrite::Generation(generation) => machine.disk.generation = Some(generation),
             StateWrite::LoadedFile(bytes) => {
+                machine.queued_loaded_file = Some(bytes.clone());
                 let delay = longest.mul_f64(self.rng.random_range(0.2..1.0));
                 self.schedule_in_run(at, delay, RunEvent::LoadedFileWritten(bytes));
             }

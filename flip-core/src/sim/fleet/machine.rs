@@ -41,6 +41,8 @@ pub(in crate::sim) struct Machine {
     pub(in crate::sim) can_overwrite: bool,
     /// True if a voter's state still fits on the disk, but no change of the catalog.
     pub(in crate::sim) is_catalog_full: bool,
+    /// The last content that this run has queued for the file `loaded`.
+    pub(super) queued_loaded_file: Option<Vec<u8>>,
 
     /// True if it is not started again.
     pub(in crate::sim) is_gone: bool,
@@ -78,6 +80,7 @@ impl Machine {
             write_time: Some(WRITE_TIME),
             can_overwrite: false,
             is_catalog_full: false,
+            queued_loaded_file: None,
             is_gone: false,
             is_powered: false,
             run: 0,

@@ -81,6 +81,13 @@ impl Fleet {
 
     pub(super) fn exit(&mut self, at: usize, exit: Exit) {
         self.note(Some(at), || format!("exits: {exit:?}"));
+
+        // flip-runtime waits for queued writes before it returns. Only a crash loses them.
+        let machine = &mut self.machines[at];
+        if let Some(bytes) = machine.queued_loaded_file.take() {
+            machine.disk.loaded_file = bytes;
+        }
+
         self.end_run(at);
         self.observe(at, Observation::Exited(exit));
     }
@@ -94,6 +101,7 @@ impl Fleet {
         machine.config = None;
         machine.wake_at = None;
         machine.last_alert = None;
+        machine.queued_loaded_file = None;
         if !machine.has_state_dir {
             machine.disk = Disk::EMPTY;
         }

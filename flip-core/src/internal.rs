@@ -1,7 +1,7 @@
 //! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
 pub use crate::base::{codec, limits};
-pub use crate::config::names::{check_fact_limits, check_fact_name, check_system_names};
+pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberSettings, MemberTiming,
@@ -15,6 +15,7 @@ pub use crate::lifecycle::{
     ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,
     NodeRun, Server, ServerFile, StoredMembership, StoredNodeState, WaitReason,
 };
+pub use crate::node::gossip::script_facts::{check_fact_limits, check_fact_name};
 pub use crate::node::released::{internal_input, released_output};
 pub use crate::node::replica::validation::SystemValidator;
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};

@@ -471,7 +471,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// All reasons, in the order in which a datagram is checked.
+    /// All reasons.
     pub const ALL: [Self; 10] = [
         Self::Length,
         Self::Version,

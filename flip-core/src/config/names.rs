@@ -1,6 +1,4 @@
-//! Checks the names and tags that a program gives to the library, which has no config file.
-
-use std::collections::BTreeMap;
+//! Checks the names that a program gives to the library, which has no config file.
 
 use jsonc_parser::ast::{StringLit, Value};
 use jsonc_parser::common::Range;
@@ -9,7 +7,6 @@ use super::problem::{ConfigProblem, Problems};
 use super::raw::{JsonNode, abbreviate};
 use super::source::{ConfigSource, LocatedValue, SourceLocation};
 use super::{parsed, policy};
-use crate::base::limits;
 
 /// Checks the name of a system and the names of its items, by the rules for those in a config.
 ///
@@ -35,40 +32,6 @@ pub fn check_system_names(system: &str, items: &[&str]) -> Result<(), Vec<Config
 /// Returns a location that has a key path, but no place in a text.
 fn location(path: String) -> SourceLocation {
     SourceLocation { path, ..SourceLocation::default() }
-}
-
-/// Checks the name of a script fact. A tag of the library is such a fact.
-///
-/// # Errors
-/// One line that says which names are valid.
-pub fn check_fact_name(name: &str) -> Result<(), String> {
-    let max = limits::MAX_SCRIPT_FACT_NAME_LEN;
-    let has_valid_characters =
-        name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/ ".contains(&byte));
-    if (1..=max).contains(&name.len()) && has_valid_characters {
-        return Ok(());
-    }
-
-    let shown: String = name.chars().take(max).collect();
-    Err(format!("{shown:?} is not a valid name; expected 1 to {max} letters, digits, spaces or . _ - /"))
-}
-
-/// Checks that a server can publish all of these script facts.
-///
-/// # Errors
-/// One line that names the limits.
-pub fn check_fact_limits(facts: &BTreeMap<String, String>) -> Result<(), String> {
-    let encoded_size: usize = facts.iter().map(|(key, value)| key.len() + value.len() + 4).sum();
-    if facts.len() <= limits::MAX_SCRIPT_FACTS && encoded_size <= limits::MAX_SCRIPT_FACTS_LEN {
-        return Ok(());
-    }
-
-    Err(format!(
-        "a node may publish at most {} facts and {} reasons, {} bytes in total",
-        limits::MAX_SCRIPT_FACTS,
-        limits::MAX_INACTIVE_REASONS,
-        limits::MAX_SCRIPT_FACTS_LEN
-    ))
 }
 
 #[cfg(test)]

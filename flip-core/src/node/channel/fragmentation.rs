@@ -155,7 +155,7 @@ impl LongMessages {
     }
 
     /// Takes out the message to which a fragment belongs, or starts a new one. If there are too
-    /// many from one server, the oldest one is dropped.
+    /// many from one server, one of them is dropped.
     fn take_incoming(&mut self, from: usize, fragment: &Fragment, now: Time) -> ReassemblyBuffer {
         let known = self.incoming.iter().position(|buffer| buffer.from == from && buffer.id == fragment.id);
         if let Some(at) = known {
@@ -164,9 +164,9 @@ impl LongMessages {
 
         let from_sender = self.incoming.iter().filter(|buffer| buffer.from == from).count();
         if from_sender >= limits::MAX_REASSEMBLIES_PER_PEER
-            && let Some(oldest) = self.incoming.iter().position(|buffer| buffer.from == from)
+            && let Some(at) = self.incoming.iter().position(|buffer| buffer.from == from)
         {
-            self.incoming.remove(oldest);
+            self.incoming.remove(at);
         }
 
         ReassemblyBuffer {

@@ -54,7 +54,7 @@ impl Ctx {
     /// Returns true if the server has to be pinged, to see whether two daemons have its id.
     pub(crate) fn challenge_sender(
         &mut self,
-        from: Option<SocketAddr>,
+        from: SocketAddr,
         header: &PacketHeader,
         status: SessionStatus,
         hello: Option<Hello>,
@@ -62,7 +62,6 @@ impl Ctx {
     ) -> bool {
         let server = header.server;
         let known_addr = self.addr_of(server);
-        let from = from.unwrap_or(known_addr);
 
         // A NAT rule may have rewritten the source address. In that case the daemon at the known
         // address answers. Only one of the two addresses gets a challenge at a time, so that nobody

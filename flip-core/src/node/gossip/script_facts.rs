@@ -109,6 +109,38 @@ fn is_valid_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/ ".contains(&byte))
 }
 
+/// Checks the name of a fact or a reason. A tag of the library is such a fact.
+///
+/// # Errors
+/// One line that says which names are valid.
+pub fn check_fact_name(name: &str) -> Result<(), String> {
+    if is_valid_name(name) {
+        return Ok(());
+    }
+
+    let max = limits::MAX_SCRIPT_FACT_NAME_LEN;
+    let shown: String = name.chars().take(max).collect();
+    Err(format!("{shown:?} is not a valid name; expected 1 to {max} letters, digits, spaces or . _ - /"))
+}
+
+/// Checks that a server can publish all of these facts.
+///
+/// # Errors
+/// One line that names the limits.
+pub fn check_fact_limits(facts: &BTreeMap<String, String>) -> Result<(), String> {
+    let published = ServerScriptFacts { facts: facts.clone(), ..ServerScriptFacts::default() };
+    if published.is_within_limits() { Ok(()) } else { Err(describe_limits()) }
+}
+
+fn describe_limits() -> String {
+    format!(
+        "a node may publish at most {} facts and {} reasons, {} bytes in total",
+        limits::MAX_SCRIPT_FACTS,
+        limits::MAX_INACTIVE_REASONS,
+        limits::MAX_SCRIPT_FACTS_LEN
+    )
+}
+
 impl Gossip {
     /// Returns the facts that the scripts of a server published in its current generation.
     pub(crate) fn script_facts(&self, members: &Membership, server: usize) -> BTreeMap<String, String> {
@@ -144,13 +176,7 @@ impl Gossip {
             ScriptFactUpdate::Fact { key, .. } => key,
             ScriptFactUpdate::Active { reason, .. } => reason,
         };
-        if !is_valid_name(name) {
-            let max = limits::MAX_SCRIPT_FACT_NAME_LEN;
-            let name: String = name.chars().take(max).collect();
-            return Err(format!(
-                "{name:?} is not a valid name; expected 1 to {max} letters, digits, spaces or . _ - /"
-            ));
-        }
+        check_fact_name(name)?;
         let is_daemon_fact = name == PROBLEMS_FACT;
 
         let me = cx.config.me;
@@ -165,12 +191,7 @@ impl Gossip {
             published.facts.remove(PROBLEMS_FACT);
         }
         if !published.is_within_limits() {
-            return Err(format!(
-                "a node may publish at most {} facts and {} reasons, {} bytes in total",
-                limits::MAX_SCRIPT_FACTS,
-                limits::MAX_INACTIVE_REASONS,
-                limits::MAX_SCRIPT_FACTS_LEN
-            ));
+            return Err(describe_limits());
         }
 
         published.generation = cx.generation;

@@ -139,7 +139,7 @@ impl NodeParts {
         let LowerLayers { cx, members, .. } = &mut self.base;
         let server = packet.header.server;
         let may_have_moved = members.may_have_moved(cx, server, from);
-        if cx.challenge_sender(Some(from), &packet.header, packet.status, hello, may_have_moved) {
+        if cx.challenge_sender(from, &packet.header, packet.status, hello, may_have_moved) {
             // Nothing else follows from a refused datagram, so the ping has to be sent from here.
             members.ping(cx, server, PingPurpose::Probe);
             self.base.flush();

@@ -106,7 +106,7 @@ pub enum SystemCommand {
     Add {
         /// The system's name.
         name: String,
-        /// The handler for the system's items: ip, memory, or the name of a script. Sets both `alive` and
+        /// The handler for the system's items: ip, run, memory, or the name of a script. Sets both `alive` and
         /// `down`.
         #[arg(long, value_name = "HANDLER")]
         handler: Option<String>,

@@ -206,8 +206,8 @@ pub enum CliCommand {
     Item(ItemCommand),
     /// Adds, changes and removes servers of the running cluster.
     ///
-    /// Voters are added and removed one at a time, and only if a majority of the voters agrees; a
-    /// voter that has just started does not agree for ten seconds. Exit code: as for flip item.
+    /// Voters are added and removed one at a time, and only if a majority of the voters agrees.
+    /// Exit code: as for flip item.
     #[command(subcommand)]
     Server(ServerCommand),
     /// Removes this server from the cluster, and stops its daemon.
@@ -233,8 +233,8 @@ pub enum CliCommand {
     ///
     /// No item fails back or moves to a new server until `flip unfreeze`. If a server fails, others
     /// still take over its items, and commands such as `flip move` and `flip drain` work. With
-    /// `--checks`, an item also stays while its service is restarted. `flip status` shows all users
-    /// who froze the cluster. Exit code: as for `flip item`.
+    /// `--checks`, an item also stays while its service is restarted. `flip status` shows who
+    /// froze the cluster. Exit code: as for `flip item`.
     Freeze(FreezeArgs),
     /// Ends `flip freeze`: failback and rebalancing resume.
     ///

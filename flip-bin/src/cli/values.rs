@@ -52,13 +52,13 @@ fn parse_site(text: &str) -> Option<NewSite> {
 /// A tool whose configuration can be imported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum ImportSource {
-    /// keepalived.conf.
+    /// The file keepalived.conf.
     Keepalived,
-    /// vippy.conf.
+    /// The file vippy.conf.
     Vippy,
-    /// yaim.yml or yaim.yaml.
+    /// The file yaim.yml or yaim.yaml.
     Yaim,
-    /// wackamole.conf.
+    /// The file wackamole.conf.
     Wackamole,
     /// The environment of LINK: lines of KEY=value.
     Link,

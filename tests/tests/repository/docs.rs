@@ -186,7 +186,9 @@ fn the_page_on_embedding_shows_an_example_that_cargo_compiles() {
 #[test]
 fn every_link_leads_somewhere() {
     let root = Path::new(ROOT).canonicalize().expect("the repository");
-    let mut pages = vec![root.join("README.md")];
+    let single_pages =
+        ["README.md", "CHANGELOG.md", "flip-core/README.md", "flip-sim/README.md", "models/README.md"];
+    let mut pages = Vec::from(single_pages.map(|page| root.join(page)));
     find(&root.join("docs"), &|name| name.ends_with(".md"), &mut pages);
     find(&root.join("examples"), &|name| name == "README.md", &mut pages);
     let (mut dead, mut anchors) = (String::new(), BTreeMap::new());

@@ -56,7 +56,7 @@ impl ForceQuery {
     }
 }
 
-/// What happens to connections that are still draining on the server (`finish`).
+/// The treatment of connections that are still draining on the server (`finish`).
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]

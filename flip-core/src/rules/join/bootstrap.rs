@@ -270,7 +270,7 @@ impl<'a> Bootstrap<'a> {
         let agreeing = votes
             .filter(|vote| vote.promised == promised && (accepted.is_none() || vote.accepted == accepted));
         if agreeing.clone().count() < self.quorum() {
-            return BootstrapStep::Wait("choosing the founders".into());
+            return BootstrapStep::Wait("choosing the initial voters".into());
         }
 
         if let Some((_, founders)) = &accepted {
@@ -348,7 +348,7 @@ impl<'a> Bootstrap<'a> {
         }
 
         let ids: Vec<_> = founders.iter().map(|founder| &founder.id).collect();
-        BootstrapStep::Wait(format!("waiting for one of the founders {ids:?}"))
+        BootstrapStep::Wait(format!("waiting for one of the initial voters {ids:?}"))
     }
 
     /// Asks these seeds, each with its session, for a vote.

@@ -281,7 +281,7 @@ fn two_seeds_without_disks_found_nothing_while_one_of_them_sees_a_member() {
     assert!(matches!(sees_member.on_responses(&[(addr(2), Vec::new())]), BootstrapStep::Join(_)));
     world.machines[2].is_up = false;
     (0..200).for_each(|_| world.step(0, &lookup));
-    assert_eq!(world.machines[0].reason, "choosing the founders");
+    assert_eq!(world.machines[0].reason, "choosing the initial voters");
     assert!(world.machines[0].catalog.is_none());
 }
 

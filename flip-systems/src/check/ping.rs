@@ -23,7 +23,7 @@ pub(super) async fn probe(ip: IpAddr) -> Result<(), CheckFault> {
 fn describe_open_error(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::PermissionDenied {
         "cannot open an ICMP socket: grant flip CAP_NET_RAW, or allow ping sockets for its group \
-     (sysctl net.ipv4.ping_group_range)"
+         (sysctl net.ipv4.ping_group_range)"
             .to_owned()
     } else {
         format!("cannot open an ICMP socket: {}", describe_os_error(error))

@@ -97,7 +97,7 @@ fn log_host_copy_change(item: &str, host_copy: Option<&str>) {
         Some(text) => tracing::warn!(
             item,
             "{text} is configured on this host outside of flip; remove the address so that flip can \
-                 assign the item"
+             assign the item"
         ),
         None => tracing::info!(
             item,

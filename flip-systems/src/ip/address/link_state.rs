@@ -85,7 +85,7 @@ fn link_problem(link: &KernelLink, address: IpAddr, links: &LinkTable) -> Option
     let bridge = &master.name;
     Some(format!(
         "{name} is a port of {bridge}, so {address} is unreachable on that port: use interface \
-     {bridge}"
+         {bridge}"
     ))
 }
 

@@ -351,11 +351,12 @@ pub(crate) fn classify_leftovers<'b>(
 /// Returns whether an entry is this daemon's, for the address `net` that belongs on this link.
 fn is_as_configured(entry: &InterfaceAddress, net: IpNet, ifindex: Option<u32>) -> bool {
     let is_on_its_link = ifindex == Some(entry.ifindex) || entry.ifindex == LOOPBACK_IFINDEX;
-    is_on_its_link
-    && entry.net.addr() == net.addr()
-    && entry.owner == AddressOwner::ThisDaemon
     // Earlier releases added it with its network.
-    && [installed_form(net), net, IpNet::from(net.addr())].contains(&entry.net)
+    let forms = [installed_form(net), net, IpNet::from(net.addr())];
+    is_on_its_link
+        && entry.net.addr() == net.addr()
+        && entry.owner == AddressOwner::ThisDaemon
+        && forms.contains(&entry.net)
 }
 
 fn usable_link<'l>(name: &str, links: &'l LinkTable) -> LinkChoice<'l> {

@@ -274,10 +274,10 @@ impl AddressState {
         let mut hosts = Vec::new();
         let mut listed = BTreeSet::new();
         for ip in seen.chain(self.peer_ips.iter().copied()).chain(reported) {
+            // Addresses of items do not count, because they move between servers.
             let is_other_host = is_host_of(&lan.net, ip)
-        && !self.host_addresses.iter().any(|own| own.addr() == ip)
-        // Addresses of items move between servers.
-        && !self.conflicts.is_item_address(ip);
+                && !self.host_addresses.iter().any(|own| own.addr() == ip)
+                && !self.conflicts.is_item_address(ip);
             if is_other_host && listed.insert(ip) {
                 hosts.push(ip);
             }
@@ -312,14 +312,14 @@ impl AddressState {
             let net = lan.net;
             Some(format!(
                 "hosts on {net} respond to other servers, but not to this one on {link}: check the \
-             interface's VLAN, or see docs/routed.md"
+                 interface's VLAN, or see docs/routed.md"
             ))
         } else if problems.new {
             Some(format!("{link} has a carrier, but no neighbour has responded yet"))
         } else if problems.dropped.contains(&part.net.addr()) {
             Some(format!(
                 "the network on {link} drops traffic for virtual addresses: allow them in the port \
-             security settings of the switch"
+                 security settings of the switch"
             ))
         } else {
             None

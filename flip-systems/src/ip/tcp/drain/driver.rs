@@ -106,7 +106,7 @@ impl IpManager {
         let Some(frame) = path_probe::probe_frame(address, path.to, path.device.mac) else { return };
         if let Err(error) = sys::send_frame(&self.packet_socket, path.device.index, &frame) {
             tracing::debug!(%address, %error, "cannot probe the network path to the previous holder \
-        of the address");
+                of the address");
         }
     }
 

@@ -326,7 +326,7 @@ impl IpManager {
         }
     }
 
-    /// Handles another server's message about [`topic::DRAINING`].
+    /// Handles another server's message about [`crate::system::bus::topic::DRAINING`].
     pub(crate) fn handle_drain_message(self: &Arc<Self>, from: usize, data: &[u8]) {
         self.drive(|protocol, host, now| protocol.receive(from, &message::unpack(data), host, now));
         self.draining.message_received.notify_waiters();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use flip_core::catalog::Edit;
 use flip_core::config::Config;
-use flip_core::internal::{Declaration, DeclarationKind, EditScope, check_system_names, is_plain_item_name};
+use flip_core::internal::{Declaration, DeclarationKind, EditScope, check_system_names};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 
@@ -249,17 +249,29 @@ fn item_names<T: Item>(system: &str, items: impl IntoIterator<Item = T>) -> Resu
         return Err(Error::invalid(format!("{system} has more than {MAX_ITEMS} items")));
     }
 
-    let mut seen = BTreeSet::new();
-    names.retain(|name| seen.insert(name.clone()));
-
     if let Some(name) = names.iter().find(|name| name.parse::<T>().is_err()) {
         return Err(Error::invalid(format!(
             "the item {name:?} does not parse; `FromStr` must undo `Display`"
         )));
     }
 
-    // Plain names are always valid, and most declarations have only those.
-    let unusual: Vec<_> = names.iter().map(String::as_str).filter(|name| !is_plain_item_name(name)).collect();
-    check_system_names(system, &unusual).map_err(Error::of_config)?;
+    // An error has the position of the item in the caller's list, so duplicates are removed later.
+    let listed: Vec<_> = names.iter().map(String::as_str).collect();
+    check_system_names(system, &listed).map_err(Error::of_config)?;
+
+    let mut seen = BTreeSet::new();
+    names.retain(|name| seen.insert(name.clone()));
     Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_has_the_position_of_the_item_in_the_list() {
+        let items = ["plain", "plain", "not plain", ""].map(str::to_owned);
+        let error = item_names("carts", items).unwrap_err().to_string();
+        assert!(error.starts_with("system.carts.data[3]: found an empty string"), "{error}");
+    }
 }

@@ -362,12 +362,6 @@ pub fn is_shard_of(item: &str, count: usize) -> bool {
     item.parse().is_ok_and(|number: usize| number < count)
 }
 
-/// Returns whether the name of an item is certainly valid. Others have to be loaded in a config.
-#[must_use]
-pub fn is_plain_item_name(name: &str) -> bool {
-    crate::catalog::is_plain_item_name(name)
-}
-
 /// Returns the names of the items of a system; none if the config lacks it.
 #[must_use]
 pub fn item_names<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {

@@ -5,7 +5,7 @@ pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberSettings, MemberTiming,
-    fair_share, is_plain_item_name, is_shard_of, item_names, item_owner, shard_count,
+    fair_share, is_shard_of, item_names, item_owner, shard_count,
 };
 pub use crate::interface::{
     Alert, CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, RecoveryCause, StateWrite,

@@ -76,7 +76,6 @@ pub use list::{
 #[doc(hidden)]
 pub use merge::{FileRefusal, MergePreview, MergeScope};
 pub(crate) use merge::{LoadedFile, MergePlan};
-pub(crate) use plain_items::is_plain_item_name;
 pub use records::BUCKETS;
 pub(crate) use records::bucket;
 #[doc(hidden)]

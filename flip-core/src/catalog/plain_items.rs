@@ -11,7 +11,7 @@ use crate::base::limits;
 use crate::config::{Item, bounds};
 
 /// Returns whether a name is valid for an item of a program, and needs no escapes in JSON.
-pub(crate) fn is_plain_item_name(name: &str) -> bool {
+fn is_plain_item_name(name: &str) -> bool {
     (1..=bounds::ITEM_NAME_BYTES).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }

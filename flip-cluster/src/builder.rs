@@ -119,19 +119,19 @@ impl Builder {
     /// Sets where to find the cluster: addresses or DNS names, with port 2200 unless they have one.
     /// All addresses of a name count. Give every process the same list.
     ///
-    /// If no seed is in a cluster, the seeds found one by a vote. Without seeds, the process founds
-    /// one alone; [`Cluster::local`] does that faster. **Use three seeds or a
+    /// If no seed is in a cluster, the seeds bootstrap one by a vote. Without seeds, the process
+    /// bootstraps one alone; [`Cluster::local`] does that faster. **Use three seeds or a
     /// [state dir](Self::state_dir) in production:** a sole seed that restarts without one, while
-    /// it is cut off, founds a second cluster. Seeds listen for their former cluster for 1 s before
-    /// they found one, and a sole seed admits others after 4 s.
+    /// it is cut off, bootstraps a second cluster. Seeds listen for their former cluster for 1 s
+    /// before they bootstrap a new one, and a sole seed admits others after 4 s.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: Display>) -> Self {
         self.0.seeds = seeds.into_iter().map(|seed| seed.to_string().trim().to_owned()).collect();
         self.0.seeds.retain(|seed| !seed.is_empty());
         self
     }
 
-    /// Sets how many seeds found the cluster. The default is 3, because a DNS name may show only
-    /// some processes at first; or fewer, if fewer seeds are listed and all are IP addresses.
+    /// Sets how many seeds bootstrap the cluster. The default is 3, because a DNS name may show
+    /// only some processes at first; or fewer, if fewer seeds are listed and all are IP addresses.
     pub const fn expect(mut self, seeds: usize) -> Self {
         self.0.expect = Some(seeds);
         self

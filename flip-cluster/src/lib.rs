@@ -1,12 +1,12 @@
 //! Members, a leader and shards for Rust processes that come and go.
 //!
 //! There is no store and no first process: all start with the same name, secret and seeds. To own an item is
-//! to hold a `Lease`, and **no two members hold it at once**. A process can still be paused between a look at
-//! its lease and a write, so send the lease's fencing token with the write.
+//! to hold a `Lease`, and **no two members hold it at once**. A process can still be paused after it has
+//! checked its lease and before it writes, so send the lease's fencing token with the write.
 //!
 //! ```toml
 //! [dependencies]
-//! flip-cluster = { git = "URL" }    # the URL of this repository; imported as `flip`
+//! flip-cluster = { path = "../flip/flip-cluster" }   # your checkout; imported as `flip`
 //! tokio = { version = "1", features = ["full"] }
 //! ```
 //!
@@ -46,7 +46,7 @@
 //! ```
 //!
 //! `join` waits until two of the three seeds run. flip logs through `tracing`, so a subscriber shows why it
-//! waits. A new cluster grants its first leases after about 5 s. On a laptop, `Cluster::local`
+//! waits. A new cluster grants its first leases some seconds later. On a laptop, `Cluster::local`
 //! starts a cluster of one process, which leads at once.
 //!
 //! ## A leader
@@ -142,10 +142,10 @@
 //! | a member declares another number of shards | it gets `ErrorKind::Conflict`, and serves none; see `SystemBuilder::replaces` |
 //! | a process has another secret | `join` waits, and logs why; see `Builder::also_accept` |
 //!
-//! Three members vote, and five from five members on. So three members survive one death at a time, and five
-//! survive two. The voters are spread over the zones that `Builder::zone` names, or else over subnets. Without
-//! `state_dir`, a cluster whose members all stop begins anew: it has forgotten added items, and its tokens grow only
-//! if the wall clock has.
+//! A cluster has three voters, or five once it has five members. So three members survive one death
+//! at a time, and five survive two. The voters are spread over the zones that `Builder::zone`
+//! names, or else over subnets. Without `state_dir`, a cluster whose members all stop begins anew:
+//! it has forgotten added items, and its tokens grow only if the wall clock has.
 //!
 //! ### Without a quorum
 //!
@@ -154,11 +154,12 @@
 //! | way out | two holders, if |
 //! | --- | --- |
 //! | All voters return under their ids, or a majority with its `state_dir`. | never |
-//! | Your program calls `Cluster::force_quorum` on one member. | the missing voters still run behind a cut |
-//! | With `Builder::recover_after`, the seeds' DNS name has not listed them for that long, and every address that it does list agrees. | they still run behind a cut, and DNS has dropped them, as it does for pods that are not ready |
-//! | All members have left in order, and two return before the last one, whose host reports a closed port for 15 s. | that one then starts behind a cut |
+//! | Your program calls `Cluster::force_quorum` on one member. | the missing voters still run on the other side of a partition |
+//! | With `Builder::recover_after`, the seeds' DNS name has not listed them for that long, and every address that it does list agrees. | they still run on the other side of a partition, and DNS has dropped them, as it does for pods that are not ready |
+//! | All members have left in order, and two return before the last one, whose host reports a closed port for 15 s. | that one then starts while it is cut off from them |
 //!
-//! If the host of that last member is off, the others cannot tell it from a cut, and wait for it or for `force_quorum`.
+//! If the host of that last member is off, the others cannot tell that from a partition, and wait
+//! for it or for `force_quorum`.
 //!
 //! ## Look at a running cluster
 //!

@@ -91,7 +91,7 @@ pub async fn ask_program(
 }
 
 pub(crate) fn vote_not_stored(error: &io::Error) -> String {
-    format!("cannot store the vote on the founders: {error}")
+    format!("cannot store the vote on the initial voters: {error}")
 }
 
 /// Returns random bytes, or one line for the operator.

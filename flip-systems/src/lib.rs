@@ -1,4 +1,5 @@
-//! The effects of flip: this crate carries out the decisions of `flip-core` and makes none itself.
+//! The effects of flip: addresses, scripts, commands and health checks. `flip-core` decides which
+//! server holds an item, and this crate brings the item up and takes it down.
 //!
 //! # flip in your own program
 //!

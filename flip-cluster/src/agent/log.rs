@@ -71,7 +71,7 @@ fn reword(event: &Event) -> Option<(EventLevel, &'static str)> {
         Event::Outcast | Event::Outside => (Warning, "the cluster has removed this member: its leases end"),
         // The members settle that by themselves.
         Event::CatalogConflict { .. } => (Debug, "member was part of another bootstrap"),
-        Event::CatalogFile { .. } => (Debug, "continuing with the founders of another bootstrap"),
+        Event::CatalogFile { .. } => (Debug, "continuing with the initial voters of another bootstrap"),
         _ => return None,
     })
 }

@@ -18,7 +18,7 @@ use crate::base::id::{ServerHash, ShortId};
 pub struct Listing {
     /// Version of the config file to which all edits apply.
     pub version: u64,
-    /// Hash of that file, in hexadecimal; none without a file.
+    /// Hash of the config file to which all edits apply, in hexadecimal; none without a file.
     pub hash: Option<String>,
     /// The settings of the whole cluster.
     pub cluster: ListedValue,

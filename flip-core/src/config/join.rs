@@ -1,6 +1,7 @@
 //! The config file of a server that joins a running cluster. It has the server's id, the address at
 //! which the others reach it, and its local settings. The cluster provides everything else. With
-//! `bootstrap_expect`, the file also describes the cluster that its seeds found if there is none.
+//! `bootstrap_expect`, the file also describes the cluster that its seeds bootstrap if there is
+//! none.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -40,9 +41,10 @@ settings! {
 }
 
 settings! {
-    /// The keys of a file for joining whose seeds may found the cluster, beside the timings.
+    /// The keys of a file for joining whose seeds may bootstrap the cluster, beside the timings.
     pub(super) struct BootstrapKeys {
-        /// How many seeds found the cluster and vote. `join` must have at least as many addresses.
+        /// How many seeds bootstrap the cluster and become its initial voters. `join` must have at
+        /// least as many addresses.
         expect: usize = "bootstrap_expect", WholeNumber("a number of seeds", bounds::BOOTSTRAP_EXPECT), "3",
             default_text "none: the server only joins";
         /// The [systems](#cluster) of the new cluster.
@@ -234,7 +236,11 @@ fn read(
         if let Some(node) = fields.get(VOTES)
             && keys.votes == Some(false)
         {
-            problems.error(&node.at, "a founder always votes", "remove `votes`, or `bootstrap_expect`");
+            problems.error(
+                &node.at,
+                "a server that bootstraps the cluster always votes",
+                "remove `votes`, or `bootstrap_expect`",
+            );
         }
     } else {
         // The cluster checks whether these systems exist.

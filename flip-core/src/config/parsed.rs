@@ -62,8 +62,9 @@ settings! {
         cluster: ParsedCluster = "cluster", Custom("an object", read_cluster),
             r#"{"system": {"ip": {"config": {"interface": "eth0"}, "data": ["10.0.0.100"]}}}"#,
             default_text "no systems", default ParsedCluster::defaults();
-        /// The version of this file; one below the cluster's is refused. With `"reload": "replace"`,
-        /// raise it with [each change](operating.md#a-file-that-replaces-the-config).
+        /// The version of this file. A file with a lower version than the cluster's is refused.
+        /// With `"reload": "replace"`, raise it with
+        /// [each change](operating.md#a-file-that-replaces-the-config).
         version: u64 = "version", Custom("a whole number", read_version), "7", default_json 0;
         /// Selects [better defaults](#editions). Set it in each new config.
         edition: Option<u64> = "edition", Optional(WholeNumber("an edition", FIRST_EDITION..=EDITION)), "2028";
@@ -73,8 +74,8 @@ settings! {
             default_text "all servers; {LARGE_CLUSTER_VOTERS} voters in clusters of more than \
                 {MAX_ALL_VOTING_SERVERS} servers";
         /// How many voters must find a server silent before it counts as down. With a lower number
-        /// than the default, both sides of a split network may hold the same items; from edition 2028 on,
-        /// that counts only for two voters.
+        /// than the default, both sides of a split network may hold the same items. From edition
+        /// 2028 on, such a number applies only while there are two voters.
         quorum: Option<LocatedValue<u64>> = "quorum",
             Optional(Custom("1 to the number of voters", read_quorum)), "2",
             default_text "more than half of the voters";
@@ -132,8 +133,9 @@ settings! {
         cluster_id: String = "cluster_id", Custom(name_syntax(), read_cluster_id), r#""office""#,
             default_json "flip", default "flip".into();
         /// Members of the cluster, or the [seeds](operating.md#start-from-one-file) of a new one. A host
-        /// name may resolve to several. Beside `servers`, it keeps a sole voter without state from
-        /// founding a cluster.
+        /// name may resolve to several. If `servers` lists only this server, set `join` too. After
+        /// a loss of its state directory, the server then joins again instead of bootstrapping a
+        /// second cluster.
         seeds: Vec<SeedAddress> = "join",
             Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of such addresses", join::read_seeds),
             r#"["flip.example.net", "10.0.0.2:2201"]"#, default_text "`--join`, which overrides it";
@@ -280,8 +282,8 @@ settings! {
                 policy::read_on_daemon_death)),
             r#""expire:20""#, default_json (format!("expire:{}", DEFAULT_ORPHAN_TTL.as_secs()));
         /// An address is not taken over while its former holder [still answers for
-        /// it](network.md#conflicts), but after this time in any case. An address that is `drop`
-        /// does not need it.
+        /// it](network.md#daemons-that-lose-each-other-arp_witness). After this time, it is taken
+        /// over anyway. An address that is `drop` does not need it.
         arp_witness: Option<LocatedValue<Duration>> = "arp_witness",
             Optional(Custom(format_args!("`\"veto:SECONDS\"` with {} to {} seconds",
                 bounds::ARP_WITNESS.start(), bounds::ARP_WITNESS.end()), policy::read_arp_witness)),

@@ -20,7 +20,7 @@
 //! | option | meaning |
 //! | --- | --- |
 //! | `alias "name"` | another spelling of the key |
-//! | `required "what"` | without the key, the error is "found no `key`, expected what" |
+//! | `required "what"` | without the key, the error is "missing key `key`: expected what" |
 //! | `help "remedy"` | the help for that error, instead of the example |
 //! | `default_text "words"` | the default in the reference, if no value stands for it |
 //! | `default_json value` | the default in the reference, if the field does not show it |

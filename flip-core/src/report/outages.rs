@@ -158,7 +158,7 @@ pub struct OutageReport {
     pub to_ms: u64,
     /// Ids of the servers whose records it contains.
     pub servers: Vec<String>,
-    /// The servers without one, each with the reason.
+    /// The servers whose records are missing, each with the reason.
     pub missing: Vec<String>,
     /// The outages, oldest first.
     pub outages: Vec<Outage>,

@@ -240,8 +240,8 @@ impl SiteStatus {
 pub struct CatalogStatus {
     /// Version of the config file to which all edits apply.
     pub version: u64,
-    /// Hash of that file, in hexadecimal: equal on all servers that have the same file. None
-    /// without a file.
+    /// Hash of the config file to which all edits apply, in hexadecimal: equal on all servers that
+    /// have the same file. None without a file.
     pub hash: Option<String>,
     /// Number of recorded edits. The record of a removal stays until every server knows of it.
     pub edits: usize,

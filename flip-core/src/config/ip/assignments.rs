@@ -111,7 +111,7 @@ impl<'p> AddressAssignments<'p> {
     }
 }
 
-/// Returns the scope of an address: its own, else the `inherited` one. Only IPv4 has scopes.
+/// Returns the scope of an address: its own, else the `inherited` one. `scope` is only for IPv4.
 fn scope_of(address: &ParsedAddress, inherited: Ipv4Scope) -> Ipv4Scope {
     let IpNet::V4(net) = address.net else { return Ipv4Scope::default() };
     match &address.scope {

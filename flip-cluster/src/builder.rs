@@ -179,7 +179,8 @@ impl Builder {
     /// tokens. Set it on every member.
     ///
     /// **This trusts DNS as a first start does.** If voters that it no longer lists still run
-    /// behind a cut, each item has two holders until the cut ends. By default, the members wait for
+    /// on the other side of a partition, each item has two holders until it heals. By default, the
+    /// members wait for
     /// [`force_quorum`](Cluster::force_quorum).
     pub const fn recover_after(mut self, delay: Duration) -> Self {
         self.0.recover_after = Some(delay);

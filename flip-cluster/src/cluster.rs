@@ -146,7 +146,7 @@ impl Cluster {
     ///
     /// Leases are granted again after a few seconds, with higher tokens. Items that only the
     /// missing voters knew are missing until one of them returns. **If those voters still run
-    /// behind a cut, each item has two holders** until the cut ends.
+    /// on the other side of a partition, each item has two holders** until it heals.
     ///
     /// # Errors
     /// If this process is leaving, or no longer a member.

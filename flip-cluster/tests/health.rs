@@ -90,8 +90,8 @@ async fn a_member_warns_of_timings_that_its_cluster_does_not_have() {
     assert!(!warnings.contains("is ignored"), "{warnings:?}");
 
     let _new = member(&net, 4).profile(Profile::Wan).forget_after(secs(60)).join().await.unwrap();
-    assert!(warnings.contains("`profile` is ignored: the cluster was founded with leases of 2s"));
-    assert!(warnings.contains("`forget_after` is ignored: the cluster was founded with 30s, not 60s"));
+    assert!(warnings.contains("`profile` is ignored: the cluster was bootstrapped with leases of 2s"));
+    assert!(warnings.contains("`forget_after` is ignored: the cluster was bootstrapped with 30s, not 60s"));
 }
 
 #[tokio::test(start_paused = true)]

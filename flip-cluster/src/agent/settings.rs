@@ -153,7 +153,7 @@ impl Settings {
         if config.lease != lease {
             let theirs = config.lease;
             tracing::warn!(
-                "`profile` is ignored: the cluster was founded with leases of {theirs:?}, and {profile} has \
+                "`profile` is ignored: the cluster was bootstrapped with leases of {theirs:?}, and {profile} has \
                  {lease:?}; {REMEDY}"
             );
         }
@@ -161,7 +161,7 @@ impl Settings {
             && theirs.as_millis() != forget_after.as_millis()
         {
             tracing::warn!(
-                "`forget_after` is ignored: the cluster was founded with {theirs:?}, not {forget_after:?}; \
+                "`forget_after` is ignored: the cluster was bootstrapped with {theirs:?}, not {forget_after:?}; \
                  {REMEDY}"
             );
         }

@@ -180,8 +180,7 @@ impl Builder {
     ///
     /// **This trusts DNS as a first start does.** If voters that it no longer lists still run
     /// on the other side of a partition, each item has two holders until it heals. By default, the
-    /// members wait for
-    /// [`force_quorum`](Cluster::force_quorum).
+    /// members wait for [`force_quorum`](Cluster::force_quorum).
     pub const fn recover_after(mut self, delay: Duration) -> Self {
         self.0.recover_after = Some(delay);
         self

@@ -6,7 +6,7 @@ use jsonc_parser::common::Range;
 use super::problem::{ConfigProblem, Problems};
 use super::raw::{JsonNode, abbreviate};
 use super::source::{ConfigSource, LocatedValue, SourceLocation};
-use super::{parsed, policy};
+use super::{named_item, parsed};
 
 /// Checks the name of a system and the names of its items, by the rules for those in a config.
 ///
@@ -22,7 +22,7 @@ pub fn check_system_names(system: &str, items: &[&str]) -> Result<(), Vec<Config
     for (index, &item) in items.iter().enumerate() {
         let value = Value::StringLit(StringLit { range: Range { start: 0, end: 0 }, value: item.into() });
         let node = JsonNode { value: &value, at: location(format!("{system_path}.data[{index}]")) };
-        policy::check_item_name(&node, item, &mut problems);
+        named_item::check_name(&node, item, &mut problems);
     }
 
     let (found, has_errors) = problems.finish();

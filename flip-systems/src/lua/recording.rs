@@ -173,6 +173,11 @@ impl Recording {
     /// Adds each string in `value` whose name suggests a secret. `name` is that of `value` itself.
     fn add_secrets_in(&self, name: &str, value: &Value) {
         match value {
+            Value::String(text) if name.to_lowercase().contains("cookie") => {
+                for value in cookie_values(text) {
+                    self.add_secret(value);
+                }
+            }
             // The last word is the token of `Bearer TOKEN`.
             Value::String(text) if is_secret_name(name) => {
                 self.add_secret(text.rsplit(' ').next().unwrap_or(text))
@@ -221,6 +226,7 @@ impl Recording {
         Ok(())
     }
 
+    /// Answers a request from the recording, or else sends it and records the response.
     pub(super) async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let line = request_line(&request);
         if self.is_replay {
@@ -290,6 +296,23 @@ fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.iter().any(|part| name.contains(part))
 }
 
+/// Returns the values in a `Cookie` or `Set-Cookie` header field, without those of its attributes.
+fn cookie_values(field: &str) -> Vec<&str> {
+    const ATTRIBUTES: [&str; 5] = ["domain", "expires", "max-age", "path", "samesite"];
+
+    // A setting may hold the value of a cookie without its name.
+    if !field.contains('=') {
+        return vec![field];
+    }
+
+    field
+        .split([';', ','])
+        .filter_map(|pair| pair.split_once('='))
+        .filter(|(name, _)| !ATTRIBUTES.contains(&name.trim().to_lowercase().as_str()))
+        .map(|(_, value)| value)
+        .collect()
+}
+
 /// Returns the user and the password of a URL such as `https://user:password@host/`.
 fn login_of(url: &str) -> Option<&str> {
     let authority = url.split('/').nth(2)?;
@@ -319,4 +342,23 @@ fn matches(pattern: &str, text: &str) -> bool {
 
     // The secret may end anywhere.
     (0..=after_start.len()).any(|at| after_start.get(at..).is_some_and(|tail| matches(rest, tail)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_values_of_cookies_are_secrets_but_their_attributes_are_not() {
+        let recording = Recording::default();
+        let headers = json!({
+            "set-cookie": "sid=first; Path=/api/v1; Domain=example.com; HttpOnly",
+            "Cookie": "a=second; b=third",
+        });
+        recording.add_secrets_in("headers", &headers);
+
+        assert_eq!(Vec::from_iter(lock(&recording.secrets).clone()), ["first", "second", "third"]);
+    }
 }

@@ -112,7 +112,8 @@ fn wait_connections_drained(
             remaining = Some(text);
         }
 
-        if Instant::now() < deadline {
+        // Without a limit, nobody has asked for a reset, however late the first status comes.
+        if limit.is_none() || Instant::now() < deadline {
             continue;
         }
         if reset_sent {

@@ -248,7 +248,12 @@ impl NftTransaction {
     /// before that.
     pub(crate) fn finish(mut self) -> Vec<u8> {
         const NLMSG_FLAGS_OFFSET: usize = 6;
-        self.bytes[self.last_start + NLMSG_FLAGS_OFFSET] |= NLM_F_ACK as u8;
+
+        let flags = &mut self.bytes[self.last_start + NLMSG_FLAGS_OFFSET..];
+        for (byte, ack) in flags.iter_mut().zip(NLM_F_ACK.to_ne_bytes()) {
+            *byte |= ack;
+        }
+
         put_batch_marker(&mut self.bytes, libc::NFNL_MSG_BATCH_END);
         self.bytes
     }

@@ -112,7 +112,9 @@ impl Meter {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        self.base + Duration::from_nanos(self.deadline.load(Relaxed).min(nanos(MAX_CALL_TIMEOUT)))
+        // The cap counts from now, because a plugin keeps its meter for as long as the daemon runs.
+        let latest = self.now().saturating_add(nanos(MAX_CALL_TIMEOUT));
+        self.base + Duration::from_nanos(self.deadline.load(Relaxed).min(latest))
     }
 
     /// Returns the time limit of the call.
@@ -293,4 +295,19 @@ fn thread_cpu() -> u64 {
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
     seconds * 1_000_000_000 + nanos
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_gets_its_whole_timeout_after_years_of_uptime() {
+        let mut meter = Meter::new(u64::MAX, false);
+        meter.base -= 2 * MAX_CALL_TIMEOUT;
+
+        let before = Instant::now();
+        meter.start(Duration::from_secs(10));
+        assert!(meter.deadline() >= before + Duration::from_secs(10));
+    }
 }

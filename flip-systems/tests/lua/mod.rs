@@ -7,4 +7,5 @@ mod hooks;
 mod hostile;
 mod https;
 mod library;
+mod plugins;
 mod shipped;

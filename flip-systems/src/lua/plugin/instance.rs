@@ -90,6 +90,8 @@ impl Plugin {
         };
 
         meter.finish();
+        // A call that was stopped inside `flip.cached` still has the lock of that name.
+        self.context.cache_locks.release_all();
         result
     }
 

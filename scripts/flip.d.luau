@@ -39,11 +39,11 @@ declare flip: {
 	token: string?,
 	--- Ends the call. flip makes it again after this time, unless the item has left; that is no failure before the system's `timeout` is over.
 	later: (ms: number, reason: string?) -> never,
-	--- Returns this daemon's value of that name if it is younger than `seconds`, else keeps the result of `make`, which runs once for all callers. Nil is not kept. Above 32 MiB, the oldest value gives way.
+	--- Returns this daemon's value of that name if it is younger than `seconds`, else keeps the result of `make`, which runs once for all callers. Nil is not kept. Above 32 MiB, the oldest value is evicted.
 	cached: <T>(name: string, seconds: number, make: (() -> T)?) -> T,
 	--- Sends one request, and follows no redirect. No answer is an error; a bad status is not. `lines` returns after so many lines of the body. Header names are in lower case.
 	http: (request: Request) -> Response,
-	--- Like `http`, but returns nil, the error and its kind. Only `connection` and `timeout` may pass by themselves.
+	--- Like `http`, but returns nil, the error and its kind. Only errors of the kinds `connection` and `timeout` are worth a retry.
 	try_http: (request: Request) -> (Response?, string?, HttpErrorKind?),
 	--- Sends up to 16 requests at once. Returns the position of the first one to end, and what `try_http` would. The others are cancelled.
 	http_any: (requests: { Request }) -> (number, Response?, string?, HttpErrorKind?),

@@ -1,5 +1,8 @@
 //! Replaces the module of scripts if the feature `lua` is off: there is no engine, and a config
 //! that names a script is refused.
+//!
+//! Each item here mirrors one of the real module, so that the callers need no `cfg`. Most types
+//! contain an `Infallible`, so no value of them exists and their methods can never run.
 
 use std::convert::Infallible;
 use std::sync::Arc;

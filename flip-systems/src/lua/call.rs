@@ -1,4 +1,14 @@
-//! One call of a script's function in a new state.
+//! Runs one function of a script once, in a new Lua state. The engine calls `execute` for each
+//! hook, on one of its own threads.
+//!
+//! Rust does not call the script directly, but through the function `run` of the *prelude*: flip's
+//! own Lua code in `prelude.luau`, which is loaded into each state first. `run` executes the
+//! script's *chunk*, its top-level code. If the chunk returns a table, `run` then calls the wanted
+//! function of that table. Otherwise the chunk itself was the hook. The tuples of `run_arguments`
+//! and `RunResults` must match the parameters and the results of `run`.
+//!
+//! `call.own` is the item's own entry in the config, if that has settings for the hooks.
+//! The *meter* counts the script's time and steps, and stops the script at either limit.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -20,18 +30,19 @@ use crate::system::token::fencing_token;
 /// The function of a script that a call runs.
 #[derive(Clone, Debug)]
 pub(super) enum EntryPoint {
-    /// The one for the call's hook.
+    /// The function that is named after the call's hook. Returning nothing means success.
     Hook,
-    /// The same, but the hook says no if it returns nothing.
+    /// The same function, but returning nothing means no.
     Question,
     /// `preflight`, whatever the call's hook.
     Preflight,
-    /// `items` of a pool, with the version of its last list.
+    /// `items`, which lists the items of a pool. It gets the version that its last call returned.
     Items(Option<String>),
 }
 
 impl EntryPoint {
-    /// Returns the entry point for `observe` and `check` in a system.
+    /// Returns the entry point for `observe` and `check` in a system. It depends on the config's
+    /// edition: from 2028 on, returning nothing means no.
     pub(super) const fn question_of(system: &System) -> Self {
         if system.hooks.nil_means_no { Self::Question } else { Self::Hook }
     }
@@ -47,7 +58,7 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    /// Returns the attempt of a call that has not run to its end.
+    /// Returns the attempt of a call whose task has panicked, was cancelled or never began.
     pub(super) const fn failed(why: String) -> Self {
         let report = CallReport {
             result: Err(why),
@@ -61,13 +72,19 @@ impl Attempt {
     }
 }
 
-/// The results of the prelude's `run`: yes, no, or none for an error; the reason; whether the
-/// script lacks the function; and the results of `items`.
+/// The results of the prelude's `run`, in this order:
+///
+/// 1. the answer: true for yes, false for no, none if the script broke the rules for a hook,
+/// 2. the reason, unless the answer is yes,
+/// 3. true if the script lacks the function, and the hook is optional,
+/// 4. the table `{ items, version }` after a call of a pool's `items`, else nil.
 type RunResults = (Option<bool>, Option<LuaString>, bool, Value);
 
+/// Creates a Lua state, runs the call in it, and reports the result with the resources used.
 pub(super) async fn execute(shared: &Arc<EngineContext>, call: &ScriptCall, entry: &EntryPoint) -> Attempt {
     let start = Instant::now();
     let meter = Arc::new(Meter::new(shared.limits.steps, shared.measure_cpu));
+    // An item with several addresses gets one call for each, with that address under `ip`.
     let address = call.own.as_ref().and_then(|own| own.get("ip")?.as_str());
     let context = Arc::new(ApiContext {
         system: call.system.clone(),
@@ -83,6 +100,8 @@ pub(super) async fn execute(shared: &Arc<EngineContext>, call: &ScriptCall, entr
         Ok(sandbox) => {
             let result = tokio::select! {
                 result = run_in_sandbox(&context, &sandbox, call, entry, &mut values) => result,
+                // `flip.later` never returns to the script. It sends this request, which ends the
+                // call.
                 request = context.deferral.wait() => {
                     retry_after = Some(request.delay);
                     Ok(ScriptOutcome::No(prefix_with_file(&request.why, &context.file)))
@@ -94,6 +113,7 @@ pub(super) async fn execute(shared: &Arc<EngineContext>, call: &ScriptCall, entr
         }
         Err(error) => Err(describe_error(&error, &context)),
     };
+    // A script that was stopped inside `flip.cached` still has that name locked.
     context.cache_locks.release_all();
 
     let wall = start.elapsed();
@@ -119,14 +139,15 @@ async fn run_in_sandbox(
     let arguments = run_arguments(shared, sandbox, call, entry)
         .map_err(|error| describe_with_hint(&error, context, &call.script))?;
 
-    // This uses no Lua thread of its own, so that dropping the future also drops the futures that
-    // it awaits within the state.
+    // The call gets no separately created Lua thread (coroutine), so that dropping `run` also drops
+    // the futures that the script awaits, such as a running `flip.exec`.
     let run = sandbox.run.call_async::<RunResults>(arguments);
     let metered = MeteredCall { call: run, meter: Arc::clone(meter), lua: sandbox.lua.clone() };
     let result = match tokio::time::timeout_at(meter.deadline().into(), metered).await {
         Ok(result) if meter.stop_reason().is_none() => result,
         // A script that was stopped counts as stopped, whatever it returns.
         Ok(_) => return Err(finish_stopped(context, sandbox, call.timeout, stop_message(context))),
+        // The deadline has passed while the script was waiting, so the meter saw no step.
         Err(_) => return Err(finish_stopped(context, sandbox, call.timeout, None)),
     };
 
@@ -143,7 +164,9 @@ async fn run_in_sandbox(
     }
 }
 
-/// Returns the arguments for the prelude's `run`.
+/// Returns the arguments of the prelude's
+/// `run(chunk, hook, optional, item, config, globals, is_question)`. `optional` allows the script
+/// to lack the function, and `is_question` makes a missing result mean no.
 fn run_arguments(
     shared: &EngineContext,
     sandbox: &Sandbox,
@@ -156,6 +179,7 @@ fn run_arguments(
         EntryPoint::Preflight => "preflight",
         EntryPoint::Items(_) => "items",
     };
+    // In the place of the item, the function `items` gets the version of its last list.
     let argument = match (entry, &call.own) {
         (EntryPoint::Items(version), _) => version.clone().into_lua(&sandbox.lua)?,
         (_, Some(own)) => Value::Table(json::object(&sandbox.lua, own, &sandbox.meter)?),
@@ -170,7 +194,8 @@ fn run_arguments(
     Ok((chunk, function, call.hook.is_optional(), argument, config, globals, is_question))
 }
 
-/// Describes an error. The hints are about the limits of the sandbox, which `unsafe_lua` lifts.
+/// Describes an error, with a hint if its line uses a function that scripts do not have. With
+/// `unsafe_lua` there is no hint, because that setting lifts the limits of the sandbox.
 fn describe_with_hint(error: &mlua::Error, context: &ApiContext, script: &Script) -> String {
     let why = describe_error(error, context);
     if context.shared.limits.unsafe_lua { why } else { script.with_hint(why) }
@@ -191,7 +216,8 @@ fn finish_stopped(
         .unwrap_or_else(|| format!("{}: took longer than {timeout:?} and was stopped", context.file))
 }
 
-/// Returns the error for a script that was waiting at its deadline, with the place.
+/// Returns the error for a script that was waiting in a function of `flip` at its deadline; none if
+/// it was not waiting. The prelude has noted that function, and the file and line of its call.
 fn wait_timeout_message(sandbox: &Sandbox, timeout: Duration) -> Option<String> {
     type WaitLocation = (Option<String>, Option<String>, Option<u32>);
     let Ok((Some(function), Some(source), Some(line))) = sandbox.wait_location.call::<WaitLocation>(())
@@ -201,7 +227,8 @@ fn wait_timeout_message(sandbox: &Sandbox, timeout: Duration) -> Option<String> 
     Some(format!("{source}:{line}: took longer than {timeout:?} and was stopped in flip.{function}"))
 }
 
-/// Returns a system's settings, overridden by those under the script's own name.
+/// Returns a system's `config`, overridden by the object under the script's name in it. For the
+/// script `aws`, `{"region": "a", "aws": {"region": "b"}}` gives the region `b`.
 pub(super) fn settings_of_script<'c>(
     script: &Script,
     config: &'c Map<String, serde_json::Value>,
@@ -222,6 +249,8 @@ pub(super) fn settings_of_script<'c>(
 fn config_table(sandbox: &Sandbox, call: &ScriptCall) -> mlua::Result<Table> {
     let table = json::object(&sandbox.lua, &settings_of_script(&call.script, &call.config), &sandbox.meter)?;
     for (key, value) in call.own.iter().flatten() {
+        // `name` identifies the item, and `isolated` is flip's policy for it in a partition.
+        // Neither is a setting of the script.
         if key != "name" && key != "isolated" {
             table.raw_set(key.as_str(), json::to_lua(&sandbox.lua, value, &sandbox.meter)?)?;
         }
@@ -235,7 +264,7 @@ fn globals_table(shared: &EngineContext, sandbox: &Sandbox, call: &ScriptCall) -
     table.raw_set("node", shared.node.as_str())?;
     table.raw_set("system", call.system.as_str())?;
     table.raw_set("reason", call.reason.as_str())?;
-    // A Lua number would round it.
+    // The fencing token is passed as text: it has up to 63 bits, which a Lua number would round.
     table.raw_set("token", fencing_token().map(|token| token.to_string()))?;
     table.raw_set("item", call.item.as_str())?;
     table.raw_set("timeout", call.timeout.as_secs_f64() * 1000.0)?;

@@ -1,6 +1,12 @@
-//! Determines the form of a script without running a hook: its chunk runs in an isolated state in
-//! which the functions of flip have no effect. A chunk that only defines functions returns them.
-//! The body of a hook fails at its first action, or returns no table.
+//! Runs a script in a *dry run*: in a Lua state in which the functions of `flip` that would act or
+//! wait fail instead. `validation.rs` calls `validate_config` in such a state.
+//!
+//! When a script is read, `inspect` uses a dry run of its *chunk*, the top-level code, to tell the
+//! two forms of a script apart:
+//!
+//! - A script of functions returns a table, such as `{ alive = ..., down = ... }`.
+//! - The *body* of a single hook does its work at the top level. In a dry run it fails at its first
+//!   action, or returns no table.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +67,7 @@ impl DryRun {
         let Sandbox { lua, meter, .. } = &self.sandbox;
         let thread = lua.create_thread(function)?;
 
-        // A busy script yields each millisecond.
+        // The meter makes a busy script yield each millisecond, so the script is resumed in a loop.
         let mut returned = thread.resume::<MultiValue>(arguments)?;
         while thread.status() == ThreadStatus::Resumable && meter.stop_reason().is_none() && !meter.expired()
         {
@@ -75,8 +81,8 @@ impl DryRun {
     }
 }
 
-/// Returns the form of a chunk that returned nothing or a table; `None` if it failed, tried to
-/// have a side effect, or returned another value.
+/// Returns the form of a script whose chunk returns nothing or a table. Returns `None` if the chunk
+/// fails, tries to act, or returns another value; the caller takes such a script for a body too.
 pub(super) fn inspect(script: &Script) -> Option<(Form, ScriptShape)> {
     let run = DryRun::start(script, MAX_STEPS, DRY_RUN_TIMEOUT).ok()?;
     let sandbox = &run.sandbox;

@@ -1,4 +1,8 @@
 //! Runs the hooks of scripts. Each call gets a new Lua state, and runs on the engine's own threads.
+//!
+//! `LuaSystem`, pools, `post` hooks and health checks describe a call as a `ScriptCall`, and get a
+//! `CallReport` back. The `Engine` has the threads and the current scripts. What the calls share,
+//! such as the cache, is in `context.rs`, and `call.rs` runs a single call.
 
 mod context;
 
@@ -69,9 +73,12 @@ pub struct ScriptCall {
     pub system: String,
     /// The item's name.
     pub item: String,
-    /// The item, if it is an object in the config.
+    /// The item's own entry in the config, if that has settings for the hooks, or the entry for one
+    /// of its addresses. The script then gets this table as its argument `item`, instead of the
+    /// item's name.
     pub own: Option<Map<String, serde_json::Value>>,
-    /// Settings: cluster, then system, then server. The call adds those of the item.
+    /// The `config` of the cluster, of the system and of this server, merged so that later ones
+    /// win. The keys of `own` are added when the call runs.
     pub config: Arc<Map<String, serde_json::Value>>,
     /// The reason for the call, which the script sees as `flip.reason`.
     pub reason: String,
@@ -184,6 +191,7 @@ pub struct Engine {
     pub(super) shared: Arc<EngineContext>,
     /// The scripts for new calls; running calls keep theirs.
     scripts: RwLock<Scripts>,
+    /// Signals that the scripts were replaced, so that the preflights run again.
     reloads: watch::Sender<()>,
 }
 
@@ -265,6 +273,7 @@ impl Engine {
         self.call_at(call, EntryPoint::Hook)
     }
 
+    /// Like `call`, for any entry point of the script.
     pub(super) fn call_at(
         &self,
         call: ScriptCall,
@@ -293,6 +302,7 @@ impl Engine {
         // Dropping the set aborts its task.
         let mut task = JoinSet::new();
         if let Some(runtime) = &self.runtime {
+            // The fencing token is task-local, so it has to be handed on to the new task.
             task.spawn_on(with_token(fencing_token(), work), runtime.handle());
         }
 

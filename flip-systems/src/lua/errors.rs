@@ -1,4 +1,10 @@
 //! Turns the errors of scripts into one line each, which begins with the script's file and line.
+//!
+//! An error that a built-in module raises is moved to the line from which the script called it:
+//!
+//! ```text
+//! @flip/api:43: no token   becomes   dns.lua:12: no token
+//! ```
 
 use super::api::ApiContext;
 use super::library::BUILT_IN_PREFIX;
@@ -19,6 +25,7 @@ pub(super) fn stop_message(context: &ApiContext) -> Option<String> {
 /// known. The kind of error comes from its type. Luau reports the location only as text, at the
 /// start of the message or in the traceback, so that part has to be parsed.
 pub(super) fn describe_error(error: &mlua::Error, context: &ApiContext) -> String {
+    // The error that the meter raises only says "stopped", so the meter is asked for the reason.
     if let Some(message) = stop_message(context) {
         return message;
     }
@@ -56,7 +63,8 @@ fn locate_by_traceback(message: String, traceback: &str, file: &str) -> String {
     format!("{location}: {message}")
 }
 
-/// Returns the script's line from which it has called a built-in module that failed.
+/// Returns the line of the script `file` that called a built-in module, if the error arose in that
+/// module. A traceback lists the innermost frame first.
 fn line_of_library_call(error: &str, file: &str) -> Option<u32> {
     let (message, stack) = error.split_once("\nstack traceback:")?;
     let frames: Vec<_> = stack.lines().map(str::trim_start).collect();

@@ -1,5 +1,15 @@
-//! [`LuaSystem`]: a system whose `alive` and `down` name Lua scripts, or the script under `via` of
-//! a system of addresses. It turns each hook into a [`ScriptCall`] on the engine.
+//! [`LuaSystem`] brings items up and down by Lua scripts. The node calls its hooks, and it turns
+//! each hook into [`ScriptCall`]s on the engine. It has two uses:
+//!
+//! - A system names scripts under `alive` and `down`, and they do all the work.
+//! - A system of addresses names a script under `via`. flip adds and removes the addresses itself,
+//!   and the script only tells a provider where they are.
+//!
+//! A *group* is an item with several addresses. Each hook of a group makes one call per address.
+//!
+//! Besides `alive` and `down`, a script may have `observe`, which says whether an item is on this
+//! server, and `preflight`, which says whether this server could take the item over. *Drift* is the
+//! report to the node that an item has appeared or vanished without a hook.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -28,14 +38,18 @@ const STARTUP_OBSERVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct LuaSystem {
     caller: Arc<ScriptCaller>,
     is_via: bool,
-    /// Receives late answers of `observe`.
+    /// Takes answers of `observe` to the node that came too late for its start. None without a
+    /// node.
     reporter: Option<Reporter>,
     preflights: Option<Preflights>,
+    /// True if items that an earlier run left here, and that belong elsewhere, are to be taken
+    /// down.
     remove_on_start: bool,
     finished_addresses: Arc<FinishedAddresses>,
 }
 
-/// By item, the addresses of a group for which `alive` has succeeded while others are not done.
+/// For each group whose `alive` is not complete, the indices of the addresses for which the script
+/// has succeeded. The next attempt skips these.
 type FinishedAddresses = Mutex<BTreeMap<usize, BTreeSet<usize>>>;
 
 /// Makes the calls of a system's scripts.
@@ -56,11 +70,13 @@ struct CallSettings {
     ineligible: BTreeSet<usize>,
     /// The time limit of `observe` and `preflight`.
     timeout: Duration,
+    /// The entry point for `observe` and `check`, which decides what it means to return nothing.
     question: EntryPoint,
 }
 
-/// Returns an item as its script gets it; none if it is only a name. Each address of a group is an
-/// entry.
+/// Returns the argument `item` of each call that a hook makes for an item. An item with addresses
+/// has one entry per address. Any other item has a single entry, which is `None` if the item has no
+/// settings for its hooks.
 pub(super) fn entries_of(item: &Item) -> Vec<Option<Map<String, Value>>> {
     let Some(ip) = &item.ip else { return vec![item.own.clone()] };
 
@@ -85,6 +101,8 @@ fn is_eligible(assigned: &SystemAssignment<'_>, item: &Item) -> bool {
 }
 
 impl ScriptCaller {
+    /// Returns the calls of a hook for an item; none if the item or the script does not exist. All
+    /// hooks but `down` use the script under `alive`.
     fn calls(&self, hook: ScriptHook, item: usize, reason: &str, timeout: Duration) -> Vec<ScriptCall> {
         let settings = lock(&self.settings);
         let name = if hook == ScriptHook::Down { &self.down } else { &self.alive };
@@ -135,7 +153,8 @@ impl ScriptCaller {
     /// Calls `preflight` for each address of an item, up to the first failure.
     pub(super) async fn preflight(&self, item: usize) -> Result<(), String> {
         let timeout = lock(&self.settings).timeout;
-        // It takes a permit of `observe`, so that it holds up no hook that moves an item.
+        // The hook `Observe` only selects the engine's separate permits for observations, so that a
+        // slow `preflight` holds up no hook that moves an item.
         for call in self.calls(ScriptHook::Observe, item, "preflight", timeout) {
             hook_result(self.engine.call_at(call, EntryPoint::Preflight).await)?;
         }
@@ -217,6 +236,8 @@ impl LuaSystem {
         if self.caller.needs_preflight(item) { Some(self.caller.preflight(item).await) } else { None }
     }
 
+    /// Runs `alive`, `down` or `announce` for an item. A hook that is skipped makes no call, and
+    /// succeeds.
     fn run_hook(&self, hook: ScriptHook, item: usize, context: &Context) -> HookFuture {
         let mut calls = self.calls(hook, item, context);
         let Some(script) = calls.first().map(|call| Arc::clone(&call.script)) else {
@@ -225,9 +246,11 @@ impl LuaSystem {
 
         let observes = script.has(ScriptHook::Observe);
         let is_skipped = match hook {
-            // An address that was found here may belong elsewhere. `observe` follows if it does
-            // not.
+            // An address that was found on this server may belong to another one, so the provider
+            // is not told to send its traffic here. If the address does belong here, the periodic
+            // `observe` checks the provider later.
             ScriptHook::Alive => self.is_via && observes && context.reason == Reason::Adopted,
+            // A script under `via` may lack `down`. Any other script has to have it.
             ScriptHook::Down => self.is_via && !script.has(hook),
             _ => !script.has(hook),
         };
@@ -240,7 +263,9 @@ impl LuaSystem {
         let observe_interval = if observes { script.shape.observe_interval } else { None };
         Box::pin(async move {
             match hook {
-                // The request succeeds only within a node's event loop.
+                // This request of no delay is a test: it succeeds only if a node's event loop runs
+                // the hook. The node then repeats `alive` after `flip.later`. Without a node, the
+                // last arm lets the engine repeat it.
                 ScriptHook::Alive if delay::request(None) => {
                     alive_in_node(&caller.engine, calls, &finished_addresses, item, observe_interval).await
                 }
@@ -255,7 +280,9 @@ impl LuaSystem {
         })
     }
 
-    /// Calls `observe`. If it fails, a warning with this consequence is logged.
+    /// Calls `observe` for each address of an item, and yields whether the item is here. It yields
+    /// `None` if the script lacks `observe`, fails or calls `flip.later`. In the last two cases a
+    /// warning is logged, which ends with `consequence`.
     fn presence(&self, item: usize, reason: Reason, consequence: &'static str) -> PresenceFuture {
         let settings = lock(&self.caller.settings);
         let context = Context { reason, timeout: settings.timeout, lifetime: Lifetime::ENDLESS };
@@ -263,7 +290,9 @@ impl LuaSystem {
         drop(settings);
 
         let calls = self.calls(ScriptHook::Observe, item, &context);
-        // A group is left over if one of its addresses is here, and needs repair if one is missing.
+        // One address with this answer decides for its whole group. At the start (`Adopted`), a
+        // group counts as here if any address is, so that leftovers are found. Later it counts as
+        // gone if any address is missing, so that it is repaired.
         let decisive_answer = reason == Reason::Adopted;
         let engine = Arc::clone(&self.caller.engine);
         Box::pin(async move {
@@ -291,8 +320,9 @@ impl LuaSystem {
     }
 }
 
-/// Runs `alive` once. If the script asks for another call, the node makes it, unless the item has
-/// left by then.
+/// Runs `alive` once under a node, and passes a delay to that node. After `flip.later` it is the
+/// time until the node calls `alive` again, unless the item has left by then. After a success it is
+/// the script's interval for `observe`.
 async fn alive_in_node(
     engine: &Engine,
     calls: Vec<ScriptCall>,
@@ -311,8 +341,9 @@ async fn alive_in_node(
     hook_result(attempt.report)
 }
 
-/// Calls `alive` once for all addresses that are not `finished`, side by side. Returns the attempt
-/// that decides what comes next: a failure, or else the one that wants to be called again first.
+/// Calls `alive` concurrently for all addresses that are not `finished`, and adds those that
+/// succeed. Returns `None` if all have succeeded. Otherwise it returns the attempt that decides
+/// what comes next: a failure, or else the one that wants to be called again first.
 async fn try_alive(
     engine: &Engine,
     calls: Vec<ScriptCall>,
@@ -335,6 +366,7 @@ async fn try_alive(
             unfinished.push(attempt);
         }
     }
+    // A failure has no `retry_after`, and `None` sorts before any delay.
     unfinished.into_iter().min_by_key(|attempt| attempt.retry_after)
 }
 
@@ -381,6 +413,8 @@ impl System for LuaSystem {
                     here.push(item);
                 }
             };
+            // A starting node waits only briefly. Items that are found later are reported as drift
+            // if leftovers are to be removed. Without a node, all answers are awaited.
             if let Some(reporter) = reporter {
                 let is_late = tokio::time::timeout(STARTUP_OBSERVE_TIMEOUT, collect).await.is_err();
                 if is_late && remove_on_start {
@@ -416,6 +450,7 @@ impl System for LuaSystem {
         settings.question = EntryPoint::question_of(assigned.system);
 
         for (at, item) in items.iter().copied() {
+            // `remove` and `insert` return whether they have changed the set.
             let has_new_eligibility = if is_eligible(assigned, item) {
                 settings.ineligible.remove(&at)
             } else {

@@ -1,5 +1,10 @@
-//! Conversion between Lua values and JSON, in both directions and within limits: a small value of a
-//! script can expand to more than fits into its memory.
+//! Converts between Lua values and JSON, for a script's settings, `flip.json` and stored values.
+//!
+//! The conversion to JSON has limits of its own. A table may contain the same table or string many
+//! times, so a value that is small in the script's memory can expand to a huge document.
+//!
+//! Lua has only one kind of table. A table becomes an array if it has list entries or a marker
+//! metatable, and else an object.
 
 use mlua::{Lua, Table, Value};
 use serde_json::{Map, Number};
@@ -27,6 +32,7 @@ pub(super) fn to_lua(lua: &Lua, json: &Json, meter: &Meter) -> mlua::Result<Valu
             for value in values {
                 table.raw_push(to_lua(lua, value, meter)?)?;
             }
+            // Without the marker, an empty array would be encoded again as `{}`.
             if values.is_empty() {
                 table.set_metatable(Some(array(lua)?))?;
             }
@@ -133,6 +139,7 @@ impl JsonReader<'_> {
             values.push(self.read(&value, depth + 1)?);
         }
 
+        // A table with more keys than list entries has fields that an array would lose.
         let mut keys = 0;
         for pair in table.pairs::<Value, Value>() {
             pair.map_err(|error| error.to_string())?;
@@ -156,6 +163,7 @@ impl JsonReader<'_> {
             };
 
             let value = self.read(&value, depth + 1)?;
+            // The Lua keys `1` and `"1"` become the same JSON key.
             if map.contains_key(&key) {
                 return Err(format!("duplicate JSON key {key:?} in a table"));
             }

@@ -1,4 +1,8 @@
 //! Finds common mistakes in the source of a script, and suggests fixes.
+//!
+//! It searches the text line by line, without a parser. `script.rs` calls it when a script is
+//! compiled, also to find the modules that the script requires. A hint is shown only if the script
+//! later fails in that line.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +49,7 @@ fn misspelt_function(line: &str) -> Option<String> {
     })
 }
 
-/// Returns the hook for which a script has a function that nobody calls. If such a script returns
+/// Returns a hook whose name the script uses only to define a function. If such a script returns
 /// nothing, its author has forgotten to return the function.
 pub(super) fn unused_hook(text: &str) -> Option<&'static str> {
     use ScriptHook::{Alive, Announce, Check, Down, Observe, Post};

@@ -3,6 +3,9 @@
 //! A *step* is a function call or a loop iteration. Luau calls [`Meter::interrupt`] at each step,
 //! which lets the script continue, makes it yield its thread to other scripts, or stops it and
 //! records the line. [`MeteredCall`] wraps the future of the call, and measures its CPU time.
+//!
+//! A script is stopped by making its coroutine yield, and never resuming it. An error would not be
+//! enough, because the script could catch it with `pcall`.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -33,6 +36,7 @@ pub(super) enum StopReason {
 /// is needed.
 #[derive(Debug)]
 pub(super) struct Meter {
+    /// The creation of the meter. All points in time are stored as nanoseconds since then.
     base: Instant,
     /// Nanoseconds since `base`.
     deadline: AtomicU64,
@@ -45,7 +49,8 @@ pub(super) struct Meter {
     measure_cpu: bool,
     /// [`RUNNING`], [`OUT_OF_TIME`], [`OUT_OF_STEPS`] or [`FINISHED`].
     stop: AtomicU8,
-    /// The coroutine in which the call runs. Only this one can yield to other scripts.
+    /// The address of the coroutine in which the call runs, or 0 before its first step. Only this
+    /// coroutine can yield to other scripts.
     main_coroutine: AtomicUsize,
     /// True if a stopped script was asked to yield and did not, because it was in a place that
     /// cannot yield.
@@ -188,11 +193,13 @@ impl Meter {
         self.abort_script(lua)
     }
 
-    /// Stops a script. A yield that is never resumed ends the call in a way that no `pcall` can
-    /// catch, at no cost however deep the script is. During pattern matching and in the script's
-    /// own coroutines it cannot yield; there an error unwinds it towards a place where it can.
+    /// Stops a script, by a yield if possible. A yield that is never resumed ends the call in a way
+    /// that no `pcall` can catch, however deep the stack is. A yield does not work during pattern
+    /// matching, or in a coroutine that the script has created. There an error unwinds the stack
+    /// towards a place where it works.
     fn abort_script(&self, lua: &Lua) -> mlua::Result<VmState> {
-        // The calls alternate: if a request to yield had no effect, the next one is an error.
+        // Yields and errors alternate. If the script runs another step after a request to yield,
+        // that request had no effect, so an error follows.
         let was_requested = self.yield_requested.fetch_xor(true, Relaxed);
         if !was_requested && self.in_main_coroutine(lua) {
             Ok(VmState::Yield)
@@ -258,7 +265,7 @@ impl<F> Drop for MeteredCall<F> {
     fn drop(&mut self) {
         self.meter.memory.store(self.lua.used_memory() as u64, Relaxed);
         // The coroutine is about to be reset, and mlua does not expect the state to be out of
-        // memory then. The script has ended, so the limit has done its work.
+        // memory then. The script has ended, so the limit is lifted: 0 means none.
         let _ = self.lua.set_memory_limit(0);
     }
 }

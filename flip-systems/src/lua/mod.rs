@@ -1,24 +1,25 @@
 //! Lua scripts as hooks: with them anything can be an item, without a line of Rust.
 //!
-//! A script is found by a plain name in one directory, compiled when it is read, and run in an
-//! isolated state of its own for every call. The language is Luau, the only Lua dialect in which
-//! every hostile script of the tests could be stopped: it checks whether to continue at every
-//! function call and loop iteration, and during pattern matching. `docs/scripts.md` is the manual
-//! for authors of scripts.
+//! An *item* is a resource that one server holds at a time, and a *hook* is a call that brings it
+//! up, takes it down or looks at it. A script is found by a plain name in one directory, and
+//! compiled when it is read. One call of a hook then takes these steps:
 //!
-//! ```text
-//!  System::alive ─► Engine::call ─► a thread "flip-lua"
-//!                                     │ new state: memory limit, interrupt, prelude, sandbox
-//!                                     │ chunk (compiled once), item, config
-//!                                     ▼
-//!                                   coroutine ◄─► flip.exec, flip.http, flip.sleep, … (async)
-//!                                     │
-//!  HookFuture ◄─ CallReport ◄─────────┘ or stopped at its deadline; the state is thrown away
-//! ```
+//! 1. The node calls a hook of a `LuaSystem` (`handler.rs`), which hands it to the `Engine`.
+//! 2. One of the engine's threads creates a new Lua state with a memory limit (`sandbox.rs`).
+//!    The *prelude*, flip's own Lua code in `prelude.luau`, sets up the table `flip` in that state.
+//! 3. The script runs as a coroutine (`call.rs`). It is suspended while it waits in a function such
+//!    as `flip.http` (`api/`), and stopped at its time or step limit (`meter.rs`).
+//! 4. The result becomes a `CallReport`, and the state is thrown away.
+//!
+//! Only *plugins*, scripts with timers and event handlers, keep their state from call to call.
 //!
 //! The threads belong to the engine: a busy script delays other scripts by a millisecond, and the
-//! node's loop not at all. Dropping the future of a call cancels it, and kills all processes that
-//! it started.
+//! node's loop not at all. Dropping the future of a call cancels the call, and kills all processes
+//! that it started.
+//!
+//! The language is Luau, the only Lua dialect in which every hostile script of the tests could be
+//! stopped: it checks whether to continue at every function call and loop iteration, and during
+//! pattern matching. `docs/scripts.md` is the manual for authors of scripts.
 
 mod api;
 mod call;

@@ -3,6 +3,10 @@
 //! A plugin's state lives as long as the engine. Its functions run one after the other, each with a
 //! deadline of its own. If one takes too long or fails, the error is logged, and the plugin
 //! continues.
+//!
+//! This file has the daemon's end: `Plugins` starts one task per plugin, sends it events, and
+//! replaces it at a reload. `instance.rs` is that task, and `callbacks.rs` has the functions by
+//! which a script registers its timers and handlers.
 
 mod callbacks;
 mod instance;
@@ -150,7 +154,8 @@ impl Plugins {
                     plugin.is_dropping_events = true;
                     tracing::warn!(plugin = plugin.script.name, "the plugin is too slow: dropping events");
                 }
-                // The plugin could not be loaded, which was logged before.
+                // Either the queue is still full, or the plugin could not be loaded. Both were
+                // logged before.
                 Err(_) => {}
             }
         }
@@ -224,8 +229,9 @@ impl Plugins {
         }
     }
 
-    /// Stops the plugin at this position, and starts another version of it. Returns the previous
-    /// version, which is started again if the other one cannot be loaded.
+    /// Stops the plugin at this position, starts `script` in its place, and returns the previous
+    /// version. If `script` cannot be loaded, the previous version is started again, with the
+    /// events that were queued meanwhile.
     async fn replace_plugin(
         plugins: &Mutex<Self>,
         engine: &Engine,

@@ -1,4 +1,10 @@
-//! Calls the functions `items` and `preflight` of a pool's script.
+//! Calls the functions `items` and `preflight` of a pool's script, for the daemon and for
+//! `flip hook run`.
+//!
+//! A *pool* is a list of addresses that a system gets from outside the config, here from a script.
+//! `items` returns that list, and may add a *version* of it. If it does, the next call gets that
+//! version, may wait for a change, and may return nil and a version to say that nothing has
+//! changed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +16,7 @@ use super::call::EntryPoint;
 use super::handler::hook_result;
 use super::{Engine, ScriptCall, ScriptHook};
 
-/// The least time that `items` may take, because it may wait for a change.
+/// The shortest timeout for `items`. It is long because the call may wait for a change.
 const MIN_ITEMS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The results of `items`.
@@ -50,6 +56,8 @@ pub async fn list(engine: &Engine, system: &System, version: Option<String>) -> 
         config: Arc::new(system.config.clone()),
         reason: "pool".to_owned(),
         timeout: system.hooks.timeout.unwrap_or_default().max(MIN_ITEMS_TIMEOUT),
+        // `items` is no `ScriptHook`: the entry point below selects the function. `Post` stands in
+        // as a hook that the script may not lack.
         ..ScriptCall::new(&script, ScriptHook::Post, &system.name, &system.name)
     };
     let attempt = engine.call_once(call, EntryPoint::Items(version.clone())).await;
@@ -58,7 +66,7 @@ pub async fn list(engine: &Engine, system: &System, version: Option<String>) -> 
     let next_version = attempt.values["version"].as_str().map(str::to_owned);
     let items = match &attempt.values["items"] {
         Value::Null if version.is_some() && next_version.is_some() => None,
-        // An empty table is an object.
+        // Lua cannot tell an empty list from an empty object, so `{}` arrives as an object.
         Value::Object(empty) if empty.is_empty() => Some(Vec::new()),
         list => {
             let Some(entries) = named_entries(list) else {
@@ -82,6 +90,7 @@ pub async fn preflight(engine: &Engine, system: &System) -> Option<(Duration, Re
         return None;
     }
 
+    // The hook `Observe` only selects the engine's separate permits for observations.
     let mut call = ScriptCall::new(&script, ScriptHook::Observe, &system.name, &system.name);
     call.config = Arc::new(system.config.clone());
     call.reason = "preflight".to_owned();

@@ -1,4 +1,5 @@
-//! Scripts as the `post` hook of a system, and as health checks.
+//! Runs scripts as the `post` hook of a system, and as health checks. The node calls `post` once
+//! after a batch of moves, with all changes that the batch has made on this server.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -16,8 +17,8 @@ use crate::system::HookFuture;
 use crate::system::post::Post;
 use crate::system::program_hooks::reason;
 
-/// A script under `post`. Its item is a table with the `system` and its `changes`; each change has
-/// the `item`, a boolean `here`, and the `reason`.
+/// A script under `post`. In the place of an item, it gets a table with the `system` and its
+/// `changes`; each change has the `item`, a boolean `here`, and the `reason`.
 pub struct LuaPost {
     engine: Arc<Engine>,
     name: String,

@@ -1,6 +1,9 @@
-//! Calls a script's `preflight` for each item that this server may hold: at the start, after a
-//! change of its settings, after a reload, and then at long intervals. The node decides what
-//! follows from a failure.
+//! Calls a script's `preflight`, which tests whether this server could take an item over, for
+//! example whether its credentials work.
+//!
+//! Each item that this server may hold has a task for that. The task calls `preflight` at the
+//! start, after a change of the item's settings, after a reload of the scripts, and then at long
+//! intervals. It reports each result to the node, which decides what follows from a failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +45,7 @@ impl Preflights {
         Self { changed_items, _supervisor: supervisor }
     }
 
-    /// Tests an item again, or no longer if this server may not hold it any more.
+    /// Tests an item again at once, or ends its tests if this server may not hold it any more.
     pub(super) fn restart(&self, item: usize) {
         // The supervisor ends only with the runtime.
         let _ = self.changed_items.send(item);
@@ -72,6 +75,7 @@ async fn supervise(
             if caller.needs_preflight(item) {
                 tasks.entry(item).or_default().spawn(repeat(Arc::clone(&caller), reporter.clone(), item));
             } else if was_running {
+                // The item is no longer tested, so an earlier failure must not stay in effect.
                 reporter.report(item, Ok(()));
             }
         }

@@ -1,12 +1,16 @@
-//! The isolated Lua state of a call: the functions that a script can reach, and the mechanisms that
-//! stop it.
+//! Creates the isolated Lua state in which a call or a plugin runs:
 //!
-//! The order matters. Globals that are set before `sandbox(true)` become read-only for scripts;
-//! code that is loaded after it has its own globals.
+//! 1. It opens the standard libraries that the script may need.
+//! 2. It runs the *prelude*, flip's own Lua code in `prelude.luau`. That creates the table `flip`,
+//!    replaces the library functions that cannot be interrupted, removes dangerous globals, and
+//!    returns the four functions by which Rust works with the state.
+//! 3. It closes Luau's sandbox. The globals that exist by then become read-only, and code that is
+//!    loaded later gets globals of its own. So this has to follow the prelude.
+//! 4. It sets the memory limit, and the interrupt by which the `Meter` stops a script that is out
+//!    of time or steps.
 //!
-//! A script that is out of time yields and is never resumed, which no `pcall` catches. The prelude
-//! replaces the library functions that cannot be interrupted. Creating the state takes most of the
-//! time of a short hook.
+//! The setting `unsafe_lua` opens all libraries, keeps all globals and skips step 3. Creating the
+//! state takes most of the time of a short hook.
 
 use std::sync::Arc;
 
@@ -24,19 +28,20 @@ pub(super) const PRELUDE_NAME: &str = "flip";
 pub(super) struct Sandbox {
     pub(super) lua: Lua,
     pub(super) meter: Arc<Meter>,
-    /// The prelude's `run`.
+    /// The prelude's `run`, which runs a script and calls one of its hooks.
     pub(super) run: Function,
     /// Returns which function of flip is waiting, and where.
     pub(super) wait_location: Function,
     /// Sets the values of `flip` that are not functions.
     pub(super) set_globals: Function,
-    /// The prelude's `enter`, which calls an existing function.
+    /// The prelude's `enter`, which calls a function of a plugin.
     pub(super) enter: Function,
 }
 
-/// Returns the libraries that a script can name. Most scripts name few, and opening one that reads
-/// a clock, such as `math`, costs as much as the rest of a state. A global whose name is not in the
-/// text can only be reached through `_G`.
+/// Returns the standard libraries whose names occur in a script's text, and the basic ones. The
+/// others are left out to save time: opening one that reads a clock, such as `math`, costs as much
+/// as the rest of a state. A library whose name is not in the text can only be reached through
+/// `_G`, so a script that mentions `_G` gets them all.
 pub(super) fn required_libraries(text: &str) -> StdLib {
     let optional = [
         ("math", StdLib::MATH),

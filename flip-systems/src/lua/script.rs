@@ -1,8 +1,10 @@
-//! Scripts, which are found by plain names in one directory and compiled once.
+//! Compiles scripts, and keeps the set of scripts of a config. `directory.rs` finds their files.
 //!
-//! A script runs once when it is read, because only that shows whether it returns functions or is
-//! the body of a hook. The API does nothing in that run, so `observe` and `announce` never run a
-//! body.
+//! A script has one of two forms. Its *chunk*, the top-level code, either returns a table of
+//! functions, or is itself the *body* of one hook. Only running the chunk shows which, so each
+//! script runs once when it is read, in a dry run in which the functions of `flip` cannot act.
+//! Knowing the form keeps flip from running a body as `observe` or `announce`, where it would bring
+//! an item up or take it down.
 
 mod directory;
 
@@ -42,7 +44,9 @@ pub struct Script {
     pub(super) bytecode: Vec<u8>,
     /// Its form.
     pub form: Form,
+    /// The keys and intervals that the script lists beside its functions.
     pub(super) shape: ScriptShape,
+    /// The standard libraries that the script and its modules need.
     pub(super) libraries: StdLib,
     pub(super) modules: Arc<Modules>,
     /// A hook function that the script defines but does not return.
@@ -101,11 +105,14 @@ impl Script {
             hints: lint::hints_by_line(&text),
         };
         match dry_run::inspect(&script) {
+            // The chunk has run to its end and returned nothing. Its author may have forgotten to
+            // return the functions.
             Some((Form::Body, _)) => script.unreturned_hook = lint::unused_hook(&text),
             Some((form, shape)) => {
                 script.form = form;
                 script.shape = shape;
             }
+            // The chunk has failed, tried to act, or returned a plain value, as a body does.
             None => {}
         }
         Ok(script)
@@ -157,8 +164,9 @@ impl Script {
         matches!(&self.form, Form::Functions(names) if names.iter().any(|known| known == name))
     }
 
-    /// Returns whether the key of `config` that has its name holds settings for it alone. A script
-    /// that does not list its `settings` may use that key for something else.
+    /// Returns whether `config.NAME`, with the name of this script, holds settings for this script
+    /// alone. That needs a list of `settings` which lacks the name. Otherwise the script may read
+    /// that key as an ordinary setting.
     pub(super) fn has_own_settings(&self) -> bool {
         self.shape.settings.as_ref().is_some_and(|settings| !settings.contains(&self.name))
     }

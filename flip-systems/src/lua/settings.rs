@@ -1,5 +1,8 @@
 //! Finds the mistakes in a config that only its scripts reveal. A script lists its own keys under
 //! `settings`, and may refuse a system by `validate_config`.
+//!
+//! `flip/files.rs` calls this after it has loaded a config and its scripts. The warnings are about
+//! keys that neither flip nor a script reads, and about functions with a misspelt name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +18,8 @@ use super::{Scripts, validation};
 /// file.
 const MAX_UNKNOWN_KEYS: usize = 20;
 
-/// The functions that a script may lack, so that a typo in their names is no error.
+/// The functions that a script may lack. A typo in one of these names causes no error at run time,
+/// so it gets a warning here.
 const OPTIONAL_HOOKS: [&str; 5] = ["down", "observe", "announce", "preflight", validation::FUNCTION];
 
 /// A warning about a system.
@@ -73,6 +77,8 @@ fn unknown_keys(system: &Value, scripts: &[Arc<Script>]) -> Vec<Finding> {
     settings.dedup();
 
     let mut unknown = UnknownKeys::default();
+    // A key is known if a script lists it, or if flip's own reference of the config has it for that
+    // place: in an item, or in `config`.
     let shared = settings.iter().map(String::as_str);
     let of_items: Vec<_> =
         shared.clone().chain(reference::keys_at(&["items", "ip-items", "addresses"])).collect();
@@ -81,6 +87,7 @@ fn unknown_keys(system: &Value, scripts: &[Arc<Script>]) -> Vec<Finding> {
     }
 
     let mut of_config: Vec<_> = shared.chain(reference::keys_at(&["settings"])).collect();
+    // The object `config.NAME` may only have the settings of the script of that name.
     for script in scripts.iter().filter(|script| script.has_own_settings()) {
         let own: Vec<_> = script.shape.settings.iter().flatten().map(String::as_str).collect();
         unknown.visit(&system["config"][&script.name], &["config", &script.name], &own);

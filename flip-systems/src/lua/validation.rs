@@ -1,7 +1,9 @@
-//! Asks the scripts of a system whether they accept its config (`validate_config`).
+//! Asks the scripts of a system whether they accept its config, by calling their optional function
+//! `validate_config(config, items)`. That happens when a config file is checked, and for each edit
+//! of a running cluster.
 //!
-//! The function runs on the caller's thread, which is the node's loop for an edit. So it can
-//! neither wait nor act, and has far less time than a hook.
+//! The function runs on the caller's thread, which is the node's loop for an edit. So it runs in a
+//! dry run, in which it can neither wait nor act, and has far less time than a hook.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,6 +95,9 @@ fn call_function(
     let globals = Map::from_iter([("system".to_owned(), Value::from(system.name.clone()))]);
     let globals = json::object(lua, &globals, meter)?;
 
+    // The call goes through `run` of `prelude.luau`, as that of a hook does:
+    // `run(chunk, hook, optional, item, config, globals)`. The list of all items takes the place of
+    // `item`.
     let is_optional = true;
     let arguments = (run.sandbox.load(script)?, FUNCTION, is_optional, items, config, globals);
     let results = run.call(run.sandbox.run.clone(), arguments)?;

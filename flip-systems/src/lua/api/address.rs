@@ -1,4 +1,5 @@
-//! The functions `ip.*`, which use the code of the ip system.
+//! `flip.ip.add`, `flip.ip.del` and `flip.ip.announce`, by which a script changes the addresses of
+//! an interface. They use the same code as flip's own system of addresses.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) 
     };
 
     let context = Arc::clone(context);
-    // This takes some tens of microseconds in the kernel, so it may block.
+    // An operation takes only some tens of microseconds in the kernel, so it need not be async.
     synchronous(lua.create_function(move |lua, (address, interface): (Value, Value)| {
         to_lua_result(lua, apply(&context, function, operation, &address, &interface))
     })?)

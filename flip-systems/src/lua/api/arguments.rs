@@ -1,4 +1,5 @@
-//! Parses the arguments of the functions of `flip`. `function` names the place in messages.
+//! Parses the arguments that scripts pass to the functions of `flip`. The parameter `function` is
+//! the start of each error message, such as `exec` or `http: url`.
 
 use std::time::Duration;
 

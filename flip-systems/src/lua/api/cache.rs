@@ -1,7 +1,11 @@
-//! The two halves of `flip.cached`, which keeps values in the daemon's memory. The first half
-//! returns a value, or locks its name. The prelude then runs the script's function, and the second
-//! half stores the result and unlocks the name. Other calls wait meanwhile, so the function runs
-//! once for all.
+//! `flip.cached(name, seconds, make)`, which keeps the result of the script's function `make` in
+//! the daemon's memory, for all scripts. Its Lua part in `prelude.luau` takes three steps:
+//!
+//! 1. `lookup` returns the value if it is fresh. Otherwise it leaves the name locked.
+//! 2. The Lua part calls `make`.
+//! 3. `store` keeps the result, and unlocks the name.
+//!
+//! Other calls with the same name wait for the lock, so `make` runs once for all of them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

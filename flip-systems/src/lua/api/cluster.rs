@@ -1,4 +1,8 @@
 //! The functions with which scripts read the state of the cluster and publish facts.
+//!
+//! A *fact* is a named value that a server publishes about itself, and that the scripts of all
+//! servers can read. `flip.active(false, reason)` declares this server unfit for items. Each
+//! function asks the node's event loop through the `Host`, and waits for its answer.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -130,7 +134,8 @@ pub(in crate::lua) fn members(lua: &Lua, status: &Status) -> mlua::Result<Table>
     Ok(list)
 }
 
-/// Returns the list of a system's items.
+/// Returns the list of a system's items. The outer error is a failure of Lua itself, and the inner
+/// one is a message for the script.
 fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Table>> {
     let list = lua.create_table()?;
     for item in status.items.iter().filter(|item| item.system == system) {

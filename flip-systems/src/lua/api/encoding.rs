@@ -13,6 +13,7 @@ use crate::lua::meter::Meter;
 
 pub(super) fn create_function(lua: &Lua, name: &str, meter: Arc<Meter>) -> NativeLookup {
     let function = match name {
+        // This is a constant, not a function. `false` means that it is not asynchronous.
         "json.null" => return Ok(Some((Value::NULL, false))),
         "json.array" => lua.create_function(|lua, table| to_lua_result(lua, as_array(lua, table)))?,
         "json.encode" => {

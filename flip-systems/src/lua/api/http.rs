@@ -1,4 +1,10 @@
-//! `flip.http`, and its two forms that return an error with its kind instead of raising it.
+//! The HTTP requests of scripts:
+//!
+//! - `flip.http` (`send`) raises an error if it gets no response.
+//! - `flip.try_http` (`try_send`) returns nil, the message and the kind of the error instead.
+//! - `flip.http_any` (`send_any`) sends several requests, and returns the first outcome.
+//!
+//! Under `flip hook run`, a *recording* may store the responses, or replay them without a network.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -42,7 +48,7 @@ pub(super) async fn send_any(context: Arc<ApiContext>, list: Value) -> ApiResult
         requests.push((position, parse_request(&context, &options)?));
     }
 
-    // A recording has only the request that ended.
+    // A recording has only the request that ended first, so a replay sends only that request.
     if let Some(recording) = context.shared.replay() {
         let expected = requests.iter().position(|(_, request)| recording.expects(request));
         requests = vec![requests.swap_remove(expected.unwrap_or_default())];

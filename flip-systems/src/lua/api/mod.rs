@@ -1,6 +1,11 @@
-//! The functions of the Lua table `flip`. Each returns `true` and its results, or `false` and a
-//! message, which the prelude turns into an error with the line of the script. A function is
-//! created when a script first uses its name, because most calls need none.
+//! The functions of the Lua table `flip`, by which scripts act: `flip.http`, `flip.exec` and so on.
+//!
+//! The table itself is made by the *prelude*, flip's own Lua code in `prelude.luau`, and starts
+//! empty, because most calls use few of the functions. When a script first uses a name, the prelude
+//! asks `create_function` for it. Each function returns `true` and its results, or `false` and a
+//! message, which the prelude turns into an error with the line of the script.
+//!
+//! Some names are only for the prelude, such as `load_module`, `string_find` and `cache_lookup`.
 
 mod address;
 pub(super) mod arguments;
@@ -28,7 +33,7 @@ use super::plugin::{self, PluginRegistry};
 use super::script::{Modules, Script};
 use super::{limits, sandbox};
 
-/// The context for the functions of one state.
+/// The context that the functions of one Lua state share.
 pub(super) struct ApiContext {
     pub(super) shared: Arc<EngineContext>,
     pub(super) meter: Arc<Meter>,
@@ -89,7 +94,8 @@ impl ApiContext {
         }
     }
 
-    /// Keeps a text that a script has read out of a recording, because it may be a secret.
+    /// Notes a text that a script has read from a file or the environment. It may be a secret, so
+    /// it is redacted if `flip hook run` records the script's requests.
     fn note_secret(&self, bytes: &[u8]) {
         if let Some(recording) = self.shared.recording.get() {
             recording.add_secret(&String::from_utf8_lossy(bytes));
@@ -105,7 +111,7 @@ pub(super) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua:
     })
 }
 
-/// The names in the table `flip`.
+/// The names in the table `flip` that scripts may use. `lint.rs` finds typos with this list.
 pub(super) const NAMES: [&str; 31] = [
     "item",
     "system",
@@ -140,7 +146,8 @@ pub(super) const NAMES: [&str; 31] = [
     "ip",
 ];
 
-/// Functions without side effects whose results never change.
+/// The functions that work in a dry run, because they have no side effects and their results never
+/// change.
 const PURE_FUNCTIONS: [&str; 11] = [
     "load_module",
     "string_find",
@@ -184,6 +191,7 @@ fn asynchronous(function: Function) -> NativeLookup {
     Ok(Some((Value::Function(function), true)))
 }
 
+/// Creates the value of a name such as `http` or `log.info`.
 fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLookup {
     let context = Arc::clone(context);
 

@@ -48,7 +48,8 @@ pub(super) fn size_in_memory(json: &Json) -> usize {
     size_of::<Json>() + on_heap
 }
 
-/// Returns the beginning of the keys of an item. No name has a line feed.
+/// Returns the beginning of the keys of an item. Line feeds separate the parts of a key, because no
+/// name of a system or an item has one.
 fn item_prefix(system: &str, item: &str) -> String {
     format!("{system}\n{item}\n")
 }
@@ -125,6 +126,8 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: Arc<ApiContext>) -
         "incr" => Operation::Incr,
         _ => return Ok(None),
     };
+    // All values share one map. A key of `item_state` is `SYSTEM\nITEM\nADDRESS\nNAME`, so each
+    // address of a group has its own values. A key of `state` is `\nNAME`.
     let prefix = match store {
         "item_state" => format!("{}{}\n", item_prefix(&context.system, &context.item), context.address),
         _ => "\n".to_owned(),
@@ -147,7 +150,8 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: Arc<ApiContext>) -
     synchronous(function)
 }
 
-/// Returns none for a value that is to stay.
+/// Parses the lifetime of a value. Returns none if the value never expires: for nil, and for a
+/// number that is too large for a `Duration`.
 fn parse_lifetime(lua: &Lua, seconds: Value) -> ApiResult<Option<Duration>> {
     match lua.unpack::<Option<f64>>(seconds) {
         Ok(None) => Ok(None),

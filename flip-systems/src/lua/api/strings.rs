@@ -1,5 +1,6 @@
-//! Searches for plain text in linear time. Lua's own functions take time proportional to the
-//! product of both lengths, and cannot be stopped meanwhile.
+//! Searches for plain text in linear time. `prelude.luau` uses these functions in place of
+//! `string.find` and `string.split` for long strings. Lua's own functions take time proportional to
+//! the product of both lengths, and cannot be stopped meanwhile.
 
 use mlua::{Lua, LuaString, Table, Value};
 
@@ -58,7 +59,8 @@ pub(super) fn split(
 struct KmpSearch<'w> {
     meter: &'w Meter,
     needle: &'w [u8],
-    /// For each prefix, the length of its longest border.
+    /// For each prefix of the needle, the length of its longest *border*: a shorter prefix with
+    /// which it also ends. After a mismatch, that many bytes still match.
     borders: Vec<u32>,
 }
 

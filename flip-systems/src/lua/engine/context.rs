@@ -1,4 +1,7 @@
 //! The state that all calls of an engine share, and the limits on how many run at a time.
+//!
+//! A *recording* is a file of HTTP responses and program outputs, with which `flip hook run` tests
+//! a script without its provider. While a recording is *replayed*, pauses are skipped.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -27,8 +30,10 @@ pub(in crate::lua) struct EngineContext {
     /// The id of this server.
     pub(in crate::lua) node: String,
     pub(in crate::lua) measure_cpu: bool,
+    /// How many servers before this one in the config share its host, for opening `addresses`.
     siblings: usize,
     addresses: OnceLock<Result<ScriptAddresses, String>>,
+    /// The bytecode of `prelude.luau`, flip's own Lua code that sets up each new state.
     prelude: Vec<u8>,
     call_permits: Semaphore,
     /// Separate, so that calls of `observe` that hang hold up no other hook.
@@ -78,7 +83,8 @@ impl EngineContext {
         call::execute(self, call, entry).await
     }
 
-    /// Runs a call again and again while the script asks for that, within the call's timeout.
+    /// Runs a call, and repeats it after a pause for as long as the script ends with `flip.later`.
+    /// No further attempt begins once the attempts and pauses add up to the call's timeout.
     pub(super) async fn execute_with_retries(
         self: &Arc<Self>,
         call: &ScriptCall,
@@ -129,8 +135,8 @@ impl EngineContext {
         self.recording.get().map(Arc::as_ref).filter(|recording| recording.is_replay())
     }
 
-    /// Lets a relative path begin at the config. If it exists only in the working directory, it
-    /// stays as it is, because earlier releases looked there.
+    /// Resolves a relative path against the directory of the config. A path that exists only in the
+    /// working directory stays as it is, because earlier releases looked there.
     pub(in crate::lua) fn resolve_path(&self, path: PathBuf) -> PathBuf {
         let Some(dir) = &self.config_dir else { return path };
         if path.is_absolute() {

@@ -1,4 +1,8 @@
 //! One loaded plugin: it runs its handlers and timers in its own Lua state, one after the other.
+//!
+//! `plugin.rs` runs one task for each plugin, which calls `Plugin::load` and then `Plugin::run`.
+//! The *chunk* is the script's top-level code. The *meter* stops a function at its time or step
+//! limit, and is reset for each call.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -84,6 +88,7 @@ impl Plugin {
         let call = self.sandbox.enter.call_async::<Value>((function, argument));
         let metered = MeteredCall { call, meter: Arc::clone(meter), lua: self.sandbox.lua.clone() };
         let result = match tokio::time::timeout_at(meter.deadline().into(), metered).await {
+            // A function that the meter has stopped counts as failed, even if it has returned.
             Ok(Ok(_)) => stop_message(&self.context).map_or(Ok(()), Err),
             Ok(Err(error)) => Err(describe_error(&error, &self.context)),
             Err(_) => Err(format!("{file}: took longer than {:?} and was stopped", self.timeout)),

@@ -1,4 +1,11 @@
 //! Builds a node: from its config, the program's systems, and the state of an earlier run.
+//!
+//! `Flip::node`, `from_file`, `from_text` and `builder` begin a `Builder`, and `Builder::start`
+//! turns it into a node that is ready to run. Most setters hand back a value that the previous run
+//! gave to a `store_*` method of the `Program`. The daemon uses a state dir instead (`restored`).
+//!
+//! The *catalog* is the cluster's replicated config: its first config file and all later edits. A
+//! node without a catalog keeps the config that it starts with.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -114,7 +121,8 @@ impl Flip {
         overrides: &ConfigOverrides<'_>,
         registry: Registry,
     ) -> Result<(Builder, Vec<ConfigProblem>), Error> {
-        // For the config it only matters that the name has a handler.
+        // The parser knows only flip's own handlers and scripts. So each handler of the program is
+        // presented to it as a script that exists, and serves any hook.
         let known = registry.known().map(|name| NamedScript { name, found: ScriptFileStatus::Body });
         let scripts: Vec<_> = known.chain(overrides.scripts.iter().copied()).collect();
         let overrides = ConfigOverrides { scripts: &scripts, ..*overrides };
@@ -211,10 +219,11 @@ impl Builder {
         self
     }
 
-    /// Sets the value that was last passed to [`Program::store_voter_state`]. Without this, a node
-    /// with a catalog is a voter without a disk. But if it has a stored
-    /// [generation](Builder::generation), all members change their voters as older releases do,
-    /// which is not safe during a partition.
+    /// Sets the value that was last passed to [`Program::store_voter_state`].
+    ///
+    /// Without this call, a node with a catalog counts as a voter that has no disk. The exception
+    /// is a node that is given a stored [generation](Builder::generation): it makes all members
+    /// change their voters as older releases do, which is not safe during a partition.
     #[must_use]
     pub fn voter_state(mut self, stored: StoredVoterState) -> Self {
         self.state.voter_state = Some(stored);
@@ -237,7 +246,8 @@ impl Builder {
         self
     }
 
-    /// Sets the value that was last passed to [`Program::store_marks`] before the restart.
+    /// Sets the drained servers and the unclean items, as they were last passed to
+    /// [`Program::store_marks`] before the restart.
     #[must_use]
     pub fn marks(mut self, marks: Option<StoredFlags>) -> Self {
         self.state.flags = marks;
@@ -333,8 +343,8 @@ impl Builder {
         self.resolve_own_address().await?;
         let addr = self.config.my().addr;
 
-        // A server with several networks may start while the first one is down. It then binds to
-        // that address with `IP_FREEBIND`.
+        // A server with addresses in several networks may start while its main address is missing
+        // on the host. It binds to that address anyway, with `IP_FREEBIND`.
         let needs_freebind = first_local_address(self.config.my()) != addr.ip();
         let port = if needs_freebind { UdpPort::bind_freebind(addr) } else { bind_local(addr) };
         let port = port.map_err(Error::Bind)?;

@@ -1,5 +1,20 @@
-//! Connects a node to its systems, checks and commands, and to the embedding program. The loop
-//! itself is the [`Driver`] of flip-runtime.
+//! Connects a node to its systems, checks and commands, and to the embedding program.
+//!
+//! The loop itself is the [`Driver`] of flip-runtime, which serves the sockets and timers. It calls
+//! the `EventLoop` of this file for everything else:
+//!
+//! - `wait` and `handle_wakeup` turn the results of tasks, the reports of systems and the requests
+//!   of handles into inputs of the node.
+//! - `handle_effect` and `store` carry out what the node asks for.
+//! - `end_turn` runs after each pass through the loop, before it waits again.
+//!
+//! A *system* brings items of one kind up and down. A *command* is a process of `flip run`, which
+//! may run only while its item is here. The *witness* is an address outside the cluster, whose
+//! answer to a ping proves that this server's network works. The *bus* carries messages between the
+//! systems of different servers.
+//!
+//! The node names items and servers by their *position* in the current config. Systems use numbers
+//! that survive a change of the config, which `locate` and `position_of` translate.
 
 mod hooks;
 mod requests;
@@ -42,20 +57,25 @@ pub(super) enum Wakeup {
     Lifecycle(LifecycleRequest),
     HookDone(HookCompletion),
     CheckDone(u64, Result<(), CheckFault>),
-    /// The result of a script's `observe`.
+    /// The result of a script's `observe`: whether the item is here; none if that is unknown.
     Observed(ItemId, Option<bool>),
-    /// An item appeared or vanished without a hook. The reference is the system's own; it is mapped
-    /// to the config when it is handled, because the config may change in between.
+    /// An item appeared (true) or vanished (false) without a hook. The reference has the system's
+    /// own numbers. It is translated only when it is handled, because the config may change in
+    /// between.
     Drift(ItemRef, bool),
     /// The item is referenced as in `Drift`.
     Report(ItemRef, SystemReport),
+    /// A script has tested whether this server could take over an item, referenced as in `Drift`.
     Preflight(ItemRef, Result<(), String>),
+    /// An item's `notify` program has begun or finished preparing this server for the item.
     Preparing(PreparationUpdate),
     Request(LoopRequest),
+    /// The witness has answered the ping with this nonce.
     Witness(std::io::Result<u16>),
     /// Whether the host has the address from which the node sends.
     OwnAddress(bool),
     BusMessage(BusMessage),
+    /// Another server has checked which host answers for an item that is here.
     Confirmation(TakeoverCheckResult),
 }
 
@@ -70,6 +90,7 @@ pub(super) struct EventLoopSetup {
     pub(super) inbox: LoopInbox,
 }
 
+/// Everything that serves a running node. The node itself belongs to the `Driver`.
 pub(super) struct EventLoop {
     config: Arc<Config>,
     /// The handlers for systems that are opened later.
@@ -79,6 +100,7 @@ pub(super) struct EventLoop {
     checks: Checks,
     program: Box<dyn Program>,
     inbox: LoopInbox,
+    /// The root cause of each item's move, for event records and `notify` programs.
     causes: MoveCauses,
     metrics: Metrics,
     notifier: Notifier,
@@ -145,6 +167,7 @@ impl EventLoop {
     ) -> Result<NodeExit, Error> {
         let RestoredNode { mut setup, store } = restored;
         let observed = self.systems.observe().await.map_err(Error::Observe)?;
+        // Items that are here before any hook has run were left by an earlier run.
         setup.host.leftovers =
             observed.into_iter().filter(|(_, is_here)| *is_here).map(|(item, _)| item).collect();
         setup.host.is_fenced = self.systems.is_fenced();
@@ -204,8 +227,8 @@ impl EffectHandler for EventLoop {
                 Wakeup::Lifecycle(*self.inbox.lifecycle.borrow_and_update())
             }
             Some(completion) = self.hook_results.recv() => Wakeup::HookDone(completion),
-            // Handled before drift: a link that vanished took its addresses with it, and they
-            // cannot be restored.
+            // Reports come before drift. A link that vanishes takes its addresses with it, and the
+            // node must know of the dead link first, or it would try to restore them.
             (item, report) = self.systems.reports().next_report() => Wakeup::Report(item, report),
             (item, present) = self.systems.reports().next_change() => Wakeup::Drift(item, present),
             Some(update) = self.notifier.next_preparation() => Wakeup::Preparing(update),
@@ -221,11 +244,13 @@ impl EffectHandler for EventLoop {
 
     fn handle_wakeup(&mut self, driver: &mut Driver, wakeup: Wakeup) {
         match wakeup {
+            // This is the initial value of the channel, which no handle requests.
             Wakeup::Lifecycle(LifecycleRequest::Run) => {}
             Wakeup::Lifecycle(LifecycleRequest::Abort) => driver.abort(),
             Wakeup::Lifecycle(LifecycleRequest::Leave) => {
                 self.systems.announce_shutdown();
-                // The other servers must receive this before they take over any item.
+                // The other servers must receive the announcement of the shutdown before they take
+                // over any item.
                 self.flush_bus(driver);
                 driver.begin_leave(self);
             }
@@ -293,6 +318,7 @@ impl EffectHandler for EventLoop {
         None
     }
 
+    /// Passes a write to the embedding program. The driver calls this only without a state dir.
     fn store(&mut self, _: &Node, write: StateWrite, done: StoreCallback) {
         match write {
             StateWrite::Generation(generation) => self.program.store_generation(generation),
@@ -300,7 +326,8 @@ impl EffectHandler for EventLoop {
             StateWrite::Keys(keys) => self.program.store_keys(&keys),
             StateWrite::Flags(flags) => self.program.store_marks(&flags),
             StateWrite::Catalog { bytes, whole, .. } => self.program.store_catalog(bytes, whole, done),
-            // Such a program merges its file at each start as a server without state does.
+            // `Program` has no method to store the config file that was merged last. So at each
+            // start, the node merges its file as a server without stored state does.
             StateWrite::LoadedFile(_) => {}
             StateWrite::VoterState(bytes) => self.program.store_voter_state(bytes, done),
         }
@@ -318,6 +345,7 @@ impl EffectHandler for EventLoop {
         }
         self.program.turn(&driver.node, clock::now());
 
+        // With a state dir, the driver reports this itself.
         if driver.store().is_none() {
             driver.report(HostState::LeaseStored(self.program.remembers_leases()));
         }
@@ -339,6 +367,7 @@ impl EventLoop {
     fn update_commands(&mut self, driver: &mut Driver) {
         let has_leased_commands =
             self.commands.update(|item| (driver.node.lease_status(item), driver.node.fencing_token(item)));
+        // Such commands may outlive a crash of this process, so the next run has to know of them.
         if has_leased_commands && !self.leased_commands_reported {
             self.leased_commands_reported = true;
             match driver.store() {
@@ -385,6 +414,7 @@ impl EventLoop {
     ) {
         // The messages beyond the limit wait for the next turn.
         for round in 0..MAX_DATAGRAMS_PER_TURN {
+            // The first round passes on the arguments, and later rounds what waits in the queues.
             if round > 0 {
                 (message, confirmed) = self.systems.waiting();
             }
@@ -481,8 +511,8 @@ impl EventLoop {
         let history = &self.inbox.history;
         let mut record = Record::new(&event, &self.config, history.next_seq(), clock::wall_millis());
         let cause = self.causes.add(&mut record, &event, &self.config);
-        // Placement reports a plain failover. If the home server is up but unfit, the node knows
-        // the real cause.
+        // The event says only "failover". But if the item's home, the server that it belongs to
+        // when all is well, is up and merely unfit for it, the node knows the real cause.
         if let Event::Item { item, to: ItemState::Acquiring, reason: Reason::Failover, .. } = &event
             && let Some(cause) = node.unfit_home(*item)
         {

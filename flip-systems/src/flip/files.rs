@@ -3,6 +3,11 @@
 //! flip-core parses and validates the text; this module does the I/O. [`read`] returns a
 //! [`ConfigBundle`] with everything that a node needs to start. Its [`ConfigFiles`] remembers the
 //! paths, so that `flip reload` can read them again ([`ConfigFiles::again`]).
+//!
+//! A config either lists all `servers`, or is a *join config*. That describes only this server and
+//! where to find the cluster; the rest comes from the *catalog*, the cluster's replicated config.
+//! A *native* handler is one that the embedding program has registered in Rust, so its name in a
+//! config is not that of a script.
 
 mod scripts;
 mod secrets;
@@ -32,7 +37,8 @@ use crate::process::trust;
 
 /// The directory of scripts, unless `scripts_dir` names another one.
 const DEFAULT_SCRIPTS_DIR: &str = "scripts";
-/// A stand-in for the key when only the scripts matter.
+/// A stand-in for the content of the key file. It lets a config pass validation when the file
+/// cannot be read, or when only the scripts matter.
 const PLACEHOLDER_KEY: &[u8] = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 /// A config that was read, with its warnings, scripts and source files.
@@ -57,8 +63,8 @@ pub struct ConfigBundle {
     pub joining: Option<Map<String, Value>>,
     /// The members that the file names in `join`.
     pub members: Vec<SeedAddress>,
-    /// True if [`inspect`] read it on a host that is none of its servers. It is then read as on the
-    /// first server.
+    /// True if [`inspect`] read the config on a host that is none of its servers. The bundle is
+    /// then that of the first server.
     pub elsewhere: bool,
 }
 
@@ -191,6 +197,8 @@ pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
+/// Reads the config at `path`, and resolves its relative paths as if it were at `install_path`.
+/// With `anywhere`, a host that is none of its servers reads it as the first server would.
 fn read_config(
     path: &Path,
     install_path: &Path,
@@ -200,6 +208,7 @@ fn read_config(
     reader: ConfigReader,
 ) -> Result<ConfigBundle, ReadError> {
     let text = reader(path).map_err(ReadError::File)?;
+    // Scripts that other users may change are refused, but the owner of the config may change them.
     trust::trust_owner_of(path);
 
     let source = ConfigSource { file: "", text: &text };
@@ -211,7 +220,8 @@ fn read_config(
     let elsewhere = fallback_id.is_some();
     let server_id = own_id.or(fallback_id);
 
-    // A pipe can be read only once.
+    // The reader has converted the file if its result differs from the file's plain text. Only a
+    // regular file is compared, because a pipe can be read only once.
     let translated = path.is_file() && self::read_text(path).is_ok_and(|own| own != text);
 
     let text = text_for_server(text, server_id.as_deref(), &host_name).map_err(ReadError::File)?;
@@ -232,8 +242,8 @@ fn read_config(
     Ok(ConfigBundle { elsewhere, ..files.load_with_key_file()? })
 }
 
-/// Returns a config as a server reads it. For a server that it does not list, `join_systems` makes
-/// it a file for joining.
+/// Returns the text of a config as the server `id` reads it. That is `text` itself, unless the
+/// config does not list the server and has `join_systems`: then it is turned into a join config.
 fn text_for_server(text: String, id: Option<&str>, host_name: &str) -> Result<String, String> {
     let source = ConfigSource { file: "", text: &text };
     let id = match id {
@@ -412,9 +422,13 @@ impl ConfigFiles {
         lookups
     }
 
+    /// Compiles the scripts, and parses the config with them. `key_file` is the content of that
+    /// file.
     fn load(&self, key_file: Option<&[u8]>) -> Result<ConfigBundle, Vec<ConfigProblem>> {
         let mut scripts = Scripts::for_config_in(&self.dir);
         let lookups = self.load_scripts(&mut scripts);
+        // The parser knows only flip's own handlers and scripts. So each native handler is
+        // presented to it as a script that exists, and serves any hook.
         let native =
             self.native_handlers.iter().map(|name| NamedScript { name, found: ScriptFileStatus::Body });
         let found = lookups.iter().map(|(name, lookup)| NamedScript { name, found: lookup.status() });
@@ -422,7 +436,7 @@ impl ConfigFiles {
 
         let file_name = self.file();
         let source = self.source(&file_name);
-        // A key file that the config does not name would be refused.
+        // The parser refuses the content of a key file unless the config names such a file.
         let names_key_file = config::key_file_path(&source).is_some();
         let overrides = ConfigOverrides {
             id: self.id.as_deref(),

@@ -1,5 +1,9 @@
 //! Handles to a running node. They send requests to its event loop, which answers between two
 //! inputs.
+//!
+//! A `Handle` is the public end, and `LoopInbox` is the loop's end. A request is a closure in a
+//! queue, and answers by a channel of its own. If the node has ended, the closure is dropped, which
+//! closes that channel. Leaving and aborting bypass the queue, so they never wait.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -39,7 +43,7 @@ pub(super) enum RequestOrigin {
 /// A query or command, which the loop runs between two inputs.
 pub(super) type LoopRequest = Box<dyn FnOnce(&mut EventLoop, &mut Driver) + Send + Sync>;
 
-/// The requested state of the node.
+/// The requested state of the node. The order matters: each variant overrides those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LifecycleRequest {
     Run,
@@ -186,7 +190,8 @@ impl Handle {
         self.submit_from(RequestOrigin::Operator, command).await
     }
 
-    /// Like [`Handle::command`] with a config file, to which the running config becomes equal.
+    /// Like [`Handle::command`], for a command that carries a config file. The running config is
+    /// made equal to that file.
     #[doc(hidden)]
     pub async fn replace_config(&self, command: Command) -> Result<String, CommandError> {
         let (reply, response) = oneshot::channel();
@@ -408,8 +413,8 @@ impl Handle {
         self.command(Command::from_edits(vec![edit], false)).await
     }
 
-    /// Returns whether the node has left because `forget_after` removed it just as it returned.
-    /// Then it should join again.
+    /// Returns whether the node has stopped because the cluster removed this server while it was
+    /// away (`forget_after`). The program should then start a node that joins again.
     #[must_use]
     pub fn was_forgotten(&self) -> bool {
         self.was_forgotten.load(Ordering::Acquire)
@@ -427,7 +432,7 @@ impl Handle {
         self.requests.closed().await;
     }
 
-    /// A request never takes back a stronger one: a node that was aborted does not leave in order.
+    /// Asks the loop to leave or to abort. A request to leave never replaces one to abort.
     fn request_lifecycle(&self, request: LifecycleRequest) {
         self.lifecycle.send_if_modified(|current| {
             let is_stronger = request > *current;

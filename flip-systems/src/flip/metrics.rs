@@ -3,6 +3,9 @@
 //!
 //! Labels are bounded by the config (servers, systems) and by fixed sets of values; items have no
 //! labels. `docs/metrics.md` is generated from the help texts.
+//!
+//! The event loop owns one `Metrics`. A *case* is the open question whether a server has failed,
+//! a *ballot* is one server's vote that it has, and a *verdict* is a quorum of such ballots.
 
 mod failover;
 
@@ -142,8 +145,8 @@ series! {
         "1 if this node cannot apply its config file or the latest edits";
     catalog_conflicts: Gauge = "catalog_conflicts",
         "Servers whose config file has the same version as this node's but different content";
-    // The format does not allow two families of the same name, so this cannot be named
-    // after the gauge.
+    // The format does not allow two metrics of the same name, so this counter cannot be named
+    // `catalog_conflicts` like the gauge above.
     catalog_conflicts_met: Counter = "catalog_conflicts_met",
         "Config file conflicts detected (same version as this node's, different content)";
     catalog_pushes: Gauge = "catalog_pushes",
@@ -528,6 +531,7 @@ impl EncodeMetric for RoundTripHistogram {
         let round_trips = lock(&self.0).clone();
 
         let bounds = RTT_BUCKETS_US.iter().map(|micros| Duration::from_micros(*micros).as_secs_f64());
+        // The node has no bucket for the round trips beyond its last bound.
         let longer = round_trips.count - round_trips.buckets.iter().sum::<u64>();
         let mut buckets: Vec<_> = bounds.zip(round_trips.buckets).collect();
         buckets.push((f64::INFINITY, longer));

@@ -1,14 +1,16 @@
 //! A node in your own program: [`Flip`] drives it on the existing runtime, and [`Handle`] queries
 //! and controls it.
 //!
-//! ```text
-//!  UDP ─┐                                   ┌─ UDP
-//!  TCP ─┤                                   ├─ TCP (a task per exchange)
-//!  timerfd ─► Node::handle ─► poll_output ──┼─ hooks (a task each) ─► HookDone
-//!  Handle ──┤        one at a time          ├─ refreshes, at once ─► Refreshed
-//!  hooks, checks, drift ──┤                 ├─ health checks (a task each) ─► Checked
-//!  witness ───────────────┘                 └─ Program, answers to handles, events
-//! ```
+//! A *node* is the state machine of one server, from `flip-core`. It decides which items, such as
+//! addresses, belong on this server. This module connects it to the world:
+//!
+//! 1. A `Builder` takes the config, binds the ports, and opens the *systems*, which bring items up
+//!    and take them down.
+//! 2. `Flip::run` runs the event loop. It gives the node one input at a time: a datagram, a TCP
+//!    request, a timer, the request of a handle, or a report of a system.
+//! 3. The loop carries out what the node asks for. Each hook, health check and TCP exchange is a
+//!    task, whose result becomes a later input. Events and state that must be stored go to the
+//!    embedding `Program`.
 //!
 //! This module creates no runtime, handles no signals and writes no files. Its tasks may be dropped
 //! at any point: the core repeats exchanges, and hooks are safe to repeat. When the loop ends, for

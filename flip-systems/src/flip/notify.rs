@@ -1,18 +1,18 @@
-//! Runs the `notify` program of an item when its state changes.
+//! Runs the `notify` program of an item when the item's state on this server changes. The event
+//! loop passes each event of the node to the `Notifier`.
 //!
-//! The program runs in the background, so no takeover waits for it. While it runs for `standby` or
-//! `released`, it may be preparing its service for a later takeover. The node is informed of that,
-//! and leaves the item on its current server meanwhile. Runs for one item never overlap. If the
-//! state changes during a run, the next run gets only the newest state:
+//! The program gets one of the events `acquired`, `released`, `failing` and `standby`. It runs in
+//! the background, so no takeover waits for it. While it runs for `standby` or `released`, it may
+//! be preparing its service for a later takeover. The node is informed of that, and leaves the item
+//! on its current server meanwhile.
 //!
-//! ```text
-//!  acquired ─► program runs ─────────────► runs with "acquired"
-//!                 released, acquired ──────┘
-//! ```
+//! Runs for one item never overlap. If the state changes during a run, the next run gets only the
+//! newest state: after `released` and then `acquired`, it gets `acquired`.
 //!
 //! A program also gets the initial state of its item: after the daemon starts, and when the config
-//! names a new program or item. So a service does not stay in the role that it had before a reboot
-//! until the next failover.
+//! names a new program or item. That is the *catch-up*, and the only source of `standby`, which
+//! means that the item is not here. So a service does not stay in the role that it had before a
+//! reboot until the next failover.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -99,8 +99,9 @@ impl Notifier {
                     self.notify(*item, name, cause.unwrap_or(*reason), outage, config);
                 }
             }
-            // Two servers held the item and this one keeps it. The other server's program may have
-            // taken a resource that only one host can have, so this one runs again.
+            // Two servers held the item, and this server keeps it. The program on the other server
+            // may have taken a resource that only one host can have, so the program here runs
+            // again.
             Event::Kept { item } => self.notify(*item, "acquired", Reason::Adopted, None, config),
             _ => {}
         }
@@ -160,6 +161,7 @@ impl Notifier {
         let system = &config.systems[at.system];
         let item = &system.items[at.item];
         let Some(program) = &item.notify else { return };
+        // In a trial, another tool manages the items, and flip must have no effect on the host.
         if system.trial {
             return;
         }
@@ -240,6 +242,7 @@ async fn run_notifications(
         }
         notification.run().await;
 
+        // If another run follows, the preparation is reported as finished only after that run.
         let has_next_run = changes.has_changed().unwrap_or(false);
         if !has_next_run {
             let _ = updates.send(PreparationUpdate { item, is_preparing: false });

@@ -1,4 +1,9 @@
 //! The interface by which a node calls the program that embeds it.
+//!
+//! Most methods store a part of the node's state, which the program hands to the `Builder` at its
+//! next start. A *generation* numbers the runs of one server, and must grow with each start.
+//! The *catalog* is the cluster's replicated config. A *lease* is a majority's grant to hold an
+//! item until a time, and a server that restarts must outwait the leases that it has granted.
 
 use std::pin::Pin;
 use std::time::Duration;

@@ -1,4 +1,13 @@
-//! The state of an earlier run that a [`Program`](super::Program) has stored by itself.
+//! Turns the state of an earlier run, which a [`Program`](super::Program) has stored by itself,
+//! into the setup of a node. `Builder::start` uses this unless the node has a state dir.
+//!
+//! The stored parts decide which protocol the node follows:
+//!
+//! | catalog | voter state | protocol |
+//! | --- | --- | --- |
+//! | yes | yes | `Agreement`: the voters agree on each change of their set |
+//! | yes | no | `Legacy`: the voters change as in 0.1.0, which is not safe in a partition |
+//! | no | any | `FixedConfig`: the config cannot be edited |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +42,10 @@ impl ProgramState {
         flip_runtime::os::entropy(&mut seed)
             .map_err(|source| Error::Kernel { doing: "get random bytes", source })?;
 
-        // A program that stores the rest of its state expects to be the same voter after a restart.
+        // A program that gives no generation stores nothing, so it gets an empty voter state. A
+        // program that stores its generation expects to be the same voter after a restart, which an
+        // empty state would deny. So it gets none, and the legacy protocol. So does the node of a
+        // federation, whose servers are whole sites.
         let is_diskless = self.generation.is_none() && !is_federation;
         let voter_state = match self.voter_state {
             None if is_diskless => Some(StoredVoterState::Empty),

@@ -1,6 +1,9 @@
 //! The registry of handlers. A system in the config names a handler under `alive` and `down`, such
 //! as `memory_up` and `memory_down`. The registry maps these names to their implementation: built
 //! in, registered by the embedding program, or a Lua script.
+//!
+//! `Systems` asks the registry whenever it opens a system. Programs named by a path come first,
+//! then a registered handler, then a script of that name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -94,7 +97,7 @@ impl Registry {
         Some(Arc::new(script))
     }
 
-    /// Returns the scripts of a system, or an error for the one under `key` if it is missing.
+    /// Opens the scripts of a system. If one is missing, the error names the config key `key`.
     fn lua_system(
         &self,
         assigned: &SystemAssignment<'_>,
@@ -135,17 +138,21 @@ impl Registry {
             return None;
         }
 
-        // A script may be named `run_up` too. The native handler applies only to systems of
-        // `flip run`.
+        // A registered handler wins over a script of the same name, with one exception. A user's
+        // script may be named `run_up`, like the handler of `flip run`. That handler applies only
+        // to the systems that the config has recognised as those of `flip run`.
         let shadows_run_handler = system.alive == RUN_HANDLERS.0 && !system.is_run();
         let has_handler = self.handlers.iter().any(|handler| handler.alive() == system.alive);
         if has_handler && !shadows_run_handler {
             return None;
         }
+        // The script under `alive` exists, so only the one under `down` can be missing.
         Some(self.lua_system(assigned, drift, "down"))
     }
 
-    /// Wraps a system as its config asks: in the script under `via`, and in a trial.
+    /// Wraps a system as its config asks. With `via`, a script runs after each hook, to tell a
+    /// provider. With `trial`, the hooks do nothing; that wrapper is the outer one, so it silences
+    /// the script too.
     pub(super) fn wrap(
         &self,
         mut opened: Arc<dyn System>,
@@ -212,6 +219,7 @@ impl Registry {
             return Ok(position);
         }
 
+        // `down` is wrong. It is either unknown, or belongs to another handler.
         if self.handlers.iter().all(|handler| handler.down() != system.down) {
             return Err(OpenError::UnknownHandler {
                 system: system.name.clone(),

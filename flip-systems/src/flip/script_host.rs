@@ -12,6 +12,8 @@ use crate::lua::Host;
 use crate::lua::host::HostFuture;
 
 impl Handle {
+    /// Wraps a request of a script. Before the loop runs, the request fails instead of waiting,
+    /// because the start of the loop itself waits for the scripts' `observe`.
     fn script_request<T: Send + 'static>(
         &self,
         request: impl Future<Output = Result<T, CommandError>> + Send + 'static,

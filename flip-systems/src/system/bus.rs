@@ -144,8 +144,8 @@ impl Bus {
         self.membership_changed.notified().await;
     }
 
-    /// Reports to the core what another server saw of an item that is here. If too many reports
-    /// wait, the oldest are dropped.
+    /// Reports the result of a takeover check to the node: another server has tested which host
+    /// answers for an item that is here. If too many reports wait, the oldest is dropped.
     pub fn confirm(&self, confirmed: TakeoverCheckResult) {
         let mut all = lock(&self.confirmations);
         if all.len() >= BUS_QUEUE_CAPACITY {

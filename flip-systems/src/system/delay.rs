@@ -1,11 +1,15 @@
-//! Carries the time after which a hook wants its next call from the hook to the event loop.
+//! Lets a script's hook tell the event loop when it wants its next call, as after `flip.later`.
+//!
+//! The result of a hook has no room for that, so the delay travels in a task-local variable. The
+//! loop runs each hook inside `collect`, and the hook calls `request`.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 tokio::task_local!(static DELAY: Cell<Option<Duration>>);
 
-/// Passes a delay to the event loop. Returns false if the calling hook was not started by one.
+/// Sets the delay of the running hook. Returns false if no event loop has started that hook, so
+/// that nobody would act on the delay.
 #[cfg(feature = "lua")]
 pub(crate) fn request(delay: Option<Duration>) -> bool {
     DELAY.try_with(|requested| requested.set(delay)).is_ok()

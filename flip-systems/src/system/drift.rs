@@ -1,4 +1,8 @@
 //! The reports that systems make without being asked, and the queue that takes them to the loop.
+//!
+//! *Drift* in the narrow sense means that an item has appeared or vanished without a hook, as when
+//! an operator deletes an address. `Drift` also queues the other reports, and the results of
+//! scripts' `preflight`. Any thread may add to it, and the event loop takes the entries out.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -14,10 +18,11 @@ use super::{Bus, System};
 /// An unsolicited report of a system about an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SystemReport {
-    /// Whether the links and other resources that the item needs here are available. If not, one
-    /// line for the operator gives the reason.
+    /// `None` if the links and other resources that the item needs here are available. Otherwise
+    /// one line for the operator, which says what is missing.
     Usable(Option<String>),
-    /// The interface of the item, if no neighbour receives announcements there.
+    /// The name of the item's interface if announcements reach no neighbour there, because it has
+    /// no ARP; `None` once they do again.
     Quiet(Option<String>),
     /// Another host that has the MAC address of the item, in one line for the operator; `None` if
     /// it does not answer any more.

@@ -3,6 +3,9 @@
 //! An *item* is a resource that fails over, such as an IP address. A [`System`] brings items of one
 //! kind up and down on this server; these calls are the *hooks*. A [`Handler`] creates the systems
 //! that a config names. Systems report changes that no hook made through [`Drift`].
+//!
+//! To *announce* an item is to tell the neighbours on the network where it is now, as with
+//! gratuitous ARP. "Here" means on this server.
 
 pub mod bus;
 pub(crate) mod delay;
@@ -68,8 +71,8 @@ pub trait System: Send + Sync {
 
     /// Extends the lifetime of items that [`System::alive`] brought up or [`System::observe`]
     /// found, within this call. Returns the items that could not be extended, because they were
-    /// gone or `latest` had passed; none of those is here afterwards. The default is for systems
-    /// whose items do not expire.
+    /// gone or the time `lifetime.latest` had passed; none of those is here afterwards. The default
+    /// is for systems whose items do not expire.
     fn refresh(&self, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
         let _ = (items, lifetime);
         Vec::new()
@@ -134,8 +137,9 @@ pub trait System: Send + Sync {
 /// A system that this server takes part in, passed to [`Handler::open`].
 #[derive(Clone, Copy, Debug)]
 pub struct SystemAssignment<'a> {
-    /// Its number, which is the `system` of its `ItemRef`s: the position in the config with which
-    /// the node was started. Each instance that is opened later has another number.
+    /// The number that the system puts into `ItemRef::system` of its reports. For a system that is
+    /// opened at the start, it is the position in the config. Each instance that is opened later
+    /// gets a new number, which is no position.
     pub position: usize,
     /// Its part of the config.
     pub system: &'a flip_core::config::System,

@@ -87,6 +87,8 @@ pub(crate) fn item_environment(node: &str, system: &str, item: &str) -> Vec<(&'s
 fn merged_settings(config: &Map<String, Value>, item: &Item) -> Map<String, Value> {
     let mut settings = config.clone();
     for (key, value) in item.own.iter().flatten() {
+        // `name` identifies the item, and `isolated` is flip's policy for it in a partition.
+        // Neither is a setting of the program.
         if key != "name" && key != "isolated" {
             settings.insert(key.clone(), value.clone());
         }

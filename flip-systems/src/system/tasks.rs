@@ -1,11 +1,9 @@
-//! Tasks as items: each is a future that runs on the server where its item is placed, and is
-//! dropped when the item leaves.
+//! Tasks as items: each is a future that runs on the server where its item is placed. A program
+//! gets such a system from `Registry::register_tasks`.
 //!
-//! ```text
-//!  alive ──► spawned ──► runs ──► dropped by down, or with the node
-//!              ▲            │
-//!              └── a pause ─┘ it ended by itself, or panicked: it is started again
-//! ```
+//! The hook `alive` spawns the future. The hook `down` drops it, and so does the end of the node.
+//! If the future returns or panics, the item is reported as gone after a pause, which makes the
+//! node call `alive` again.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -131,6 +129,8 @@ impl System for TaskSystem {
         Box::pin(async move {
             let all_tasks = Arc::downgrade(&running);
             let mut tasks = lock(&running.0);
+            // `alive` is idempotent, so a task that runs is a success. But a task that was aborted
+            // is about to end, and no second one may start before it has.
             if let Some(previous) = tasks.get(&item)
                 && !previous.abort.is_finished()
             {

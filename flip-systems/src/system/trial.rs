@@ -1,5 +1,6 @@
-//! A system in a trial (`trial`): another tool manages its items, and nothing that flip decides
-//! about them has an effect on this host.
+//! The wrapper for a system with the setting `trial`, with which an operator tries flip beside
+//! another failover tool. That tool still manages the items. flip decides and reports as usual, but
+//! its decisions have no effect on this host.
 
 use std::future::ready;
 use std::sync::Arc;

@@ -1,4 +1,8 @@
-//! A system of addresses with a script that tells a provider where they are (`via`).
+//! Combines a system of addresses with the script under its key `via`.
+//!
+//! In a cloud, adding an address to an interface is not enough: the provider also has to route it
+//! to this server. So each hook first changes the address on the host, and then runs the script,
+//! which tells the provider.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,8 +16,8 @@ use super::{Context, Drift, HookFuture, ObserveFuture, PresenceFuture, System, S
 pub(crate) struct ViaSystem {
     pub(crate) addresses: Arc<dyn System>,
     pub(crate) script: Arc<dyn System>,
-    /// Receives the items that the script finds at the start, with the number of this system. None
-    /// if leftovers are to stay.
+    /// The queue for reporting items that only the script finds here at the start, and the number
+    /// of this system in such reports. None if these leftovers are not to be taken down.
     pub(crate) drift: Option<(Arc<Drift>, usize)>,
 }
 
@@ -51,8 +55,11 @@ impl System for ViaSystem {
         self.addresses.look(item);
     }
 
-    /// Returns the items whose address is here. An item that only the script finds is reported as
-    /// drift: adopting it would add an address that another server may hold.
+    /// Returns the items whose address is on this host. The node may adopt those.
+    ///
+    /// An item that only the script finds is still routed here by the provider. It is reported
+    /// as *drift*, an unexpected presence, instead: adopting it would add an address that another
+    /// server may hold.
     fn observe(&self) -> ObserveFuture {
         let addresses = self.addresses.observe();
         let Some((drift, system)) = self.drift.clone() else { return addresses };
@@ -73,14 +80,15 @@ impl System for ViaSystem {
             if here.is_empty() {
                 report.await;
             } else {
-                // A holder that restarts must be back before the others miss it, so it does not
-                // wait for the script.
+                // This server has restarted while it held addresses. It must be back before the
+                // others miss it, so it does not wait for the script.
                 tokio::spawn(report);
             }
             Ok(here)
         })
     }
 
+    /// Asks only the script, because the system of addresses reports its changes by itself.
     fn observe_item(&self, item: usize) -> PresenceFuture {
         self.script.observe_item(item)
     }

@@ -1,4 +1,13 @@
-//! Runs each hook in a task of its own, and passes its result to the node.
+//! Runs each hook that the node asks for in a task of its own, and passes its result to the node.
+//!
+//! An item may have commands of `flip run`, whose steps are part of the same task. Ordinary
+//! commands use the item, so they stop before it goes. The commands under the item's key `first`
+//! provide the service behind an address, so they start before it comes and stop after it has gone:
+//!
+//! ```text
+//! alive:  start the `first` commands -> the system's `alive`
+//! down:   stop the ordinary commands -> the system's `down` -> stop the `first` commands
+//! ```
 
 use std::time::Duration;
 
@@ -22,7 +31,8 @@ const MAX_HOOK_RESULTS_PER_TURN: usize = 64;
 pub(in crate::flip) struct HookCompletion {
     hook: u64,
     result: Result<(), String>,
-    /// The time after which the hook wants its next call.
+    /// The time after which a script wants its next call: of `alive` again after an error
+    /// (`flip.later`), or of `observe` after a success.
     delay: Option<Duration>,
 }
 
@@ -45,7 +55,9 @@ impl EventLoop {
         let start_first = self.commands.before_hook(item, &call);
         let stop_first = self.commands.stop_after_hook(item, &call);
 
-        // The built-in hooks use no token, so a command may still keep its own.
+        // Only hooks that can use a fencing token get one; those of addresses and of `flip run`
+        // cannot. Issuing the token fixes it for this lease. While none is issued, a command that
+        // has survived a restart of the daemon may keep its old token.
         let token = match node.fencing_token(item) {
             Some(token) if system.release == ReleaseMechanism::Hook => {
                 Some(self.commands.issue_token(item, token, None))
@@ -63,7 +75,8 @@ impl EventLoop {
         let all_steps = async move {
             let Some(commands_stopped) = commands_stopped else { return hook_and_stop.await };
             if is_lease_lost {
-                // Nothing may delay the release. The commands are killed when their lease expires.
+                // The lease is running out, so `down` does not wait for the commands to stop. They
+                // are killed when the lease expires.
                 let (_, result) = tokio::join!(commands_stopped, hook_and_stop);
                 return result;
             }

@@ -1,4 +1,6 @@
 //! Carries out the requests of handles, between two inputs of the node.
+//!
+//! Each function here is the loop's half of a method of `Handle`, which sends it as a closure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +23,7 @@ use crate::run::{CommandHandle, CommandRegistration};
 const STATUS_CACHE_TTL: Duration = Duration::from_millis(50);
 
 impl EventLoop {
+    /// Passes a command of an operator or a script to the node, which answers to `reply`.
     pub(in crate::flip) fn command<E: From<CommandFailure> + Send + 'static>(
         &mut self,
         driver: &mut Driver,
@@ -49,6 +52,7 @@ impl EventLoop {
         driver.replace_config(self, command, reply);
     }
 
+    /// Adds an event of the embedding program to the history.
     pub(in crate::flip) fn report(&mut self, mut record: Record) {
         record.seq = self.inbox.history.next_seq();
         record.wall_ms = clock::wall_millis();
@@ -56,13 +60,16 @@ impl EventLoop {
         self.inbox.history.push(record);
     }
 
+    /// Registers a process of `flip run` for an item. It either runs a command of the user, or is
+    /// the *runner* for the commands that the config lists under the item's key `first`.
     pub(in crate::flip) fn register_command(
         &mut self,
         node: &Node,
         item: &str,
         registration: CommandRegistration,
     ) -> Result<CommandHandle, String> {
-        // systemd passes the instance of `flip-run@shop-db` as `shop/db`.
+        // systemd passes the instance of `flip-run@shop-db` as `shop/db`, so the name is tried with
+        // dashes too. The error is that for the name as given.
         let id = node.find(item).or_else(|why| node.find(&item.replace('/', "-")).map_err(|_| why))?;
 
         if registration.first.is_some() {
@@ -72,6 +79,8 @@ impl EventLoop {
                     "`first` is not set for {item}: specify a command, as in `flip run {quoted} -- COMMAND`"
                 ));
             }
+            // A second runner would start the commands twice. The exception is a runner whose
+            // commands run already, because the daemon allowed them before its restart.
             if !registration.runs && self.commands.has_first_runner(id) {
                 return Err(format!("`flip run {quoted}` is already running on this server"));
             }
@@ -90,6 +99,7 @@ impl EventLoop {
         self.metrics.encode(node, self.inbox.requests.len(), completions, clock::now())
     }
 
+    /// Returns the node's status. Only a script may get a cached one.
     pub(in crate::flip) fn status(&mut self, node: &Node, origin: RequestOrigin) -> Arc<Status> {
         let now = clock::now();
         if origin == RequestOrigin::Script

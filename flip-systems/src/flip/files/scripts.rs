@@ -9,9 +9,13 @@ use crate::lua::script::{self, Form};
 
 /// The result of looking for a script by name.
 pub(super) enum ScriptLookup {
+    /// The script's top-level code is the body of one hook.
     Body,
+    /// The script returns a table of functions with these names.
     Functions(Vec<String>),
+    /// There is no file at this path, and no built-in script of the name.
     Missing(String),
+    /// The script cannot be used, for this reason.
     Invalid(String),
 }
 
@@ -30,6 +34,7 @@ impl ScriptLookup {
 pub(super) fn load_script(dir: &Path, name: &str, scripts: &mut Scripts) -> ScriptLookup {
     match script::find(dir, name) {
         Ok(Some(script)) => scripts.add(script),
+        // Without a file, `get` below may still find a built-in script.
         Ok(None) => {}
         Err(why) => return ScriptLookup::Invalid(why),
     }

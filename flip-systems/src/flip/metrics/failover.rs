@@ -1,9 +1,13 @@
-//! The durations of the phases of a failover, as this node saw them.
+//! Measures the phases of a failover as this node saw them, for the metric `flip_failover_seconds`.
+//! `Metrics` passes each event of the node to this file.
 //!
-//! ```text
-//!  last seen ──detection─▶ ballot ─agreement─▶ verdict ─▶ alive ─hook─▶ here ─announce─▶ confirmed
-//!       └─────────────────────────────total─────────────────────────────▶│
-//! ```
+//! | phase | from | to |
+//! | --- | --- | --- |
+//! | `detection` | the last message of the failed server | this node's ballot |
+//! | `agreement` | this node's ballot | the verdict |
+//! | `hook` | the start of an item's `alive` hook here | its end: the item is active |
+//! | `announce` | the item is active | another server confirms that it answers |
+//! | `total` | the last message of the failed server | the item is active |
 //!
 //! A *ballot* is this node's vote that a server is down, and the *verdict* is the quorum's
 //! decision. A node that learned the verdict from others and cast no ballot reports neither of the
@@ -20,7 +24,8 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::{HistogramFamily, duration_histogram, labels};
 
-/// Takeovers later than this after a verdict have other reasons for their delay.
+/// A takeover that begins this long after the verdict was delayed for other reasons, so it is left
+/// out of the phase `total`.
 const FAILOVER_WINDOW: Duration = Duration::from_secs(60);
 
 /// The names of an item's system and of the item.
@@ -125,6 +130,7 @@ impl FailoverMetrics {
             Event::MemberDown { server, .. } => self.record_verdict(server_id, node.last_heard(*server), now),
             Event::CaseClosed { .. } => self.close_case(server_id, CaseOutcome::Refuted),
             Event::MemberLeft { .. } => self.close_case(server_id, CaseOutcome::Left),
+            // A server that comes up while its case is still open has restarted.
             Event::MemberUp { .. } => self.close_case(server_id, CaseOutcome::Replaced),
             _ => None,
         }

@@ -1,6 +1,12 @@
 //! [`Systems`]: all systems of this server behind one interface. The event loop names an item by
 //! its position in the config; this module finds the [`System`](crate::system::System) that serves
 //! it, runs hooks with their timeouts, and maps the systems' reports back to config positions.
+//!
+//! A *system* brings items of one kind up and down. Positions in the config shift when it is
+//! edited, so systems know items and servers by *numbers* that stay; `table.rs` and the bus
+//! translate. The *bus* carries messages between the systems of different servers. A *draining
+//! connection* is a TCP connection that stays with the former holder of an address after a planned
+//! move.
 
 mod open;
 mod table;
@@ -27,10 +33,13 @@ use crate::system::{Context, Drift, Leftover, SystemReport};
 /// Dropping it leaves everything in place, as a crash would, but stops the announcements.
 pub struct Systems {
     table: SystemTable,
+    /// The `post` hooks, by the position of their system in the config.
     posts: BTreeMap<usize, SystemPostHook>,
+    /// The queue of the reports that systems make without being asked.
     drift: Arc<Drift>,
     bus: Arc<Bus>,
     leftovers: Vec<Leftover>,
+    /// How many servers before this one in the config share its host.
     siblings: usize,
     /// The position of this server in the config.
     me: usize,
@@ -55,6 +64,7 @@ impl Systems {
             let manager = IpManager::on_bus(&self.bus)?;
             let mut located = Vec::new();
             for (item, number, connections, until) in manager.draining_connections() {
+                // No number means this server.
                 let server = match number {
                     Some(number) => self.position_of(number),
                     None => Some(self.me),
@@ -113,8 +123,8 @@ impl Systems {
         self.run_after(call, lifetime)
     }
 
-    /// Like [`Systems::run`], but waits for `first` to succeed, which yields the lifetime of the
-    /// item.
+    /// Like [`Systems::run`], but waits for `first` to succeed before the hook and its timeout
+    /// begin. `first` yields the lifetime of the item, in place of `call.lifetime`.
     pub(crate) fn run_after<F>(
         &self,
         call: HookCall,
@@ -168,21 +178,22 @@ impl Systems {
         }
     }
 
-    /// Carries out `Output::Refresh` within this call. Returns the items to pass on as
-    /// `Input::Refreshed::gone`. Items that this server does not have count as gone.
+    /// Extends the lifetime of items at once, for `Output::Refresh`. Returns the items to pass on
+    /// as `Input::Refreshed::gone`. Items that this server does not have count as gone.
     #[must_use]
     pub fn refresh(&self, call: &RefreshCall) -> Vec<usize> {
         self.table.refresh(call)
     }
 
-    /// Carries out `Output::Hush`.
+    /// Stops announcing an item that another server is about to take, for `Output::Hush`.
     pub fn stop_announcing(&self, item: ItemRef) {
         if let Some((instance, item)) = self.table.find(item) {
             instance.hush(item);
         }
     }
 
-    /// Carries out `Output::Look`; the answer comes through [`Systems::next_report`].
+    /// Probes whether another host answers for an item, for `Output::Look`. The answer comes
+    /// through [`Systems::next_report`].
     pub fn probe(&self, item: ItemRef) {
         if let Some((instance, item)) = self.table.find(item) {
             instance.look(item);
@@ -272,7 +283,7 @@ impl Systems {
         self.bus.set_members(numbers.collect());
     }
 
-    /// Carries out `Output::Heard`.
+    /// Passes a bus message from the server at position `from` to all systems, for `Output::Heard`.
     pub fn heard(&self, from: usize, topic: u8, data: &[u8]) {
         let from = self.bus.number(from);
         for system in self.table.instances() {

@@ -1,4 +1,8 @@
 //! Opens the systems of a config: all at the start, and the new ones when the config changes.
+//!
+//! An *instance* is an object that serves a fixed list of items of one system. Items that are added
+//! later get a new instance, so that the running items are not disturbed. Each instance has
+//! a *number* that never changes, whereas the *position* of its system in the config may.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +47,8 @@ impl Systems {
         let mut specs = Vec::new();
         for &position in &config.my().systems {
             let system = &config.systems[position];
-            // Its items do not come here before `flip reload` has read the script.
+            // A system whose script is missing here stays closed. The node gives this server none
+            // of its items until `flip reload` has read the script.
             if config.missing_script(position).is_some() {
                 continue;
             }
@@ -82,6 +87,8 @@ impl Systems {
         // The instances are opened one by one, so that a failure does not affect the others.
         let mut errors = Vec::new();
         for pending in to_open {
+            // The items were reported as unusable when the last attempt failed. That report is
+            // withdrawn here, and made again below if this attempt fails too.
             if failed_before.contains(&pending.system.name) {
                 self.report_usable(config, &pending, None);
             }
@@ -157,9 +164,10 @@ impl Systems {
         Ok(leftovers)
     }
 
-    /// Reports whether the items of an instance can be held here.
+    /// Reports to the node that the items of an instance cannot be held here because of `problem`,
+    /// or that they can if there is none.
     fn report_usable(&self, config: &Config, pending: &InstanceSpec, problem: Option<String>) {
-        // The core knows of missing scripts.
+        // The node keeps the items of a missing script away by itself.
         if config.missing_script(pending.position).is_some() {
             return;
         }

@@ -1,18 +1,20 @@
 //! Maps items to the objects that serve them, across changes of the config.
 //!
+//! An *instance* is one object that implements [`System`] for a fixed list of items. A system of
+//! the config is served by a first instance, and by another one each time that items are added. An
+//! item stays with its instance as long as the settings that hooks see are unchanged, so adding or
+//! removing other items does not disturb it.
+//!
+//! So an item has two names. The node uses the *positions* of the system and the item in the
+//! current config. An instance uses its own *number* and the item's *index* in its list, which
+//! never change. `find` translates the first into the second for a hook, and `locate` translates
+//! back for a report. If a system starts with the items a and b, and then loses a and gains c:
+//!
 //! ```text
-//!  config position ──▶ system ──▶ item ──▶ instance, position in it ──▶ dyn System
-//!        ▲                                          │ its number, position in it
-//!        └──────────────── locate ◀─────────────────┘   (unsolicited reports of systems)
+//! item   position   instance   index
+//! b      0          first      1
+//! c      1          second     0
 //! ```
-//!
-//! An *instance* is one object that implements [`System`] for a fixed list of items. It identifies
-//! them by their index in that list, whereas the node uses their position in the current config.
-//! This table translates in both directions.
-//!
-//! A system of the config is served by one or more instances of `dyn System`: the first one, and
-//! another each time that items are added. An item stays with its instance as long as the settings
-//! that hooks see are unchanged, so adding or removing other items does not disturb it.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -30,9 +32,9 @@ pub(super) struct SystemTable {
     /// By position in the config.
     systems: BTreeMap<usize, ServedSystem>,
     instances_by_number: BTreeMap<usize, InstanceLocation>,
-    /// The number of the next instance.
+    /// The number of the next instance. Those of the first config have their system's position.
     next_number: usize,
-    /// The numbers of all servers that were ever in the config.
+    /// The numbers by which systems know the servers, for each id that was ever in the config.
     server_numbers: BTreeMap<String, usize>,
 }
 
@@ -71,8 +73,8 @@ struct ItemLocation {
     index: usize,
 }
 
-/// Stands in for an instance that could not be opened, with the reason. It never has an item, so
-/// each one can leave for another server.
+/// Stands in for an instance that could not be opened, with the reason. Its `alive` fails and its
+/// `down` succeeds, so that its items can move on to another server.
 struct UnopenedSystem(String);
 
 impl System for UnopenedSystem {
@@ -283,6 +285,8 @@ impl ServedSystem {
 
     /// Switches to another version of the system. The instances that keep no item go to `finished`.
     fn apply_config(self, spec: &Spec, finished: &mut Vec<SystemInstance>) -> Self {
+        // `looks_like` compares the settings of the system that its hooks see. If those differ, no
+        // item keeps its instance.
         let is_unchanged = self.spec.looks_like(spec);
         let kept_items =
             if is_unchanged { self.kept_items(spec) } else { vec![BTreeMap::new(); self.instances.len()] };
@@ -307,8 +311,9 @@ impl ServedSystem {
         next
     }
 
-    /// Returns, for each instance, the items that it goes on serving: by their index in the
-    /// instance, their position in `spec`.
+    /// Returns one map for each instance, with the items that it goes on serving: from the item's
+    /// index in the instance to its position in `spec`. An item is kept if its hooks see no
+    /// difference (`sees_as_one`), and its instance is no stand-in.
     fn kept_items(&self, spec: &Spec) -> Vec<BTreeMap<usize, usize>> {
         let mut served: BTreeMap<ItemId, (&Item, ItemLocation)> = BTreeMap::new();
         for (item, location) in self.spec.items.iter().zip(&self.item_locations) {

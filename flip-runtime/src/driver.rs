@@ -1,10 +1,16 @@
-//! The event loop that drives a node.
+//! The event loop that drives a node, in the daemon and in the library alike.
 //!
 //! The [`Node`] of flip-core is a state machine without I/O. The [`Driver`] waits for sockets,
 //! timers and finished tasks, passes each to the node as an input, and carries out the resulting
 //! outputs. It handles one input with all its outputs before it takes the next. One pass through
-//! the loop is a *turn*. The driver handles the network and the state dir; hooks and events are
-//! left to its caller.
+//! the loop is a *turn*; `Driver::drive` is that loop.
+//!
+//! The driver itself serves the network and the *state dir*, the directory with the files that
+//! survive a restart. Outputs of other kinds, such as hooks and events, are *effects*. They go to
+//! the caller's `EffectHandler`, which is named `app` here.
+//!
+//! Short messages are UDP datagrams. Long ones are *frames* on a TCP *stream*, with one request and
+//! one response per connection.
 
 pub(crate) mod handler;
 mod released;
@@ -102,7 +108,8 @@ impl<E: From<CommandFailure> + Send> Requester for oneshot::Sender<Result<String
 pub enum Exit {
     /// The node has released its items, and sent its leave message.
     Left,
-    /// Like `Left`, because `forget_after` has removed the node. It should be started again.
+    /// Like `Left`, because the cluster removed this server while it was away (`forget_after`). The
+    /// caller should start a node that joins again.
     Forgotten,
     /// The application has called [`Driver::abort`].
     Aborted,
@@ -129,7 +136,8 @@ pub struct Driver {
     pub env: Arc<dyn Environment>,
     /// The state dir. Without one, the writes go to the [`EffectHandler`].
     store: Option<StateStore>,
-    /// The node's filter, shared with the tasks that serve streams.
+    /// The node's cheap test of a frame's header. The tasks that serve streams apply it before they
+    /// read the rest of the frame.
     filter: watch::Sender<Arc<HeaderFilter>>,
     frame_sender: mpsc::Sender<StreamEvent>,
     frames: mpsc::Receiver<StreamEvent>,
@@ -149,7 +157,7 @@ pub struct Driver {
     unresolved_names: BTreeSet<String>,
     /// When this node was asked to leave.
     leaving_since: Option<Time>,
-    /// The items whose `down` hook has begun since then.
+    /// The items whose `down` hook has begun since `leaving_since`.
     releases: BTreeSet<ItemRef>,
     /// When the last of those hooks times out.
     release_deadline: Time,
@@ -212,12 +220,14 @@ impl Driver {
         let mut completion = None;
         let mut frame = None;
 
+        // This first input also carries out the outputs that the node has had since its creation.
         self.deliver(app, NodeInput::Timeout);
         loop {
             self.handle_due_timers(app);
             if let Some(wakeup) = wakeup.take() {
                 app.handle_wakeup(self, wakeup);
             }
+            // An abort is like a crash, so not even the rest of this turn runs.
             if self.exit == Some(Exit::Aborted) {
                 return Ok(Exit::Aborted);
             }
@@ -234,6 +244,7 @@ impl Driver {
             }
             let deadline = if self.exit.is_none() { self.end_turn(app) } else { None };
             if let Some(exit) = self.exit {
+                // Dropping the channels tells the waiting callers that the node has ended.
                 self.pending_commands.clear();
                 if exit != Exit::Aborted {
                     self.flush_store().await;
@@ -296,7 +307,8 @@ impl Driver {
         self.deliver(app, NodeInput::Command { request, command });
     }
 
-    /// Like [`Driver::submit`] with a config file, to which the running config becomes equal.
+    /// Like [`Driver::submit`], for a command that carries a config file. The running config is
+    /// made equal to that file.
     #[doc(hidden)]
     pub fn replace_config(&mut self, app: &mut impl EffectHandler, command: Command, reply: CommandReply) {
         let request = self.register(reply);
@@ -340,7 +352,8 @@ impl Driver {
         self.store.as_ref()
     }
 
-    /// The node must learn of a suspend before any other input.
+    /// Tells the node if the machine was suspended. That comes before any other input: the kernel's
+    /// timers stood still meanwhile, so addresses may have outlived their leases.
     fn report_suspend(&mut self, app: &mut impl EffectHandler) {
         if let Some(by) = self.sockets.suspended() {
             self.node.handle_input(NodeInput::Suspended { by }, self.env.now());
@@ -367,7 +380,8 @@ impl Driver {
         });
     }
 
-    /// Returns when failed writes are repeated.
+    /// Does the writes to the state dir that are due, and tells the node whether the length of its
+    /// leases is stored. Returns when failed writes are to be repeated.
     fn end_turn_of_store(&mut self) -> Option<Time> {
         let store = self.store.as_mut()?;
         let retry_at = store.end_turn(&self.node, self.env.now());
@@ -393,6 +407,8 @@ impl Driver {
     /// Returns the deadline for leaving; `None` if the node was not asked to leave.
     fn shutdown_deadline(&self, app: &impl EffectHandler) -> Option<Time> {
         let since = self.leaving_since?;
+        // The node may wait for successors to take its items, and then runs the `down` hooks. It
+        // hands over its vote at the same time, so the longer of the two counts.
         let hook_time = self.node.config().timing.hook_timeout + app.grace_period();
         let handover_time = (HANDOVER_TIMEOUT + hook_time).max(self.node.vote_handover_timeout());
 
@@ -400,8 +416,9 @@ impl Driver {
         Some(handover_deadline.max(self.release_deadline) + SHUTDOWN_MARGIN)
     }
 
-    /// Gives the `down` hook of each item its whole timeout, also if it had to wait for others.
-    /// Retries get no extra time, so that a shutdown ends.
+    /// Extends the deadline for leaving, so that the `down` hook of each item gets its whole
+    /// timeout, also if it had to wait for other hooks. Retries get no extra time, so that a
+    /// shutdown ends.
     fn extend_shutdown_for(&mut self, call: &HookCall) {
         if self.leaving_since.is_none() || call.action != HookAction::Down {
             return;
@@ -551,6 +568,7 @@ impl Driver {
         });
     }
 
+    /// Passes a write to the state dir, or to `app` if there is none.
     fn write(&mut self, app: &mut impl EffectHandler, write: StateWrite) {
         let done = match write {
             StateWrite::Catalog { id, .. } => {
@@ -568,8 +586,8 @@ impl Driver {
         let Some(store) = &mut self.store else { return app.store(&self.node, write, done) };
         store.write(write, done);
 
-        // A virtual clock does not wait for the writer's thread, so a write could seem to take
-        // minutes.
+        // A test's virtual clock jumps ahead while the writer's thread works, so a write could seem
+        // to take minutes. Blocking here keeps that clock still.
         if self.env.has_virtual_clock() {
             store.flush();
         }
@@ -603,6 +621,8 @@ impl Driver {
         }
     }
 
+    /// Records why the node has stopped. An exit that is set already stays, unless the reason is a
+    /// duplicate id.
     fn on_stopped(&mut self, reason: StopReason) {
         self.exit = match reason {
             StopReason::Left | StopReason::Removed => self.exit.or(Some(Exit::Left)),

@@ -1,5 +1,9 @@
 //! A node's clock, random bytes and network, as a parameter: those of the [`Host`], or virtual ones
 //! in a test.
+//!
+//! The event loop and the code that joins a cluster do their network I/O through two traits.
+//! `Environment` has what works without a bound port, and `Sockets` has the node's UDP and TCP
+//! ports. `Host` and `HostSockets` implement them with the operating system.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -105,8 +109,9 @@ pub struct HostSockets {
     listener: Arc<TcpListener>,
     /// The address from which the node sends, for as long as it runs.
     own_ip: IpAddr,
+    /// The UDP sockets of this server's further addresses, if the servers share several networks.
     extra_networks: ExtraNetworks,
-    /// The event that `wait` has received from an additional network.
+    /// The event that `wait` has taken from an additional network, until `try_recv` returns it.
     received: Option<(UdpEvent, Vec<u8>)>,
     alarm: Alarm,
     suspend_detector: SuspendDetector,

@@ -1,5 +1,8 @@
-//! The client side of joining: asks the members of a cluster to admit this server, and fetches the
-//! catalog. It also sends requests to the program that runs a node ([`ask_program`]).
+//! The client side of joining: asks the members of a cluster to admit this server, and fetches
+//! the *catalog*, the cluster's replicated config. Those functions are in `procedures.rs`.
+//!
+//! This file has their helpers, and [`ask_program`], which sends a request to the program that runs
+//! another node.
 
 mod procedures;
 pub(crate) mod tasks;
@@ -54,7 +57,8 @@ pub async fn ask_program(
 ) -> Result<String, String> {
     let deadline = Instant::now() + timeout;
     let mut query = ProgramQuery::new(key, cluster_id, text, random(HOST)?);
-    // Once the node has proved that it has the key, a closed connection means that it restarts.
+    // A node with another key closes the connection, and asking again is useless. But once the node
+    // has proved that it has the key, a closed connection means that it restarts.
     let mut has_key = false;
 
     loop {
@@ -67,10 +71,13 @@ pub async fn ask_program(
             Ok(response) => match query.answer(&response) {
                 Ok(ProgramQueryStep::Answer(text)) => return Ok(text),
                 Ok(ProgramQueryStep::Refused(why)) => return Err(why),
+                // The node has answered under the key, and the query goes on with its next request
+                // at once.
                 Ok(ProgramQueryStep::Ask) => {
                     has_key = true;
                     continue;
                 }
+                // The program is still working. The text is reported only if the time runs out.
                 Ok(ProgramQueryStep::Wait) => "timed out waiting for the server's response".to_owned(),
                 Err(InvalidResponse) => "the server sent an invalid response".to_owned(),
             },

@@ -1,9 +1,12 @@
-//! The I/O of a server's [`Lifecycle`]: it loads the state dir, gets the server into its cluster,
-//! and prepares the node. The daemon and the library take the same steps:
+//! Takes a server from its start to a node that can run. flip-core's [`Lifecycle`] decides, and
+//! this file does the I/O. The daemon and the library take the same steps:
 //!
-//! ```text
-//!  StartingServer::load ─► enter ─► Server::startup ─► restore ─► Driver
-//! ```
+//! 1. `StartingServer::load` reads what the state dir knows of the cluster, above all
+//!    the *catalog*, the cluster's replicated config.
+//! 2. `enter` gets the server into its cluster. A known server resumes. Any other server joins
+//!    through its *seeds*, the addresses in its file, or *bootstraps* a new cluster with them.
+//! 3. The caller gets the config to start with from `Server::startup`.
+//! 4. `restore` reads the rest of the state, and returns the setup for a node and its `Driver`.
 
 use std::future::pending;
 use std::io;
@@ -90,7 +93,8 @@ impl StartingServer {
         &self.server
     }
 
-    /// Takes the catalog of a node of this process that was forgotten, as a disk would have it.
+    /// Uses this catalog as if it had been read from the state dir. It is for a process that joins
+    /// again after the cluster has forgotten it, and still has the catalog of its last node.
     pub fn continue_from(&mut self, catalog: Catalog) {
         self.server.stored.catalog = Some(catalog);
     }
@@ -109,6 +113,8 @@ impl StartingServer {
         let seed = random(env).map_err(join_failed)?;
         let mut lifecycle = Lifecycle::new(self.server.clone(), join_timeout, seed, env.now());
         let mut tasks = JoinTasks::new(env);
+        // Before a bootstrap, the server listens for datagrams: the members of an existing cluster
+        // send one to each seed that is not up. Only the sender's address matters.
         let mut awaits_datagram = false;
 
         loop {

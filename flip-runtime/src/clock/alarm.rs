@@ -35,7 +35,8 @@ impl Alarm {
         Ok(())
     }
 
-    /// Waits until `deadline`. It may also return for an earlier one. Cancel safe.
+    /// Waits until `deadline`, or for ever without one. It may return early, if a deadline of an
+    /// earlier call has expired unnoticed. Cancel safe.
     pub async fn wait(&mut self, deadline: Option<Time>) -> io::Result<()> {
         self.set(deadline)?;
         // The timer need not be read: each expiry is an edge for epoll, and setting it clears it.

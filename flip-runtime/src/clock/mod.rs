@@ -1,4 +1,8 @@
-//! The clock that drives a node.
+//! The clocks of a node: the time that drives it, the detection of a suspend, and generations.
+//!
+//! A *generation* numbers the runs of one server (SWIM's incarnation number), and must grow with
+//! each start. Without a stored one, it comes from the wall clock. Rules such as R4 are listed in
+//! `docs/internals/guarantees.md`.
 
 #[cfg_attr(not(target_os = "linux"), path = "portable_alarm.rs")]
 pub(crate) mod alarm;
@@ -90,8 +94,11 @@ impl SuspendDetector {
     }
 }
 
-/// Returns how far CLOCK_BOOTTIME is ahead of CLOCK_MONOTONIC. The result is never too large. It is
-/// too small only if this thread is interrupted between the two readings on every try.
+/// Returns CLOCK_BOOTTIME minus CLOCK_MONOTONIC, which is the time spent suspended since boot.
+///
+/// The two clocks cannot be read at once. Boot time is read first, so a delay between the readings
+/// makes the result too small, never too large. A try that took long is repeated, and the largest
+/// result counts.
 fn boottime_offset() -> Duration {
     let mut best = Duration::ZERO;
     for _ in 0..5 {

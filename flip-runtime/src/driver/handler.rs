@@ -1,4 +1,6 @@
-//! The work that the event loop leaves to the user of a node.
+//! The work that the event loop, the `Driver`, leaves to the user of a node. The driver serves the
+//! network and the state dir itself. Any other output of the node, such as a hook to run or an
+//! event to log, is an *effect*. A *turn* is one pass through the loop.
 
 use std::time::Duration;
 
@@ -20,7 +22,8 @@ pub trait EffectHandler: Send {
     /// Handles an event, usually with [`Driver::deliver`].
     fn handle_wakeup(&mut self, driver: &mut Driver, wakeup: Self::Wakeup);
 
-    /// Carries out an effect. The node gets the result before any other input.
+    /// Carries out an effect. If its result is known at once, returns that as an input, which the
+    /// node gets before any other.
     fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<NodeInput<'static>>;
 
     /// Stores the state of a node that has no state dir. The node waits for `done` only after a

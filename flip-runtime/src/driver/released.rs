@@ -1,5 +1,6 @@
-//! The released way to use a [`Driver`], as an adapter around [`EffectHandler`]. flip's own crates
-//! do not use it.
+//! The API of [`Driver`] as earlier releases published it, kept for programs that use it. It
+//! translates the public `Input` and `Output` from and to the internal types of [`EffectHandler`].
+//! flip's own crates do not use it.
 
 use std::io;
 use std::sync::Arc;
@@ -58,7 +59,8 @@ impl<A: Application> EffectHandler for A {
                 self.handle_query(id, text);
                 None
             }
-            // The trait has no way to call `observe`.
+            // `Application` has no method to check whether an item is here, so the answer is
+            // "unknown".
             Effect::Monitor { id, .. } => Some(NodeInput::Monitored { item: id, present: None }),
             effect => {
                 let output = released_output(effect.into())?;

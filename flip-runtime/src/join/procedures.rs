@@ -1,4 +1,12 @@
-//! Gets a catalog from a cluster, for a caller that starts no node or does that by itself.
+//! Gets the *catalog*, a cluster's replicated config, from the cluster's members. These functions
+//! are for callers that start no node, or start it by themselves; the others use `lifecycle.rs`.
+//!
+//! The `join` functions also ask the cluster to admit this server, whose `entry` they send. The
+//! `catalog` functions only fetch. A *seed* is an address or host name at which a server looks for
+//! its cluster. To *bootstrap* is to start a new cluster, by a vote of the seeds on its first
+//! voters.
+//!
+//! flip-core's `JoinProcedure` makes all decisions, and `run` does its I/O.
 
 use std::io;
 use std::net::SocketAddr;
@@ -39,8 +47,8 @@ pub async fn join(
     ask_members(HOST, target, on_failure).await
 }
 
-/// Like [`join`], for members with host names. They are resolved again for each round, because
-/// their addresses may have changed, and all of its addresses are tried.
+/// Like [`join`], for members with host names. The names are resolved again for each round, because
+/// their addresses may have changed, and all addresses of a name are tried.
 ///
 /// # Errors
 /// As [`join`].
@@ -115,8 +123,8 @@ pub async fn catalog_by_name(
     ask_members(HOST, target, on_failure).await
 }
 
-/// Like [`join_by_name`], but if no seed is in a cluster, the seeds found one. It goes on until it
-/// is dropped. Call it only for a server that has no stored catalog, not even one from which it was
+/// Like [`join_by_name`], but if no seed is in a cluster, the seeds bootstrap a new one. It has no
+/// time limit. Call it only for a server that has no stored catalog, not even one from which it was
 /// removed. `settings` come from [`flip_core::catalog::LocalSettings::bootstrap`].
 ///
 /// `serve` accepts connections at this server's TCP port, as [`serve`](crate::net::stream::serve)

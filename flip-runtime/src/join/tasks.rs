@@ -1,4 +1,9 @@
-//! The lookups, exchanges and connections of a server that joins.
+//! The network I/O of a server that is getting into its cluster, before its node runs.
+//!
+//! A state machine of flip-core asks for DNS lookups and for *exchanges*, which are one request and
+//! one response over TCP. `JoinTasks` runs them, and returns each result as the next input of that
+//! state machine. While a new cluster is bootstrapped, it also accepts the requests of the
+//! other *seeds*, the servers that vote on the first voters.
 
 use std::future::pending;
 use std::io::{self, ErrorKind};
@@ -65,6 +70,7 @@ impl<'a> JoinTasks<'a> {
         config: &Config,
         serve: impl FnOnce(FilterWatch, FrameSender) -> BoxFuture<'static, ()>,
     ) {
+        // The sealer is made only for its filter, which tests the header of each incoming frame.
         let sealer = PacketSealer::new(Arc::new(config.clone()), KeyRing::new(config.key.clone()), 0);
         let (_, filter) = watch::channel(Arc::clone(sealer.filter()));
         self.acceptor = serve(filter, self.request_sender.clone());

@@ -1,4 +1,13 @@
 //! Writes the events of a node to `tracing`, with a limit on those that may flood the log.
+//!
+//! The daemon and the library pass each event to an `EventLogger`, as a `Record`. There are two
+//! limits:
+//!
+//! - Lines that come for all items at once are written a few per second, and the rest only at debug
+//!   level.
+//! - Lines that repeat, about stalls, refused datagrams and *drift* (another program adds or
+//!   removes an address), are written once a minute. Their field `left_out` counts the suppressed
+//!   ones.
 
 mod limit;
 
@@ -155,6 +164,7 @@ impl EventLogger {
                 self.advise_on_refusal(record, now);
             }
             "drift" if record.times.is_some_and(|times| times >= REPEATED_DRIFT_THRESHOLD) => {
+                // In a record of drift, `on` says whether the item is present now.
                 let is_removal = record.on == Some(false);
                 if let Some(left_out) = self.check_rate_limit(RateLimitKey::drift(record, is_removal), now) {
                     let text = if is_removal { REPEATED_REMOVAL_HINT } else { &record.text };

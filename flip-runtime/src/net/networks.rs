@@ -1,5 +1,8 @@
-//! Additional networks between the servers: one socket for each of this server's other addresses.
-//! [`flip_core`] chooses the network for each datagram.
+//! Additional networks between the servers: one UDP socket for each of this server's further
+//! addresses (`Server::more`). The n-th such address of each server is in the same network.
+//!
+//! [`flip_core`] chooses the network for each datagram, by the address to which it sends.
+//! `HostSockets` then uses the local socket of that network. A task per socket queues what arrives.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -24,7 +27,7 @@ type QueuedEvent = (UdpEvent, Vec<u8>);
 /// The sockets of the additional networks.
 pub(crate) struct ExtraNetworks {
     ports: HashMap<SocketAddr, Arc<UdpPort>>,
-    /// The socket for each address of another server.
+    /// For each additional address of another server, the local socket in the same network.
     by_address: HashMap<SocketAddr, Arc<UdpPort>>,
     event_sender: mpsc::Sender<QueuedEvent>,
     events: mpsc::Receiver<QueuedEvent>,
@@ -85,6 +88,8 @@ impl ExtraNetworks {
 async fn forward_events(port: Weak<UdpPort>, events: mpsc::Sender<QueuedEvent>) {
     let mut buffer = [0; RECV_BUFFER_SIZE];
     while let Some(port) = port.upgrade() {
+        // The wait keeps the socket alive. The timeout lets go of it now and then, so that a socket
+        // which the config has dropped is closed.
         let Ok(received) = tokio::time::timeout(SOCKET_CHECK_INTERVAL, port.recv(&mut buffer)).await else {
             continue;
         };

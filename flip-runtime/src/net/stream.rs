@@ -1,16 +1,18 @@
 //! Frames over TCP: one request and one response per connection, for messages that are too long for
-//! a datagram.
+//! a datagram. `serve` is the server side, and `ask` and `exchange` are the client side.
 //!
-//! A frame consists of its length (u32, big-endian) and its bytes, which are sealed like a
-//! datagram. A client is unknown until the seal is checked, so a connection passes the cheapest
-//! checks first:
+//! A *frame* consists of its length (u32, big-endian) and its bytes, which are *sealed* (encrypted
+//! and authenticated) like a datagram. A client is unknown until the node has checked the seal, so
+//! a connection passes the cheapest checks first:
 //!
-//! connections per address → length and header, within a second → one of few slots → the rest of
-//! the frame
+//! 1. Its source address must not have too many connections open.
+//! 2. The length and the header must arrive within a second, and pass the node's header filter.
+//! 3. It waits for one of a few *slots*, which limit how many frames are in memory at a time.
+//! 4. The rest of the frame is read and handed to the node, which may give a response.
 //!
-//! A server that joins comes from an unknown address, so non-members are served as well. But they
-//! have connections and slots of their own: however many there are, members of the cluster do not
-//! have to wait for them.
+//! A server that joins comes from an unknown address, so non-members are served as well. But
+//! members have connections and slots that are reserved for them, so no number of non-members can
+//! make them wait.
 
 mod limiter;
 
@@ -177,8 +179,9 @@ pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: FrameSende
             tracing::debug!(%to, %error, "no response to a TCP request");
             let fault = match connected_at {
                 None => StreamFault::Unreachable(error.to_string()),
-                // A peer that refuses to answer closes the connection at once. One that gives up
-                // after `HEADER_TIMEOUT` did not receive the request.
+                // A peer that refuses to answer closes the connection at once. A peer that closes
+                // it only after about `HEADER_TIMEOUT` did not receive the request. The factor
+                // leaves a margin, because the two sides start their clocks at different moments.
                 Some(since) if since.elapsed() < HEADER_TIMEOUT * 9 / 10 => StreamFault::Closed,
                 Some(_) => StreamFault::Stuck,
             };

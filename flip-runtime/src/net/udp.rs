@@ -175,6 +175,7 @@ impl UdpPort {
         #[cfg(target_os = "linux")]
         {
             super::error_queue::enable_error_queue(std::os::fd::AsFd::as_fd(&socket), addr.is_ipv6())?;
+            // With `CAP_NET_ADMIN`, this gets the size even beyond the system's limit.
             let _ = rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_SIZE);
             // Must follow the traffic class, which sets a priority too.
             let _ = socket.set_priority(PRIORITY);
@@ -211,8 +212,8 @@ impl UdpPort {
             }
         }
 
-        // Each error reported here is in the error queue as well. The limit is for a kernel that
-        // would report one forever.
+        // A pending ICMP error makes a read fail once, so the read is repeated. The error itself is
+        // in the error queue as well. The limit is for a kernel that would report one forever.
         for _ in 0..4 {
             match self.socket.try_io(Interest::READABLE, |socket| recv_from(socket, buffer)) {
                 Ok((len, from)) => {

@@ -1,6 +1,8 @@
-//! Caches the addresses of this server and its peers across restarts. The hosts or the config may
-//! have other addresses by then, and a cluster that was never edited has no catalog that records
-//! the old ones.
+//! Caches the addresses of this server and its peers across restarts.
+//!
+//! At the next start, the host or the config file may have other addresses. The old ones are then
+//! needed to notice that, and to find the peers. A cluster that was never edited has no stored
+//! catalog (replicated config) that would record them.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -65,6 +67,7 @@ impl AddressCache {
             self.hosts.clone_from(node.host_answers());
         }
 
+        // The node returns the addresses only while all servers are up.
         if let Some(members) = node.addresses().filter(|members| *members != self.members) {
             let lines: String = members.iter().map(|addr| format!("{addr}\n")).collect();
             // Without the file, the next start relies on the config.

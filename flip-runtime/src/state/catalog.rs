@@ -1,9 +1,13 @@
-//! The catalog on disk: one file, which is replaced as a whole or appended to. A background thread
-//! writes it, and also the flags, the voter's state and the config file that was merged last.
+//! The catalog on disk, and the thread that writes it so that the event loop never waits for that.
+//!
+//! The *catalog* is the cluster's replicated config. It is one file, which is replaced as a whole
+//! or appended to. The same thread writes three other files, all in the order of the requests:
+//! the *flags* (drained servers and unclean items), this server's state as a voter, and a copy of
+//! the config file that was last merged into the catalog.
 //!
 //! A write is reported as done once it is on the disk: the file is synced, and so is the folder if
-//! the file was replaced. A damaged file, or one of a later release, is renamed; the other servers
-//! still have its content.
+//! the file was replaced. A damaged catalog, or one of a later release, is renamed; the other
+//! servers still have its content.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -21,7 +25,8 @@ use crate::os::lock;
 /// The largest catalog that is read. A longer file counts as damaged.
 const MAX_CATALOG_BYTES: usize = 512 << 20;
 const FILE_NAME: &str = "catalog";
-/// The file with the config file that was merged last.
+/// The name of the copy of the config file that was last merged into the catalog. The next merge
+/// compares with it to find what the file's author has changed.
 pub const LOADED_FILE: &str = "loaded";
 
 enum WriteJob {
@@ -45,7 +50,8 @@ pub struct StateWriter {
 }
 
 impl StateWriter {
-    /// Writes the catalog, and passes the result to `done`.
+    /// Replaces the catalog's file if `whole` is true, and else appends to it. Passes the result to
+    /// `done`.
     pub fn store_catalog(&self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
         let sent = self.jobs.send(WriteJob::Catalog { bytes, whole, done });
         if let Err(mpsc::SendError(WriteJob::Catalog { done, .. })) = sent {
@@ -168,7 +174,9 @@ impl WriteWorker {
                 done(written.map_err(|error| self.describe_error(FILE_NAME, &error)));
             }
             WriteJob::Voters { bytes, done } => {
-                // A failover may have to raise the ceiling of tokens, also on a full disk.
+                // This write needs no new disk space, because a failover may depend on it on a full
+                // disk: a voter accepts fencing tokens only up to the ceiling that it has stored
+                // here.
                 let written = replace_in_place(&self.dir, voters::FILE_NAME, &bytes);
                 done(written.map_err(|error| self.describe_error(voters::FILE_NAME, &error)));
             }

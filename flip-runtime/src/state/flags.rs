@@ -1,5 +1,6 @@
-//! Stores which servers are drained and which items are unclean, in case all daemons restart at
-//! once.
+//! Stores the cluster's *flags*: which servers an operator has drained of items, and which items
+//! are unclean, because their `down` hook has failed on some server. The servers tell each other
+//! the flags, so the file matters only if all daemons restart at once.
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! The key ring on disk: a file that only its owner may read.
+//! The cluster's keys on disk, in a file that only its owner may read. They can be changed while
+//! the cluster runs, so they may differ from the key in the config.
 
 use std::io;
 

@@ -53,7 +53,8 @@ impl<T> Context<T> for io::Result<T> {
     }
 }
 
-/// The file with this server's vote on the founders. It counts only while there is no catalog.
+/// The file with this server's vote on the first voters of a new cluster. It counts only while
+/// there is no catalog.
 pub const BOOTSTRAP_FILE: &str = "bootstrap";
 /// The file with the generation, and its copy.
 const GENERATION_FILES: [&str; 2] = ["generation", "generation.copy"];
@@ -84,7 +85,9 @@ impl StateDir {
         let lock_path = dir.join("lock");
         let mut lock_file = open_lock_file(&lock_path).with_context(|| cannot("write to"))?;
 
-        // Not every file system can lock folders, and an earlier release locks only the file.
+        // Both the folder and a file in it are locked. The file is needed because not every file
+        // system can lock folders, and an earlier release locks only the file. So an error for the
+        // folder is ignored, unless the disk had no room for the file.
         let folder_locked = try_lock(&folder, dir);
         let is_locked = match &lock_file {
             Some(file) => folder_locked.unwrap_or(true) && try_lock(file, &lock_path)?,
@@ -118,6 +121,7 @@ impl StateDir {
     /// Replaces the stored generation durably.
     pub fn store_generation(&self, generation: u64) -> io::Result<()> {
         let [file, copy] = GENERATION_FILES;
+        // The mark after the number says that the file `voters` is up to date; see `voters.rs`.
         let line = format!("{generation}{}", voters::GENERATION_MARK);
         let written = self.write(file, line.as_bytes()).and_then(|()| self.write(copy, line.as_bytes()));
 

@@ -1,4 +1,9 @@
 //! Loads the whole state of a server from its state dir, and stores what its node asks for.
+//!
+//! Loading has two steps: `load_membership` reads what is needed to get into the cluster, and
+//! `load_node_state` reads the rest. The event loop then passes each write to the `StateStore`. The
+//! generation, the lease duration and the keys are written at once, and repeated if that fails
+//! (`write_retry.rs`). All other writes go to a background thread (`catalog.rs`).
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -19,7 +24,8 @@ impl StateDir {
     pub(crate) fn load_membership(&self, notes: &mut Vec<String>) -> io::Result<StoredMembership> {
         Ok(StoredMembership {
             catalog: self.load_catalog(notes)?,
-            // The limit leaves room for its header.
+            // The limit is twice that of a config file, to leave room for the header of the stored
+            // copy.
             loaded_file: self.read(LOADED_FILE, 2 * MAX_CATALOG_FILE_LEN)?.unwrap_or_default(),
             vote: self.read(BOOTSTRAP_FILE, MAX_JOIN_REQUEST_LEN)?.unwrap_or_default(),
             address: self.last_address(),

@@ -1,7 +1,9 @@
-//! The file `voters`: this server's state in the agreement on the voter set.
+//! The file `voters`: this server's state in the agreement on which servers vote.
 //!
-//! An older release neither reads nor updates it, and may change the voters without it. So the file
-//! counts only while the generation files have a mark, which an older release drops at its start.
+//! After a downgrade and another upgrade, this file is outdated: an older release neither reads nor
+//! updates it, and may change the voters without it. A *mark* in the generation files, which every
+//! release rewrites at each start, reveals that. This release writes the mark, and an older one
+//! does not. So the file `voters` counts only if the mark is there.
 
 use std::io;
 
@@ -36,6 +38,7 @@ impl StateDir {
         // The outdated file must be gone before the mark is back. Storing the generation syncs the
         // folder.
         let path = self.dir.join(FILE_NAME);
+        // A read-only disk refuses the removal even if there is no such file, which is no error.
         if let Err(error) = std::fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
             && path.exists()

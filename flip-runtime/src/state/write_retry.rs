@@ -1,6 +1,10 @@
-//! Retries failed writes to the state dir, and reports what is at risk until they succeed.
+//! Retries failed writes to the state dir, and reports what is at risk until they succeed. So a
+//! full disk costs this server none of its items, and does not keep its daemon from starting.
 //!
-//! A full disk costs this server none of its items, and does not keep its daemon from starting.
+//! Three values are handled here: the *generation*, which numbers the runs of this server, the
+//! cluster's keys, and the longest duration of the *leases* that this server grants. After a
+//! restart, a server grants nothing for that duration, because it has forgotten its earlier grants
+//! (rule R4).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -35,7 +39,8 @@ pub struct PendingStateWrites {
     generation: Option<FailedWrite<u64>>,
     lease: Option<FailedWrite<Duration>>,
     keys: Option<FailedWrite<StoredKeys>>,
-    /// The stored lease duration does not cover the leases that this run may grant.
+    /// True if the start could not store the config's lease duration, so this server grants no
+    /// leases. A write that fails later does not set this, and only gives a hint.
     lease_not_persisted: bool,
     /// Each error is logged only once.
     logged_errors: BTreeSet<String>,
@@ -49,7 +54,7 @@ impl PendingStateWrites {
         let mut writes = Self::default();
         writes.store_generation(state, generation);
 
-        // The disk may be full by the time of the first promise.
+        // The duration is stored now, because the disk may be full by the time of the first grant.
         if must_store_lease(stored, config) {
             writes.store_lease(state, config.lease);
             writes.lease_not_persisted = writes.lease.is_some();
@@ -78,7 +83,8 @@ impl PendingStateWrites {
         self.keys = self.check_write(keys.clone(), stored);
     }
 
-    /// If the write of a value has failed, schedules a retry, and returns what that has to repeat.
+    /// Returns `None` if a write has succeeded. Otherwise it schedules a retry, and returns the
+    /// value with the error.
     fn check_write<T>(&mut self, value: T, stored: io::Result<()>) -> Option<FailedWrite<T>> {
         let error = stored.err()?.to_string();
         let is_new_error = self.logged_errors.insert(error.clone());

@@ -1,4 +1,8 @@
-//! Limits on the number of connections, in total and per source.
+//! Limits the incoming TCP connections, so that a flood cannot lock out the cluster's members.
+//!
+//! `admit` counts the connections per source address, and per *class*: members, whose address is in
+//! the config, and all others. An admitted connection then waits for a *slot* before its frame is
+//! read, which limits the memory in use. Members may take any slot, and others only a shared one.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,4 +1,8 @@
 //! Leases and their fencing tokens.
+//!
+//! A handler gets a `Lease`, which is a view of a `Grant`. The agent, on flip's own thread, extends
+//! and revokes the grant. The handler reads it through atomics, so `is_held` never waits. Most
+//! grants use one *shared* expiry, so that a single store renews thousands of leases.
 
 use std::fmt;
 use std::sync::Arc;
@@ -101,6 +105,7 @@ pub(crate) enum HandlerEvent {
     Failed(HandlerError),
 }
 
+/// An event of the handler of `item`. The token shows whether it is from the current lease.
 pub(crate) struct HandlerReport {
     pub(crate) item: ItemId,
     pub(crate) token: u64,
@@ -109,7 +114,7 @@ pub(crate) struct HandlerReport {
 
 /// The state that all leases of a node share.
 pub(crate) struct SharedLeaseState {
-    /// The expiry of the leases that are settled, in nanoseconds.
+    /// The shared expiry, in nanoseconds. It covers the leases that every voter has renewed.
     pub(crate) until: AtomicU64,
     pub(crate) reports: mpsc::UnboundedSender<HandlerReport>,
 }
@@ -168,8 +173,9 @@ impl Grant {
     }
 
     pub(crate) fn is_held(&self) -> bool {
-        // The loads are in the reverse order of the node's stores, so that no later extension
-        // counts for a lease that has ceased to share the expiry.
+        // The agent clears `is_shared` before it extends the shared expiry, and these loads are in
+        // the reverse order. So whoever sees the extension also sees the cleared flag, and a lease
+        // that has ceased to share the expiry is never extended by it.
         let shared_until = self.shared.until.load(Ordering::Acquire);
         let is_shared = self.is_shared.load(Ordering::Acquire);
         let own_until = self.until.load(Ordering::Acquire);

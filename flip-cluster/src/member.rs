@@ -22,9 +22,12 @@ pub struct Member(pub(crate) Arc<MemberState>);
 pub(crate) struct MemberState {
     pub(crate) id: Arc<str>,
     pub(crate) addr: SocketAddr,
+    /// The number of the process's run, which grows with each restart.
     pub(crate) generation: u64,
+    /// Its tags, and flip's own entry `MEMBER_FACT`.
     pub(crate) facts: BTreeMap<String, String>,
-    /// Shared by all values of this generation, so that a slow reader still learns how it ended.
+    /// True if this run has died, and not left in order. All values of one generation share the
+    /// flag, so that a slow reader still learns how the run ended.
     pub(crate) has_died: Arc<AtomicBool>,
 }
 

@@ -1,4 +1,7 @@
 //! Systems: named sets of items, of which each has one owner.
+//!
+//! `System` is the program's handle to one. It reads the owners from snapshots that the *agent*, on
+//! flip's own thread, publishes. Adding or removing an item is an *edit* of the cluster's config.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -147,9 +150,12 @@ impl<T: Item> System<T> {
         let declaration = Declaration { name: &self.name, kind: self.kind, items: &items, replaces: None };
 
         self.change(|config| {
+            // The item is written even if this member's config has it, because that config may be
+            // outdated, or have an earlier attempt that no majority has stored.
             let mut edits = declaration.edits(config, EditScope::Items).map_err(Error::of_conflict)?;
             if self.is_observer {
-                // Such an edit would make this member a candidate for the items.
+                // That edit adds the system to this member's entry, which would make an observer a
+                // candidate for the items.
                 edits.retain(|edit| !matches!(edit, Edit::ChangeServer { .. }));
             }
             Ok(edits)
@@ -166,8 +172,8 @@ impl<T: Item> System<T> {
         let item = item.to_string();
         let is_valid = item_names(&system, [item.clone()]).is_ok();
 
-        // The others may have the item although this member does not. Only an item that is there
-        // can be removed, so it is set first.
+        // The others may have the item although this member's config does not. The node refuses to
+        // remove an item that it does not know, so the item is set first.
         let set = Edit::SetItem { system: system.clone(), value: json!(item), new: false };
         let edits = vec![set, Edit::RemoveItem { system, item }];
 

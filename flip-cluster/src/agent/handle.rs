@@ -1,4 +1,11 @@
 //! The program's end of the channels to an [`Agent`], which runs on a thread of its own.
+//!
+//! `Cluster` and `System` share one `AgentHandle`. They read the agent's *snapshots* of the members
+//! and owners directly, and send everything else as a `Request`.
+//!
+//! Most of this file *declares* a system: it gives the agent the program's handler, and adds what
+//! the cluster's config lacks by *edits*. These add the system, its items, and the system's name to
+//! this member's own entry. An edit counts once a majority of the voters has stored it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,26 +25,28 @@ use crate::error::{Error, ErrorKind};
 use crate::health::Health;
 use crate::member::Membership;
 
-/// Dropping it aborts the agent.
+/// The link to a running agent. Dropping it aborts the agent, as a crash would.
 pub(crate) struct AgentHandle {
     pub(crate) membership: Arc<ArcSwap<Membership>>,
     pub(crate) health: Arc<ArcSwap<Health>>,
-    /// The lock orders the edits of this member's own entry.
+    /// Locked during a whole declaration, because each one edits this member's entry in the config.
     declarations: Mutex<Declarations>,
     requests: mpsc::UnboundedSender<Request>,
     leave: watch::Sender<()>,
     exit: watch::Receiver<Option<Result<(), Error>>>,
 }
 
-/// The names of this process's systems.
+/// The systems that this process has declared, by name.
 #[derive(Default)]
 struct Declarations {
+    /// The systems whose declaration is complete.
     done: BTreeSet<String>,
-    /// The systems that it runs, and does not only observe.
+    /// The systems for which this process has a handler, and which it does not only observe.
     served: BTreeSet<String>,
-    /// The systems whose edits may not have reached a majority, each with the scope that repeats
-    /// those edits.
+    /// The systems whose edits may not have reached a majority. This member's own config may show
+    /// such edits, so nothing would seem to be missing. The scope says what to write again.
     unconfirmed: BTreeMap<String, EditScope>,
+    /// The longest warm-up that this member has announced to the others.
     longest_warm_up: Option<Duration>,
 }
 
@@ -102,6 +111,8 @@ impl AgentHandle {
 
         let network = settings.network.clone();
         let run = lifecycle::run(agent, settings);
+        // On a test's virtual network the member is a task, so that it follows tokio's paused
+        // clock.
         if let Some(network) = network {
             let run = network.wrap_task(Box::pin(run));
             tokio::spawn(async move { exit_sender.send_replace(Some(run.await)) });
@@ -153,8 +164,8 @@ impl AgentHandle {
         response.await.map_err(|_| Error::stopped())
     }
 
-    /// Makes the edits that `plan` returns for the config, and plans anew while the cluster refuses
-    /// or overwrites them.
+    /// Makes the edits that `plan` returns for the current config. If the cluster refuses or
+    /// overwrites them, it asks `plan` again, for up to `Declaration::RETRY_TIMEOUT`.
     pub(crate) async fn edit(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
         let deadline = Instant::now() + Declaration::RETRY_TIMEOUT;
         loop {
@@ -211,6 +222,8 @@ impl AgentHandle {
             declarations.longest_warm_up = warm_up;
         }
 
+        // A large system is created in steps, and the members take turns, so that not all of them
+        // write all items at once. First come the system and this member's entry, then the items.
         if declaration.needs_turns(&*self.config().await?) {
             self.await_system(declaration).await?;
             self.write_declaration(&mut declarations, declaration, Part::WithoutItems).await?;
@@ -262,8 +275,8 @@ impl AgentHandle {
                 break;
             }
 
-            // Behind a cut, the edits could later overwrite a declaration that a majority has
-            // acknowledged.
+            // Nothing is written without a quorum. After the partition has healed, such edits could
+            // overwrite a declaration that a majority has acknowledged.
             let result = if self.membership.load().has_quorum {
                 declarations.unconfirmed.insert(name.to_owned(), EditScope::to_repeat(&edits));
                 self.command(Command::from_edits(edits, false)).await
@@ -279,6 +292,8 @@ impl AgentHandle {
                 Err(error) if Instant::now() >= deadline => {
                     return Err(Error::of_command(error, ErrorKind::TimedOut));
                 }
+                // The attempt was refused, and no earlier one is unconfirmed, so there is nothing
+                // to repeat. After any other error, the edits may be in effect here.
                 Err(CommandError::Refused(_)) if scope == EditScope::Missing => {
                     declarations.unconfirmed.remove(name);
                 }

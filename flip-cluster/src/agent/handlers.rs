@@ -1,5 +1,12 @@
-//! The handlers that run, and the expiry of their leases. Leases that are settled share one expiry,
-//! so a single atomic store renews all of them.
+//! Keeps the running handlers, and copies the expiry of their leases from the node to them.
+//!
+//! A *handler* is the program's task for one item. It tests its lease by comparing an expiry with
+//! the clock, without asking the node. So the agent calls `renew` after each turn of the event
+//! loop.
+//!
+//! To make that cheap for thousands of items, a lease that every voter has renewed uses
+//! one *shared* expiry, and a single atomic store renews all such leases. The others, such as new
+//! leases, are *unshared*, and are updated one by one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,12 +22,12 @@ use tokio::sync::mpsc;
 use super::task::HandlerTask;
 use crate::lease::{Grant, HandlerReport, SharedLeaseState};
 
-/// Handlers learn of renewals this much later for each lease that has its own expiry, up to a
-/// limit. An older expiry is always safe.
+/// The pause between two renewals is this long for each unshared lease, up to `MAX_RENEWAL_DELAY`.
+/// A delay is safe: a handler that sees an older expiry only stops earlier.
 const PER_LEASE_RENEWAL_DELAY: Duration = Duration::from_millis(1);
 const MAX_RENEWAL_DELAY: Duration = Duration::from_millis(50);
 
-/// Dropping it ends all leases and tasks.
+/// The handlers of this member, by item. Dropping it ends all leases and tasks.
 pub(super) struct RunningHandlers {
     tasks: BTreeMap<ItemId, HandlerTask>,
     /// The items whose leases do not use the shared expiry.
@@ -53,7 +60,7 @@ impl RunningHandlers {
         Grant::new(item, token, lease_expiry(node, item), Arc::clone(&self.shared), env)
     }
 
-    /// Cancel safe.
+    /// Waits until a handler is ready, fails or resigns. Cancel safe.
     pub(super) async fn next_report(&mut self) -> Option<HandlerReport> {
         self.reports.recv().await
     }
@@ -72,7 +79,7 @@ impl RunningHandlers {
         self.unshared.remove(&item);
     }
 
-    /// Makes the next renewal look at each lease, because a new config may have ended any claim.
+    /// Makes the next renewal look at each lease, because a new config may have ended any of them.
     pub(super) fn unshare_all(&mut self) {
         self.unshared.extend(self.tasks.keys());
     }
@@ -97,8 +104,8 @@ impl RunningHandlers {
             }
         }
 
-        // This comes last, when the leases that the shared expiry does not cover have stopped
-        // using it.
+        // The shared expiry is extended last. By now, each lease that it no longer covers has
+        // stopped using it, and so cannot be extended by mistake.
         self.shared.until.store(node.shared_deadline().as_nanos(), Ordering::Release);
         None
     }

@@ -1,4 +1,8 @@
-//! Publishes the health of this member.
+//! Publishes the `Health` of this member, at the end of each turn of the event loop.
+//!
+//! A member's *share* of a system is the number of items that it has at least when they are spread
+//! evenly. It becomes ready once it has served its share of each system. It is *isolated* if it
+//! reaches no majority of the voters although it has had the time to.
 
 use std::sync::Arc;
 
@@ -10,10 +14,11 @@ use super::Agent;
 use crate::health::Health;
 
 impl Agent {
-    /// Records whether this member is isolated. It has to look, because no event reports that a
+    /// Records whether this member is isolated. That is polled, because no event reports that a
     /// member which has just started finds no quorum.
     pub(super) fn note_isolation(&mut self, node: &Node, voters: VoterCount) {
-        // A member that was forgotten has a new node, and is as isolated as before.
+        // A member that was forgotten has a new node, which does not count as isolated while it
+        // starts. But the member is as isolated as before, until it has a quorum.
         let stays_isolated = self.is_isolated && !node.has_quorum();
         let is_isolated = voters.is_isolated || stays_isolated;
 

@@ -1,5 +1,9 @@
 //! Translates between the node's hooks and the program's handlers.
 //!
+//! The node brings an item up by the hook `alive`, takes it down by the hook `down`, and waits for
+//! the result of each. The program has one *handler* instead: a task that runs for as long as it
+//! holds the item's lease. A *warm-up* is the optional time until the handler calls `Lease::ready`.
+//!
 //! | the node | the handler |
 //! | --- | --- |
 //! | `alive` begins | it starts |
@@ -25,14 +29,14 @@ use crate::lease::{HandlerEvent, HandlerReport};
 /// How many releases, and how many reports of handlers, are taken in one turn.
 const MAX_RESULTS_PER_TURN: usize = 256;
 
-/// The handler of an item has ended, and with it this `down` hook.
+/// The news that the revoked handler of an item has ended, which completes the `down` hook `hook`.
 pub(crate) struct Release {
     item: ItemId,
     hook: u64,
     result: Result<(), HandlerError>,
 }
 
-/// The handlers that have not finished their work.
+/// A summary of the revoked handlers that have failed, or were dropped before they returned.
 #[derive(Default)]
 pub(super) struct Unfinished {
     count: usize,
@@ -81,7 +85,8 @@ impl Agent {
         let item = item_id(config, call.item);
         match call.action {
             HookAction::Alive => {
-                // After a failure during its warm-up, the hook is called again.
+                // The handler may exist already: after a failure during its warm-up, it restarts by
+                // itself, and the node calls `alive` again.
                 if self.handlers.get_mut(item).is_none()
                     && let Err(why) = self.start_handler(node, config, call.item)
                 {
@@ -128,6 +133,8 @@ impl Agent {
         item: ItemId,
     ) -> Option<Result<(), String>> {
         self.warm_ups.finish(item);
+        // The handler gets its grace period unless the lease is over, or the runtime is blocked and
+        // could not run the handler anyway.
         let may_finish = call.reason != Reason::LeaseLost && !self.is_runtime_blocked();
         let Some(task) = self.handlers.get_mut(item) else { return Some(Ok(())) };
 
@@ -157,7 +164,8 @@ impl Agent {
             }
 
             self.handlers.remove(item);
-            // A hook that failed would keep the item from all other members.
+            // The hook succeeds even if the handler has failed, because the handler is gone either
+            // way. A failed `down` hook would keep the item from all other members.
             driver.deliver(self, hook_done(hook, Ok(())));
         }
 
@@ -182,6 +190,7 @@ impl Agent {
                 HandlerEvent::Ready => self.end_warm_up(driver, item),
                 HandlerEvent::Failed(error) => self.report_failure(driver, item, &error),
                 HandlerEvent::Resigned => {
+                    // The node takes no step for an item while its `alive` hook runs.
                     self.end_warm_up(driver, item);
                     self.resigned.insert(item);
                     driver.deliver(self, NodeInput::Resigned { item });
@@ -196,8 +205,8 @@ impl Agent {
         }
     }
 
-    /// Lets the node revoke the leases of handlers that are still warming up. It takes no step of
-    /// an item while a hook runs.
+    /// Completes the `alive` hooks of all handlers that are still warming up, when this member
+    /// leaves. The node takes no step for an item while its hook runs, so it could not revoke them.
     pub(super) fn end_all_warm_ups(&mut self, driver: &mut Driver) {
         for item in self.warm_ups.items() {
             self.end_warm_up(driver, item);
@@ -219,6 +228,8 @@ impl Agent {
         }
 
         let why = format!("the handler {error}");
+        // During a warm-up, the `alive` hook still waits and takes the failure. Later there is no
+        // hook, so the failure is reported like that of a command of `flip run`.
         let input = match self.warm_ups.detach_hook(item) {
             Some(hook) => hook_done(hook, Err(why)),
             None => NodeInput::CommandFailed { item, why },
@@ -234,6 +245,8 @@ impl Agent {
         if *from == ItemState::Failing {
             self.failing.remove(&item);
         } else if *from == ItemState::Releasing {
+            // The node also puts an item into `Failing` when its handler has resigned, but that is
+            // no failure for the member's health.
             let has_resigned = self.resigned.remove(&item);
             if *to == ItemState::Failing && *reason == Reason::HookFailed && !has_resigned {
                 self.failing.insert(item);

@@ -1,5 +1,9 @@
-//! The id of a member that was given none. It comes from the first address of the member, and stays
-//! with its state dir when that address changes.
+//! Chooses the id of a member that was given none.
+//!
+//! The default id is made from the member's address, as in `10.0.0.4-2200`, and names its folder in
+//! the state dir. A member that comes back at another address would thus lose its state. So if the
+//! state dir has no folder for the new address, but exactly one for an address that this host no
+//! longer has, the member keeps that former id.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
@@ -9,6 +13,7 @@ use flip_runtime::state::StateDir;
 
 use super::Settings;
 
+/// Returns the id for a member that listens at `addr`.
 pub(super) fn default_id(settings: &Settings, addr: SocketAddr) -> String {
     let own = MemberSettings::default_id(addr);
     let Some(dir) = &settings.state_dir else { return own };
@@ -16,7 +21,8 @@ pub(super) fn default_id(settings: &Settings, addr: SocketAddr) -> String {
         return own;
     }
 
-    // If this host still has the address, another member may come back to that folder.
+    // If this host still has a folder's address, another member may come back to that folder. The
+    // addresses of a test's virtual network say nothing about this host.
     let mut former = former_ids(dir, addr.port());
     former.retain(|(_, ip)| settings.network.is_some() || !is_local(*ip));
     let abandoned_count = former.len();
@@ -25,6 +31,7 @@ pub(super) fn default_id(settings: &Settings, addr: SocketAddr) -> String {
     former.retain(|(id, _)| StateDir::open(&dir.join(id)).is_ok());
 
     match &former[..] {
+        // With several such folders, locked or not, it is unknown which one was this member's.
         [(id, _)] if abandoned_count == 1 => {
             tracing::info!("continuing as {id}, whose state is in {}", dir.display());
             id.clone()

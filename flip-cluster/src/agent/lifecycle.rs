@@ -1,4 +1,12 @@
-//! Runs a member: flip-runtime takes it into the cluster, and does so again after it was forgotten.
+//! Runs a member from its start to its end, on flip's own thread:
+//!
+//! 1. It binds the ports, and turns the settings into a config.
+//! 2. It loads the state dir, if there is one.
+//! 3. It gets into the cluster, by flip-runtime's `StartingServer`.
+//! 4. It creates a node, and runs the event loop until that node stops.
+//!
+//! The cluster *forgets* a member that has been dead for a while. If that member was only cut off
+//! or paused, its node stops when it learns of that, and the member begins again at step 2.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,7 +40,8 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
             restored = enter(server, &mut endpoint) => restored?,
         };
 
-        // Beacons that came meanwhile are not for the node.
+        // Datagrams that came while the member was joining are dropped. They are beacons, by which
+        // members tell a seed that their cluster exists, and are not for the node.
         while endpoint.sockets.try_recv(&mut [0; RECV_BUFFER_SIZE]).is_some() {}
 
         settings.warn_if_ignored(&setup.config);
@@ -56,6 +65,8 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
             ),
             Exit::Forgotten => {
                 tracing::warn!("the cluster has forgotten this member while it was away; joining again");
+                // The program does not declare its systems again, so the new entry of this member
+                // has to list them.
                 file.entry.get_or_insert_default().insert("systems".into(), json!(served_systems(&agent)));
                 last_catalog = driver.node.catalog().cloned();
                 endpoint.sockets = driver.sockets;

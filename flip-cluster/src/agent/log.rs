@@ -12,7 +12,8 @@ use super::hooks::item_id;
 impl Agent {
     pub(super) fn log_event(&mut self, node: &Node, config: &Config, event: &Event) {
         match event {
-            // The failure of a handler is logged with its cause, and a program announces nothing.
+            // `report_failure` logs the failure of a handler, with its cause. A program has no
+            // addresses to announce.
             Event::HookFailed { .. } | Event::Reannounced { .. } => return,
             Event::Item { item, to: ItemState::Failing, .. }
                 if self.resigned.contains(&item_id(config, *item)) =>
@@ -69,7 +70,8 @@ fn reword(event: &Event) -> Option<(EventLevel, &'static str)> {
             (Error, "member lacks recent changes of the members or systems; check its log for write errors")
         }
         Event::Outcast | Event::Outside => (Warning, "the cluster has removed this member: its leases end"),
-        // The members settle that by themselves.
+        // Two clusters were started separately and have met. Their members merge them by
+        // themselves, so these two events are only for debugging.
         Event::CatalogConflict { .. } => (Debug, "member was part of another bootstrap"),
         Event::CatalogFile { .. } => (Debug, "continuing with the initial voters of another bootstrap"),
         _ => return None,

@@ -1,7 +1,19 @@
-//! The agent is the part of a program that the event loop serves. It runs a handler for each item
-//! that the node acquires, and publishes snapshots of the node's knowledge.
+//! The agent connects a program to its *node*, the state machine of flip-core that decides which
+//! member holds which item.
 //!
-//! Its systems are those of `flip run` in the config: items that need a lease, and have no hooks.
+//! The agent runs on flip's own thread, where the event loop of flip-runtime calls it as its
+//! `EffectHandler`. One pass through that loop is a *turn*. The agent has three jobs:
+//!
+//! - It carries out the program's requests, which come from an `AgentHandle`.
+//! - It runs the program's *handler* for each item that the node acquires, as a task on the
+//!   program's runtime, and revokes the handler's lease when the item has to go (`hooks.rs`).
+//! - It publishes *snapshots* of the members and the owners of items, which the program reads
+//!   without waiting (`snapshot.rs`).
+//!
+//! A *system* is a named set of items, which the program *declares* with a handler, or only
+//! observes. In the cluster's config it looks like a system of `flip run`: its items need a lease,
+//! and have no hooks of their own. A *fact* is something that a member publishes about itself, such
+//! as a tag or the items that it holds.
 
 mod handle;
 mod handlers;
@@ -58,6 +70,7 @@ use crate::test::Instrumentation;
 
 /// An event that ends the agent's wait.
 pub(crate) enum Request {
+    /// Asks for the config. The answer comes at the end of the turn, after the snapshots.
     Config(oneshot::Sender<Arc<Config>>),
     Command(Command, CommandReply),
     ForceQuorum(CommandReply),
@@ -67,9 +80,12 @@ pub(crate) enum Request {
     WatchMessages(mpsc::Sender<Message>),
     WatchOwners(Arc<str>, mpsc::Sender<()>),
     Metrics(oneshot::Sender<String>),
+    /// A revoked handler has ended.
     Released(Release),
+    /// A handler is ready, has failed or has resigned.
     Reported(HandlerReport),
     Leave,
+    /// The program has dropped its last handle.
     Abort,
 }
 
@@ -79,6 +95,8 @@ fn wake_streams(watchers: &mut Vec<mpsc::Sender<()>>) {
     watchers.retain(|watcher| watcher.try_send(()).is_ok() || !watcher.is_closed());
 }
 
+/// The state of a member on flip's thread. It outlives a node: a member that the cluster has
+/// forgotten joins again with a new node and the same agent.
 struct Agent {
     requests: mpsc::UnboundedReceiver<Request>,
     /// Changes when the program leaves, and closes when it has dropped its handle.
@@ -91,10 +109,11 @@ struct Agent {
     config: Option<Arc<Config>>,
     tags: BTreeMap<String, String>,
     systems: BTreeMap<String, DeclaredSystem>,
-    /// The systems whose items were reported as unusable.
+    /// The systems whose items this process cannot serve, and has reported to the node as unusable.
     unserved: BTreeSet<String>,
     handlers: RunningHandlers,
     warm_ups: WarmUps,
+    /// One task for each revoked handler, which waits until that handler has ended.
     releases: JoinSet<Release>,
     /// The items whose handlers have resigned, until they are released.
     resigned: BTreeSet<ItemId>,
@@ -166,7 +185,8 @@ impl Agent {
         }
     }
 
-    /// Ends all that belongs to a node that has stopped, but keeps its tags for the next one.
+    /// Ends everything that belongs to a node that has stopped. The member's tags, including those
+    /// set at run time, are kept for the next node.
     fn detach(&mut self, node: &Node) {
         self.publish(node);
 
@@ -196,6 +216,7 @@ impl Agent {
     fn poll_watchdog(&mut self, now: Time) -> Option<Time> {
         let was_blocked = self.is_runtime_blocked();
         let next = self.watchdog.as_mut()?.poll(&self.runtime, now);
+        // This makes the end of the turn report all items as unusable, or as usable again.
         if self.is_runtime_blocked() != was_blocked {
             self.systems_changed = true;
         }
@@ -214,6 +235,8 @@ impl Agent {
             let system = &config.systems[position];
             let trouble = self.why_unserved(system);
 
+            // A problem is reported each time, because the system may have new items. That all is
+            // well is reported only once, after a problem.
             if trouble.is_some() {
                 self.note_unserved(system);
             } else {
@@ -333,7 +356,8 @@ impl EffectHandler for Agent {
                 self.snapshot.outdate();
             }
             Effect::Event(event) => {
-                // Readers learn of this node's items as they do of the others': by its facts.
+                // Events about this node's items need no new snapshot. The owners come from the
+                // facts, also for this member, and a change of those is noticed by its revision.
                 if !matches!(event, Event::Item { .. } | Event::Lease { .. }) {
                     self.snapshot.outdate();
                 }
@@ -345,6 +369,8 @@ impl EffectHandler for Agent {
                 let result = self.run_hook(node, &config, &call)?;
                 return Some(hook_done(call.id, result));
             }
+            // A program has no `post` hook and no addresses with a lifetime, so these two effects
+            // succeed at once.
             Effect::Post(call) => return Some(hook_done(call.id, Ok(()))),
             Effect::Refresh(call) => return Some(NodeInput::Refreshed { id: call.id, gone: Vec::new() }),
             Effect::Message { from, topic, data } => {
@@ -352,7 +378,8 @@ impl EffectHandler for Agent {
                     self.pass_on_broadcast(&config.servers[from].id, &data);
                 }
             }
-            // The lease has run out during a warm-up, and the `down` hook follows.
+            // The node cancels a hook when the lease runs out. An `alive` hook that waits for a
+            // warm-up is ended here, so that the `down` hook can follow.
             Effect::Cancel { hook } => {
                 let was_warming_up = self.warm_ups.cancel(hook);
                 if was_warming_up {

@@ -1,5 +1,11 @@
-//! The owner of each item, for readers that never wait for the node. The cost of an update grows
-//! only with the changes.
+//! Works out the owner of each item, for readers that never wait for the node.
+//!
+//! Each member reports to all others which items are active on it. The `OwnerTable` keeps the last
+//! report of each, and recomputes the owner only for the items that enter or leave a report. So the
+//! cost of an update grows only with the changes. After each update, the agent publishes an
+//! immutable `OwnerSnapshot` for each system.
+//!
+//! Servers and items are known by their *position* in the config, which a new config may change.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -118,27 +124,30 @@ impl SystemOwners {
 /// The items that a server has reported as active.
 #[derive(Default)]
 struct ServerReport {
-    /// None unless the server is a member.
+    /// The server's generation (the number of its run) and the sequence number of its report. None
+    /// unless the server is a member that is up.
     version: Option<(u64, u32)>,
-    /// Each with the time at which that began, in ascending order.
+    /// Each item with the time at which it became active there, sorted.
     items: Vec<(ItemId, Time)>,
 }
 
 impl ServerReport {
-    /// Returns the items that another report lacks, or has with another time.
+    /// Returns the items of this report that `other` lacks, or has with another time.
     fn difference(&self, other: &Self) -> impl Iterator<Item = ItemId> {
         self.items.iter().filter(|item| other.items.binary_search(item).is_err()).map(|(id, _)| *id)
     }
 }
 
 impl OwnerTable {
-    /// Follows the node, which runs `config`.
+    /// Brings the owners up to date with the node, which runs `config`. `members` has an entry for
+    /// each position, which is `None` unless that server is a member that is up.
     pub(super) fn update(&mut self, node: &Node, config: &Arc<Config>, members: &[Option<Member>]) {
         if self.config.as_ref().is_none_or(|known| !Arc::ptr_eq(known, config)) {
             self.follow_config(config);
         }
 
-        // The quorum decides whether the reports of others count.
+        // Without a quorum nobody is declared dead, so the reports of others may be of any age, and
+        // do not count. So all owners are computed anew when the quorum comes or goes.
         let has_quorum = node.has_quorum();
         if has_quorum != self.has_quorum {
             self.has_quorum = has_quorum;
@@ -170,7 +179,8 @@ impl OwnerTable {
         OwnerSnapshot { names: Arc::clone(names), servers: servers.clone(), members: Arc::clone(members) }
     }
 
-    /// Forgets all owners, unless the new config only appends servers.
+    /// Switches to a new config. The owners stay valid only if it has the same items, and all known
+    /// servers keep their positions.
     fn follow_config(&mut self, config: &Arc<Config>) {
         let has_same_items = self.systems.len() == config.systems.len()
             && self.systems.iter().zip(&config.systems).all(|(known, system)| known.names.matches(system));
@@ -186,6 +196,7 @@ impl OwnerTable {
         }
     }
 
+    /// Clears the owners and the reports, so that `update` reads every report as new.
     fn forget_owners(&mut self) {
         self.reports.clear();
         for system in &mut self.systems {

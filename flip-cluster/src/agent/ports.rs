@@ -15,8 +15,8 @@ use tokio::net::TcpListener;
 use super::{Settings, standalone};
 use crate::error::{Error, ErrorKind};
 
-/// A port in use is tried again: its previous user may just be stopping, and a TCP port that the
-/// kernel chose may be taken for UDP.
+/// How often a port that is in use is tried. Its previous user may just be stopping. And with port
+/// 0, the number that the kernel chose for TCP may be taken for UDP.
 const BIND_ATTEMPTS: u32 = 20;
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -47,6 +47,7 @@ pub(super) async fn bind(settings: &Settings) -> Result<Endpoint, Error> {
     let addr = match &settings.advertise {
         Some(text) => parse_address("advertise", text, bound.port())?,
         None if bind.ip().is_unspecified() => {
+            // If no seed resolves yet, the default route decides.
             let seeds = resolve(&*env, &settings.parse_seeds()?).await.unwrap_or_default();
             SocketAddr::new(own_address(bind.ip(), seeds)?, bound.port())
         }

@@ -1,4 +1,9 @@
 //! Checks the settings of a builder, and turns them into a config.
+//!
+//! A member runs the same node as the daemon. So its settings are written as the text of a config
+//! file, and loaded by the daemon's parser, with the secret in the place of a key file. A *seed* is
+//! an address or DNS name at which the member looks for its cluster. If there is no cluster yet,
+//! `expect` seeds *bootstrap* a new one.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -21,8 +26,9 @@ const WATCHDOG_LIMITS: RangeInclusive<Duration> = Duration::from_millis(100)..=D
 pub(crate) struct Settings {
     pub(crate) name: String,
     pub(crate) secret: Vec<u8>,
-    /// Empty if there is none.
+    /// The second secret, from `Builder::also_accept`; empty if there is none.
     pub(crate) accepted_secret: Vec<u8>,
+    /// True for `Cluster::local`: a cluster of this process alone, without sockets.
     pub(crate) is_standalone: bool,
     pub(crate) bind: String,
     pub(crate) advertise: Option<String>,
@@ -34,6 +40,7 @@ pub(crate) struct Settings {
     pub(crate) recover_after: Option<Duration>,
     pub(crate) watchdog: Option<Duration>,
     pub(crate) state_dir: Option<PathBuf>,
+    /// The virtual network of a test, in place of sockets.
     pub(crate) network: Option<Network>,
 }
 
@@ -45,7 +52,7 @@ impl Settings {
             .collect()
     }
 
-    /// Returns the config with which a member at this address joins, or founds the cluster.
+    /// Returns the config with which a member at this address joins the cluster, or bootstraps it.
     pub(super) fn server_file(&self, addr: SocketAddr) -> Result<ServerFile, Error> {
         if self.secret.trim_ascii().is_empty() {
             return Err(Error::invalid("the secret is empty; make one with `openssl rand -hex 32`"));
@@ -108,14 +115,17 @@ impl Settings {
         Ok(ServerFile { config, layer, local, entry: None, seeds: Vec::new() })
     }
 
-    /// Loads a config with the key of a secret. `setting` names that in a warning.
+    /// Loads a config whose key is derived from `secret`. `setting` is the builder's name for that
+    /// secret, for the warning about a weak one.
     fn load_with_secret(
         &self,
         source: &ConfigSource<'_>,
         setting: &str,
         secret: &[u8],
     ) -> Result<JoinConfig, Error> {
-        // Argon2 would take most of a test's time.
+        // Deriving a key from a passphrase with Argon2 would take most of a test's time. On a
+        // virtual network, a fast hash turns the secret into the form of a key, which needs no
+        // derivation.
         let test_key = self.network.as_ref().map(|_| blake3::hash(secret).to_hex());
         let key_file = Some(test_key.as_ref().map_or(secret, |key| key.as_bytes()));
 
@@ -127,7 +137,7 @@ impl Settings {
         Ok(file)
     }
 
-    /// Returns the key of `also_accept`, unless it is missing or this member's `own`.
+    /// Returns the key of `also_accept`; none if that is not set, or equals the main key `own`.
     fn accepted_key(&self, source: &ConfigSource<'_>, own: &ClusterKey) -> Result<Option<ClusterKey>, Error> {
         if self.accepted_secret.trim_ascii().is_empty() {
             return Ok(None);
@@ -145,7 +155,8 @@ impl Settings {
         Ok(Some(key))
     }
 
-    /// Logs the settings that only a new cluster takes, if the one with this config has others.
+    /// Warns if this member's `profile` or `forget_after` differs from that of the cluster's
+    /// `config`. Only a new cluster takes these settings.
     pub(super) fn warn_if_ignored(&self, config: &Config) {
         const REMEDY: &str = "to change it, stop all members and delete their `state_dir`";
         let MemberTiming { profile, lease, forget_after } = self.timing;

@@ -1,4 +1,10 @@
 //! Publishes the members and the owners of items, for readers that never wait for the node.
+//!
+//! A *snapshot* is an immutable value that the agent swaps in at the end of a turn of the event
+//! loop. Both kinds are made from *facts*, which each member publishes about itself: the items that
+//! it holds, and its tags, which the node calls *script facts*. The node has a *revision* number
+//! for the facts, so comparing that shows whether a new snapshot is needed. For any other change,
+//! such as a new config, the agent calls `outdate`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +18,8 @@ use super::owners::{MembersByPosition, OwnerSnapshot, OwnerTable};
 use super::{Agent, wake_streams};
 use crate::member::{Member, MemberState, Membership};
 
-/// The time between two snapshots, for each member, because a snapshot goes through all of them.
+/// The least time between two snapshots is this long for each member, because a snapshot goes
+/// through all members.
 const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
 
 /// The content of the last snapshots, and the earliest time for the next.
@@ -29,6 +36,7 @@ pub(super) struct SnapshotState {
 }
 
 impl SnapshotState {
+    /// Forces new snapshots, even if no revision of the node has changed.
     pub(super) const fn outdate(&mut self) {
         self.owners_revision = None;
         self.members_revision = None;
@@ -66,6 +74,8 @@ impl Agent {
 
         for (position, system) in config.systems.iter().enumerate() {
             let Some(declared) = self.systems.get_mut(&system.name) else { continue };
+            // With another number of shards than the cluster, this process would route keys to the
+            // wrong owners. So it sees none.
             let snapshot = match declared.conflict(system) {
                 Some(_) => OwnerSnapshot::default(),
                 None => owners.snapshot(position, members),
@@ -86,6 +96,7 @@ impl Agent {
 
         self.set_membership(Membership {
             members: by_id.collect(),
+            // `Cluster::me` has to work also after this member has left.
             me: by_position[config.me].clone().or_else(|| known.me.clone()),
             has_quorum: node.has_quorum(),
             is_isolated: self.is_isolated,
@@ -99,8 +110,11 @@ impl Agent {
     }
 }
 
-/// Returns the server at this position if it is a member that is up. If the generation in `known`
-/// has died, it is marked so.
+/// Returns the server at this position if it is a member that is up. An unchanged member is reused
+/// from the previous snapshot `known`.
+///
+/// If the member in `known` has been declared down, or has restarted and so has a new generation,
+/// this sets its `has_died`. The stream of changes then reports `Died` instead of `Left`.
 fn member_at(node: &Node, position: usize, known: &Membership) -> Option<Member> {
     let server = &node.config().servers[position];
     let record = node.view().get(position);
@@ -116,7 +130,8 @@ fn member_at(node: &Node, position: usize, known: &Membership) -> Option<Member>
         }
     }
 
-    // A daemon that has joined the cluster lacks this fact, and is no member for the program.
+    // Every member of the library publishes `MEMBER_FACT` with its tags. A server without it is a
+    // daemon that only watches the cluster, or its tags have not arrived yet.
     let facts = node.script_facts(position)?;
     if !facts.contains_key(MEMBER_FACT) || record.life != Liveness::Up {
         return None;

@@ -1,4 +1,5 @@
-//! The ports of a member that has no sockets.
+//! The ports for `Cluster::local`, a cluster of one process. There are no sockets, so the event
+//! loop only waits for its timers.
 
 use std::future::{pending, ready};
 use std::io;

@@ -1,4 +1,7 @@
 //! The systems that this process has declared, and what their handles can read of them.
+//!
+//! A *system* is a named set of items. The agent keeps a `DeclaredSystem` for each, and shares its
+//! `SystemView` with the program's `System` values. A *grant* is the state behind one `Lease`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -55,9 +58,11 @@ pub(crate) struct DeclaredSystem {
     pub(super) view: Arc<SystemView>,
     /// None unless its items are shards.
     pub(super) shard_count: Option<usize>,
-    /// True once this member has served its share of the items.
+    /// True once this member has served as many items as an even spread gives it. It is not ready
+    /// before that.
     pub(super) has_had_share: bool,
-    /// True while another version of the system is in use.
+    /// True while the system gets no owners, because members still run another version of it
+    /// (`SystemBuilder::replaces`).
     pub(super) is_waiting: bool,
     /// Wakes the callers that wait for an owner.
     owners_changed: watch::Sender<()>,
@@ -90,8 +95,9 @@ impl DeclaredSystem {
         wake_streams(&mut self.watchers);
     }
 
-    /// Returns why this process serves no item of the cluster's system; none if it does. With
-    /// another number of shards, it would map keys to other shards than the rest of the cluster.
+    /// Returns a message if this process has declared another number of shards than the cluster's
+    /// `system` has. It then serves none, because it would map keys to other shards than the rest
+    /// of the cluster.
     pub(super) fn conflict(&self, system: &System) -> Option<String> {
         let own = self.shard_count?;
         let theirs = shard_count(system);

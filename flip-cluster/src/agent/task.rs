@@ -1,11 +1,14 @@
-//! The tasks that run handlers under their leases.
+//! Runs the program's handler for one item under its lease, as a task on the program's runtime.
 //!
-//! ```text
-//!  acquired ─► the handler runs ─► revoked ─► it has returned, or its grace period is over ─► released
-//!                │  ▲ after 1 s       │
-//!                ▼  │                 ▼
-//!         it ends or fails       the lease runs out: the future is dropped
-//! ```
+//! 1. The agent spawns the task when the node has acquired the item.
+//! 2. If the handler returns, fails or panics while it has the lease, it starts again after 1 s.
+//! 3. When the item has to leave, the agent *revokes* the lease. The lease is still renewed, and
+//!    the handler has a *grace period* to return.
+//! 4. The item is released once the handler has returned, or has been dropped at the end of that
+//!    period.
+//!
+//! If the lease runs out at any point, the handler's future is dropped without being polled again.
+//! A `Grant` is the state of the lease that the agent and the handler share.
 
 use std::any::Any;
 use std::future::poll_fn;
@@ -38,6 +41,7 @@ pub(crate) struct HandlerTask {
     item: String,
     grant: Arc<Grant>,
     abort: AbortHandle,
+    /// None once `revoke` has taken the handle to wait for the task.
     task: Option<JoinHandle<Result<(), HandlerError>>>,
 }
 
@@ -68,8 +72,8 @@ impl HandlerTask {
         }
     }
 
-    /// Revokes the lease. The future completes when the handler has ended. Without a grace period,
-    /// it is dropped at once.
+    /// Revokes the lease. The returned future completes when the handler has ended. The handler is
+    /// dropped after `grace`, or at once if that is `None`.
     pub(crate) fn revoke(
         &mut self,
         grace: Option<Duration>,
@@ -85,7 +89,8 @@ impl HandlerTask {
             }
 
             task.abort();
-            // A handler that blocks its thread is like a paused process: `is_held` turns false.
+            // A handler that blocks its thread cannot be dropped, so the wait is limited. Such a
+            // handler is like a paused process: when it goes on, `is_held` is false.
             let _ = timeout(ABORT_TIMEOUT, task).await;
             Err(grace.map_or(HandlerError::LeaseExpired, HandlerError::GraceExceeded))
         }
@@ -95,6 +100,7 @@ impl HandlerTask {
 impl Drop for HandlerTask {
     fn drop(&mut self) {
         self.grant.revoke();
+        // An expiry in the past ends the lease for all its clones, and aborts the task.
         self.renew(Time::ZERO, false);
         self.view.remove_grant(&self.item);
     }
@@ -112,7 +118,8 @@ async fn supervise(handler: Handler, item: String, grant: Arc<Grant>) -> Result<
         grant.restart_warm_up();
         let has_returned = result.is_ok();
         match result {
-            // The node revokes a lease that has run out.
+            // Neither is a failure to report. The node notices an expired lease by itself, and
+            // revokes it.
             Ok(()) | Err(HandlerError::LeaseExpired) => {}
             Err(error) => grant.report(HandlerEvent::Failed(error)),
         }
@@ -133,7 +140,8 @@ async fn run_once(handler: &Handler, item: &str, grant: &Arc<Grant>) -> Result<(
     });
 
     poll_fn(move |cx| {
-        // After a pause, this task may run before the node's thread does.
+        // The lease is tested before each poll. After the process was paused, this task may run
+        // before the node's thread has noticed that the lease is over.
         if !grant.is_held() {
             return Poll::Ready(Err(HandlerError::LeaseExpired));
         }

@@ -1,4 +1,8 @@
-//! The handlers that have started, and are not ready yet.
+//! Keeps the *warm-ups*: the handlers that have started, and have not called `Lease::ready` yet.
+//!
+//! The node's `alive` hook for such an item stays open, *attached* to the warm-up, until the
+//! handler is ready. If the handler fails meanwhile, the hook is detached and fails, and the node
+//! later attaches a new one. The warm-up and its deadline go on through all such attempts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +28,8 @@ impl WarmUp {
 #[derive(Default)]
 pub(super) struct WarmUps {
     by_item: BTreeMap<ItemId, WarmUp>,
-    /// The deadlines of the warm-ups that have not expired.
+    /// The deadlines that have not passed. An expired warm-up leaves this set, but stays in
+    /// `by_item` until its handler is ready or revoked.
     deadlines: BTreeSet<(Time, ItemId)>,
     by_hook: BTreeMap<u64, ItemId>,
 }
@@ -43,8 +48,9 @@ impl WarmUps {
         self.by_item.keys().copied().collect()
     }
 
-    /// Makes an `alive` hook wait for the item's handler. Returns its result instead if that is
-    /// known.
+    /// Makes an `alive` hook wait for the item's handler, and returns `None`. If there is nothing
+    /// to wait for, it returns the hook's result: success without a warm-up, failure if it has
+    /// expired.
     pub(super) fn attach_hook(&mut self, item: ItemId, hook: u64) -> Option<Result<(), String>> {
         let Some(warm_up) = self.by_item.get_mut(&item) else { return Some(Ok(())) };
 
@@ -74,7 +80,7 @@ impl WarmUps {
         hook
     }
 
-    /// Ends the warm-up for which this hook waits. Returns false if there is none.
+    /// Ends the warm-up for which this hook waits. Returns false if the hook waits for none.
     pub(super) fn cancel(&mut self, hook: u64) -> bool {
         let Some(&item) = self.by_hook.get(&hook) else { return false };
         self.finish(item).is_some()

@@ -1,4 +1,8 @@
-//! Finds out whether the program's runtime still runs tasks.
+//! Finds out whether the program's runtime still runs tasks, for `Builder::watchdog`.
+//!
+//! flip renews leases on a thread of its own, so a deadlocked program would keep its items. To
+//! notice that, the agent spawns an empty task, the *probe*, on the program's runtime from time to
+//! time. The runtime counts as blocked while a probe has been waiting for `limit` or longer.
 
 use std::time::Duration;
 
@@ -10,8 +14,8 @@ const PROBES_PER_LIMIT: u32 = 4;
 
 pub(super) struct Watchdog {
     limit: Duration,
-    /// An empty task, and when it was spawned. Unlike a heartbeat, it is not late after the whole
-    /// process was paused.
+    /// The last probe, and when it was spawned. A heartbeat from the runtime would look late after
+    /// the whole process was paused, whereas a probe that has run stays finished.
     probe: Option<(JoinHandle<()>, Time)>,
     is_blocked: bool,
 }

@@ -1,5 +1,14 @@
-//! The preconditions for taking an item. Evaluating them has no side effects, so that `flip why`
-//! can use the same code.
+//! The preconditions for taking an item that placement has assigned to this server.
+//!
+//! The step of such an item calls `Items::take_wait`, which returns the first precondition that
+//! is not met, as a `TakeWait`. That function has no side effects, so that `flip why` can use it
+//! too. `Items::wait_to_take` then sends the request or sets the timer that can end the wait.
+//!
+//! An item with a *lease* (a majority's grant to hold it until a time) skips most preconditions,
+//! because the lease excludes other holders. For other items, this node relies on the *facts* of
+//! its peers, in which each peer lists the items that it holds. An item's *home* is the server to
+//! which it belongs while all are up. `first` names commands that run before an item's address is
+//! added.
 
 use std::time::Duration;
 
@@ -17,27 +26,27 @@ use crate::node::membership::cases::OPPOSING_BALLOT_WINDOWS;
 use crate::wire::items::ITEM_MESSAGE_VERSION;
 use crate::wire::voters::AGREEMENT_VERSION;
 
-/// How long an item waits for its first home. It is longer than the first voters may take to write
-/// that.
+/// How long an item of a new system waits until a voter has written its home to the catalog. It is
+/// longer than the first voters may take for that.
 const FIRST_HOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why this node does not yet take an item that is assigned to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TakeWait {
-    /// The newest facts of this server are missing, and it may have the item.
+    /// The newest facts of the given server are missing, and that server may have the item.
     MissingFacts(usize),
-    /// This server has the item by another config, and is heard, but there is no quorum.
+    /// There is no quorum, and the given server answers and holds the item by another config.
     Holder(usize),
-    /// This server has the item by another config, and keeps it.
+    /// The given server holds the item by another config, and keeps it.
     OtherConfig(usize),
-    /// This server has to stop the commands of `first` before they start here.
+    /// The given server has to stop the commands of `first` before they start here.
     Stop(usize),
-    /// This server has the item, and has to prove that it is alive.
+    /// The given server holds the item, and has to answer a ping first.
     HolderPong(usize),
-    /// This server has the item, and this node does not know yet whether it was drained while it
-    /// was away.
+    /// The given server holds the item, and this node has not received the cluster's flags yet. An
+    /// operator may have drained this node while it was away.
     Flags(usize),
-    /// This server may still have an address of the item, under the lease of a former config.
+    /// The given server may still have an address of the item, under the lease of a former config.
     FormerLease(usize),
     /// Another host may answer for the item.
     Probe(HolderProbeStep),
@@ -57,13 +66,14 @@ impl Items {
         }
 
         let leased = base.needs_lease(at);
-        // The retry of a failed hook has passed these checks before, and only repeats the network
-        // probe. A lease already guarantees that nobody else has the item.
+        // An item that is `Acquiring` retries a failed hook. It has passed the other checks before,
+        // and only repeats the network probe and the check of its lease.
         let retried = self.item_state(at).0 == ItemState::Acquiring;
         if !retried && self.waiting_versions.contains(&at.system) {
             return Some(TakeWait::OtherVersion);
         }
 
+        // An item with a lease needs none of this: the lease excludes other holders.
         if !leased && !retried {
             let LowerLayers { cx, members, gossip, leases } = base;
             let is_new = !self.table.slot(at).was_held;
@@ -84,8 +94,8 @@ impl Items {
         (leased && !base.leases.may_take(&base.cx, &base.members, at, now)).then_some(TakeWait::Lease)
     }
 
-    /// Returns the wait of a new system for its homes. If members took its items before, they would
-    /// claim and release most of them at each join.
+    /// Returns the wait of a new system until a voter has written the homes of its items. If
+    /// members took the items earlier, they would claim and release most of them at each join.
     fn home_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
         let slot = self.table.slot(at);
         let until = slot.known_since + FIRST_HOME_TIMEOUT;
@@ -99,6 +109,8 @@ impl Items {
     /// planned move. A node that was cut off a moment ago still sees a quorum. So the holder first
     /// has to answer a ping that was sent after the move was decided.
     fn holder_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
+        // A holder may keep the item if it runs another config, by which the item may be its own.
+        // Such a holder is looked at first.
         let keeps = |holder: usize| base.gossip.may_keep(&base.cx, &base.members, holder);
         let holders = base.gossip.other_holders(&base.cx, &base.members, at);
         let holder = holders.iter().find(|holder| keeps(**holder)).or(holders.first()).copied()?;
@@ -121,6 +133,7 @@ impl Items {
         // `since` may belong to an earlier move that was put off, so the answer has to be recent
         // too.
         let recent = now - (base.cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL);
+        // A pong of the same instant as `since` cannot answer a ping that was sent after `since`.
         let has_answered = proven.is_some_and(|proven| proven >= recent) && since < now;
         if has_answered || is_drained_behind_others(base, holder, since, now) {
             return None;
@@ -182,11 +195,13 @@ impl Items {
     }
 }
 
-/// Returns whether a drained holder is heard through other voters. Their word stands in for its
-/// pong, if it is newer than the move: it also proves that this node is not cut off.
+/// Returns whether a drained holder is heard by other voters. Their reports replace the holder's
+/// pong if they are newer than the move (`since`), because they also prove that this node is not
+/// cut off.
 fn is_drained_behind_others(base: &LowerLayers, holder: usize, since: Time, now: Time) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
-    // Only a voter hears from the others about this node, and only this release acts on that.
+    // The holder learns from the others that this node is alive only if the holder is a voter, and
+    // older releases do not act on that.
     let will_release =
         cx.config.voters.contains(&holder) && !members.answers_below_version(holder, ITEM_MESSAGE_VERSION);
 
@@ -196,8 +211,8 @@ fn is_drained_behind_others(base: &LowerLayers, holder: usize, since: Time, now:
         && members.is_heard_indirectly(cx, holder, now)
 }
 
-/// Returns the wait for a server that still runs an item's `first`. An older release is not waited
-/// for, because it waits for its successor.
+/// Returns the wait for a server that still runs the commands of an item's `first`. A server of an
+/// older release is not waited for: it waits for its successor, so neither would go on.
 fn stop_wait(base: &LowerLayers, at: ItemRef) -> Option<TakeWait> {
     let system = &base.cx.config.systems[at.system];
     let is_exclusive = system.kind == SystemKind::Shard && !system.items[at.item].first.is_empty();

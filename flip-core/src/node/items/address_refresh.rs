@@ -1,5 +1,18 @@
 //! Refreshes the kernel lifetime of addresses (`valid_lft`), so that the kernel removes an address
 //! if its lease ends or the daemon dies. The lease timer ([`super::leased`]) starts each round.
+//!
+//! A `Lifetime` is one of four kinds:
+//!
+//! ```text
+//!  seconds   latest   meaning
+//!  FOREVER   any      the address does not expire
+//!  0         Some     a fence (a packet filter rule with a timeout) cuts it off at `latest`
+//!  n         Some     a lease limits it to n seconds, which must be set no later than `latest`
+//!  n         None     no lease: it expires n seconds after the daemon's last refresh
+//! ```
+//!
+//! A round finds the addresses whose refresh is due, defers some if there are many, and asks the
+//! driver to refresh the rest. The driver answers with `Items::on_refreshed`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,18 +53,19 @@ impl Refresh {
 
         match self.wanted {
             Lifetime { seconds: Lifetime::FOREVER, .. } => true,
-            // A fence cuts the address off.
+            // A fence cuts the address off. The fence is moved once it gains a 16th of a lease.
             Lifetime { seconds: 0, latest } => {
                 latest.is_some_and(|latest| latest >= until + leases.lease / 16)
             }
-            // A lease limits the lifetime. If that is one second, half of it is left for a late
-            // timer.
+            // A lease limits the lifetime. The required gain is at most half of the lifetime, so
+            // that even a lifetime of one second leaves room for a late timer.
             Lifetime { latest: Some(_), .. } => {
                 let has_many = leases.holder.count() > SLOW_REFRESH_THRESHOLD;
                 let min_gain = if has_many { SLOW_REFRESH_INTERVAL } else { leases.tick_interval() };
                 now + full >= until + min_gain.min(full / 2)
             }
-            // The address only has to expire after the daemon's death.
+            // The address only has to expire after the daemon's death. It is refreshed when a third
+            // of its lifetime has passed, or if the lifetime has to become shorter.
             Lifetime { latest: None, .. } => {
                 let is_too_long = now + full < until;
                 is_too_long || now + full >= until + full / 3
@@ -64,7 +78,8 @@ impl Refresh {
         match self.wanted {
             // A fence follows the renewals.
             Lifetime { seconds: Lifetime::FOREVER | 0, .. } => None,
-            // The whole seconds that fit into a lease change as time passes.
+            // The whole seconds that fit into a lease change as time passes, so the address is
+            // looked at in every round.
             Lifetime { latest: Some(_), .. } => Some(now),
             Lifetime { seconds, latest: None } => {
                 let full = Duration::from_secs(u64::from(seconds));
@@ -181,9 +196,10 @@ impl Items {
         }
     }
 
-    /// Handles which of the refreshed addresses are gone. Either the kernel's timer was faster, or
-    /// the new lifetime came so late that the driver removed the address (rule R6: it must not
-    /// outlive its lease). If the lease allows it, they are brought back.
+    /// Handles the result of a refresh. `gone` has the positions, in their system, of the items
+    /// whose addresses no longer exist. Either the kernel's timer was faster, or the new lifetime
+    /// came so late that the driver removed the address (rule R6: an address must not outlive its
+    /// lease). The item's next step brings the address back if the lease allows it.
     pub(crate) fn on_refreshed(&mut self, base: &mut LowerLayers, id: u64, gone: &[usize]) {
         let Some(called) = base.leases.refreshes.remove(&id) else { return };
         for (_, at) in called.into_iter().filter(|(item, _)| gone.contains(item)) {

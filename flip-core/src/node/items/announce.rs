@@ -1,5 +1,10 @@
 //! Announcements (gratuitous ARP, unsolicited neighbour advertisements) at an operator's request,
 //! and the reports of other members about which host answers for an address.
+//!
+//! An announcement makes the hosts of the network send an address's traffic to this server. After a
+//! takeover, another member probes the address and reports which host has answered. Those reports
+//! only feed events and `flip status`. The item's next step sends the announcement itself
+//! (`observed.rs`).
 
 use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
@@ -36,7 +41,8 @@ impl AnnouncementState {
 }
 
 impl Items {
-    /// Announces an item that is here again, or all such items, because an operator asked for it.
+    /// Schedules another announcement of the named item, or of all items that are active here, at
+    /// an operator's request. Returns the message for the operator.
     pub(crate) fn announce_now(&mut self, base: &LowerLayers, name: Option<&str>) -> Result<String, String> {
         let found = match name {
             Some(name) => base.cx.items_called(name)?,
@@ -123,7 +129,8 @@ impl Items {
         }
     }
 
-    /// Returns what members reported about an item that is here; none if it is not announced.
+    /// Returns what members have reported about an item that is active here; none if the item is
+    /// not of a kind that is announced.
     pub(crate) fn announcement_status(
         &self,
         base: &LowerLayers,

@@ -3,6 +3,13 @@
 //!
 //! With a quorum, items are placed over all live servers. Without one, a second placement over only
 //! the reachable servers ([`ReachablePlacement`]) applies to items with `"isolated": "take"`.
+//!
+//! *Placement* is the resulting list of holders for each item. Every node computes it for itself,
+//! from the config, the membership and the *facts* that each server publishes (the items that it
+//! holds, and those for which it is unfit). It is computed again when one of those changes, usually
+//! through `Items::request_placement`. An item's *home* is the server to which it belongs while
+//! all are up. A server's *hold-down* is the time after its start or recovery in which it gets no
+//! items.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,8 +43,8 @@ impl Items {
         }
     }
 
-    /// Announces all items again and computes placement, because a member is up: it may have stale
-    /// neighbour entries for them, and it may get some of them.
+    /// Announces all items again and computes placement, because a member has come up. That member
+    /// may have outdated ARP or NDP entries for the items, and may get some of the items.
     pub(crate) fn member_joined(&mut self, base: &mut LowerLayers) {
         if let Some(needed) = &mut self.table.member_batch {
             *needed = true;
@@ -47,8 +54,8 @@ impl Items {
         self.request_placement(base);
     }
 
-    /// Computes placement now or, if it was a moment ago, once for all reasons that come until
-    /// then.
+    /// Computes placement now, unless the last computation was a moment ago. In that case a timer
+    /// computes it once for all requests that arrive meanwhile.
     pub(crate) fn request_placement(&mut self, base: &mut LowerLayers) {
         if base.cx.now < self.table.next_placement {
             base.cx.timers.set_earlier(NodeTimer::DeferredPlacement, self.table.next_placement);
@@ -173,8 +180,10 @@ impl Items {
         SystemRules::new(&base.cx.config, system, source)
     }
 
-    /// Returns whether an item's new state on a server may change its placement. Away from its
-    /// home, an item stays with a server that has got it, and only for as long as that one has it.
+    /// Returns whether an item's new state on a server may change its placement. Placement is
+    /// sticky: an item that is away from its home stays with its present holder. So it matters if a
+    /// server gets an item that is not assigned to it, or if an assigned server other than the home
+    /// loses it.
     pub(crate) fn outdates_placement(&self, server: usize, at: ItemRef, state: Option<ItemState>) -> bool {
         let is_assigned = self.table.holders(at).contains(&server);
         if matches!(state, Some(ItemState::Active | ItemState::Acquiring)) {
@@ -213,6 +222,8 @@ impl Items {
         let cx = &base.cx;
         let mut items = published_conditions(base);
 
+        // A server that has just started counts as `Young` for checked items, so that placement
+        // waits for its first results instead of passing it over.
         for server in (0..cx.config.servers.len()).filter(|server| awaits_first_facts(base, *server)) {
             for at in cx.item_refs().filter(|at| cx.has_health_check(*at)) {
                 items.entry(cx.item_id(at)).or_default().unfit.insert(server, Fitness::Young);
@@ -240,7 +251,7 @@ impl Items {
 }
 
 /// Returns the conditions of items by the published facts. Of this node's own facts, only the
-/// `Failing` items count.
+/// `Failing` items count: the caller adds the rest from the newer local state.
 fn published_conditions(base: &LowerLayers) -> BTreeMap<ItemId, ItemCondition> {
     let mut items = BTreeMap::<_, ItemCondition>::new();
     for server in 0..base.cx.config.servers.len() {
@@ -339,6 +350,8 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         servers.filter(|server| self.holds(*server, at)).collect()
     }
 
+    /// An item is barred while it is unclean (a failed `down` hook may have left it on a server),
+    /// or while a host has it outside of flip. In a trial, another tool is expected to have it.
     fn is_barred(&self, server: usize, at: ItemRef) -> bool {
         let id = self.base.cx.item_id(at);
         let spec = &self.base.cx.config.systems[at.system];

@@ -1,5 +1,9 @@
 //! The layers of a node on which the item state machine builds, bundled so that they can be
 //! borrowed separately from [`Items`](super::Items).
+//!
+//! `cx` has the config, the clock, the timers and the outputs. `members` knows which servers are
+//! up, `gossip` what they have published about their items, and `leases` which items a majority of
+//! the voters has granted to this node.
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -30,7 +34,8 @@ impl LowerLayers {
         self.gossip.published_state(&self.members, server, self.cx.item_id(at)).map(|(state, _)| state)
     }
 
-    /// Returns the other servers for which [`Self::published_state`] may be some.
+    /// Returns the other servers that may have published a state for an item. For all the rest,
+    /// [`Self::published_state`] is none.
     pub(crate) fn other_reporters(&self, at: ItemRef) -> impl Iterator<Item = usize> {
         self.gossip.other_reporters(&self.cx, self.cx.item_id(at))
     }
@@ -47,7 +52,8 @@ impl LowerLayers {
         self.cx.timers.set_earlier(NodeTimer::Item(at), self.cx.now + self.cx.item_retry_interval());
     }
 
-    /// Returns the voters that write the homes of programs' items.
+    /// Returns the voters that can balance the items of programs that embed flip: such a voter
+    /// writes each item's home server to the catalog.
     pub(crate) fn balancers(&self) -> impl Iterator<Item = usize> {
         let Self { cx, members, gossip, .. } = self;
         cx.config.voters.iter().copied().filter(|voter| {

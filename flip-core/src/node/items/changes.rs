@@ -1,5 +1,9 @@
 //! State transitions of an item on this node ([`Items::set_state`]), and the [`Reason`] that events
 //! and hooks report for a move.
+//!
+//! Every change of an item's state goes through `set_state`, which also updates all that depends on
+//! the state. An item's *home* is the server to which it belongs while all are up. Its *stay* is
+//! another server on which the catalog says that it remains (`failback`).
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::fitness::Fitness;
@@ -11,7 +15,8 @@ use crate::report::link_compat::LinkCompatState;
 use crate::rules::view::Liveness;
 
 impl Items {
-    /// Returns why placement puts an item where it is.
+    /// Returns why placement puts an item where it is. Several reasons may apply, and the first one
+    /// below is reported.
     pub(crate) fn placement_reason(&self, base: &LowerLayers, at: ItemRef) -> Reason {
         let LowerLayers { cx, members, gossip, .. } = base;
         if !members.has_quorum {
@@ -21,11 +26,12 @@ impl Items {
             // A replicated item has no home but this node.
             return if gossip.is_drained(cx, cx.config.me) { Reason::Drain } else { Reason::Home };
         };
+        // At the start of this node, an item that goes to its stay is not moving.
         if self.is_at_recorded_stay(base, at) && !self.table.placed {
             return Reason::Home;
         }
 
-        // Its holder may have died away from its home, so that it now goes home.
+        // If the former holder has died, the move is a failover, even if the item now goes home.
         let slot = self.table.slot(at);
         let former = self.table.at(at).previous_owner.and_then(|id| cx.server_with(id));
         if slot.was_held && former.is_some_and(|former| members.view.get(former).life == Liveness::Down) {
@@ -95,6 +101,7 @@ impl Items {
         if from == ItemState::Releasing && to == ItemState::Standby {
             base.members.note_release(&mut base.cx);
         }
+        // Only active items share one lease deadline, so the item gets its own deadline again.
         base.leases.detach(base.cx.item_index.at(at));
         self.note_change_for_post(base, at, from);
 
@@ -130,7 +137,8 @@ impl Items {
             && (!self.table.placed || matches!(self.own_fitness(at), Fitness::Young | Fitness::Unproven))
     }
 
-    /// Returns the state of an item here in the terms of the LINK-compatible API.
+    /// Returns the state of an item here in the terms of the LINK-compatible API. It has nothing to
+    /// do with the state of a network link (`link_state.rs`).
     pub(crate) fn link_state(&self, at: ItemRef) -> LinkCompatState {
         LinkCompatState::of(self.item_state(at).0, self.is_undecided(at))
     }

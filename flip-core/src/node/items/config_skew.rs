@@ -13,6 +13,9 @@
 //!
 //! Each ping and pong contains a digest of its sender's config. So the pong that proves that a
 //! holder is alive also identifies its config.
+//!
+//! The functions here are called from an item's step. A server "must release all items" if it is
+//! drained, inactive or leaving. A *sharded* item has one holder at a time.
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -66,9 +69,12 @@ impl Items {
         })
     }
 
-    /// Returns whether an item is inherited by this server, because it belongs only to servers with
-    /// another config and none has had it for a while. Servers with either config may come to that
-    /// conclusion, so one side waits longer than the other.
+    /// Returns whether this server now inherits a stranded item, and starts the wait for that on
+    /// the first call. After the wait, the item is placed over the servers that run this node's
+    /// config.
+    ///
+    /// The servers of both configs may find the item stranded. So the side that wins a tiebreak
+    /// waits for twice `CONFIG_SKEW_DELAY`, and the other side for four times that delay.
     pub(crate) fn try_inherit(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
         let since = *self.table.at_mut(at).acquisition.stranded_since.get_or_insert(base.cx.now);
         self.poll_successor_configs(base, at);

@@ -1,5 +1,18 @@
-//! Decides what is demanded of an item on this server. This is the only place that ranks the
-//! reasons.
+//! Decides what is demanded of an item on this server, as an `ItemDemand`. Each step of an item
+//! begins with that, and `next.rs` then chooses the action.
+//!
+//! This is the only place that ranks the reasons. The first one that applies counts:
+//!
+//! 1. The config has removed or redefined the item, or has removed this server.
+//! 2. This node shuts down.
+//! 3. A host has the item outside of flip, or this host has lost its own cluster address.
+//! 4. The item's link is down here.
+//! 5. Its health checks fail here, or have no result yet.
+//! 6. Its lease has ended.
+//! 7. Placement assigns it to this server, or to another one.
+//!
+//! An item is *stranded* if placement assigns it only to servers that run another config, and so
+//! may never take it (`config_skew.rs`).
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
@@ -38,6 +51,7 @@ impl Items {
             return ItemDemand::NoLink { stays: self.has_no_better_holder(base, at) };
         }
         match self.health.fitness(at) {
+            // Checks without a result keep an item from coming, but evict none that is here.
             Fitness::Young | Fitness::Unproven if state == ItemState::Standby => return ItemDemand::Unproven,
             Fitness::Unhealthy if !self.is_kept_while_unhealthy(base, at, state) => {
                 return ItemDemand::Unhealthy;
@@ -47,6 +61,7 @@ impl Items {
         self.placement_demand(base, at, state)
     }
 
+    /// Returns the demand on an item by its lease and its placement.
     fn placement_demand(&self, base: &LowerLayers, at: ItemRef, state: ItemState) -> ItemDemand {
         let is_here = self.assigned_holders(base, at).contains(&base.cx.config.me);
         let is_stranded = !is_here && self.may_be_taken(base, at) && self.is_stranded_by_skew(base, at);
@@ -66,6 +81,7 @@ impl Items {
 
         match state {
             _ if is_here => ItemDemand::Here,
+            // This node has begun to inherit the item, and goes on with that.
             ItemState::Acquiring if is_stranded => ItemDemand::Here,
             ItemState::Standby
                 if is_stranded && self.may_inherit(base) && !self.is_held_by_another(base, at) =>
@@ -96,7 +112,7 @@ impl Items {
         base.members.has_quorum || self.may_take_without_quorum(base, at, base.cx.now)
     }
 
-    /// Returns an item here, as far as its next step depends on it.
+    /// Returns the properties of an item on this server on which its next step depends.
     pub(crate) fn situation(&self, base: &LowerLayers, at: ItemRef) -> ItemSituation {
         let item = self.table.at(at);
         let leased = base.needs_lease(at);
@@ -107,8 +123,8 @@ impl Items {
             awaits_lease: leased && !base.leases.is_leased(&base.cx, at, base.cx.now),
             may_be_taken: self.may_be_taken(base, at),
             retries_exhausted: item.hooks.failures >= base.cx.config.systems[at.system].hooks.fall,
-            // Another server may have taken it without being seen. If that takes a network probe,
-            // the item is released first, and then acquired as usual.
+            // An item that needs a network probe does not return directly, because another server
+            // may have taken it unseen. It is released first, and then acquired as usual.
             may_return: item.state == ItemState::Releasing
                 && !item.hooks.exhausted
                 && item.holding.duplicate_holder.is_none()

@@ -1,5 +1,18 @@
-//! Settles which server keeps a sharded item that several hold. That is normal for a moment in a
-//! planned move. It lasts if the holders run different configs ([`super::config_skew`]).
+//! Settles which server keeps a sharded item (one that should have a single holder) while several
+//! servers hold it. That is normal for a moment in a planned move. It lasts if the holders run
+//! different configs ([`super::config_skew`]).
+//!
+//! Each holder decides for itself, in the item's step, from what the other holders (its *rivals*)
+//! have published. A holder *wants* the item if its own placement assigns the item to it. The
+//! delays differ, so that the holders do not all release the item at once:
+//!
+//! ```text
+//!  wants the item   has the lowest id   releases it after
+//!  no               no                  1 × CONFIG_SKEW_DELAY
+//!  no               yes                 2 × CONFIG_SKEW_DELAY
+//!  yes              no                  3 × CONFIG_SKEW_DELAY
+//!  yes              yes                 never
+//! ```
 
 use crate::base::event::{Event, ItemState};
 use crate::base::id::{ItemId, ItemRef};
@@ -13,7 +26,7 @@ use crate::node::items::base::LowerLayers;
 /// The record that another server has an item which is here.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub(crate) struct DuplicateHolder {
-    /// Since when such a server has been heard.
+    /// Since when such a server has been answering this node; none while all of them are silent.
     heard_since: Option<Time>,
 }
 
@@ -32,7 +45,9 @@ impl Items {
         let item = self.table.at_mut(at);
         item.holding.duplicate_holder.get_or_insert_default();
 
-        // In a planned move, the former holder had it before the new one's hook began.
+        // A rival that became active after this node's `alive` hook began may have drawn the item
+        // away from this host, for example at a cloud provider. The former holder in a planned move
+        // has not, because it was active earlier.
         let began = item.hooks.alive_started_at;
         item.holding.maybe_displaced |= base.other_reporters(at).any(|server| {
             let published = base.gossip.published_state(&base.members, server, id);
@@ -49,10 +64,8 @@ impl Items {
         }
     }
 
-    /// Returns what becomes of an item that other servers have too; none if there are no such
-    /// servers. The holders yield in this order, each group after a longer delay: those that do not
-    /// want the item, the one with the lowest id last; then those that want it by different
-    /// configs, except for the one with the lowest id.
+    /// Returns what becomes of an item that other servers have too, by the table in the module's
+    /// documentation; none if there are no such servers.
     fn duplicate_holder_outcome(&self, base: &LowerLayers, at: ItemRef) -> Option<DuplicateHolderOutcome> {
         let holding = &self.table.at(at).holding;
         let duplicate = holding.duplicate_holder?;
@@ -66,7 +79,8 @@ impl Items {
         }
 
         let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
-        // Among the servers with this config, only one wants the item once all know the same facts.
+        // If this node wants the item, rivals with the same config do not count: they cease to want
+        // it once they know the same facts.
         let lowest_rival = rivals
             .iter()
             .filter(|server| !wanted || base.members.has_other_config(**server))
@@ -77,7 +91,8 @@ impl Items {
             (false, false) => 1,
             (false, true) => 2,
             (true, false) => 3,
-            // A server that has another config may not have advertised it yet.
+            // This node never yields. After this delay it asks the rivals for their configs,
+            // because one of them may not have advertised a different one yet.
             (true, true) => 4,
         };
 
@@ -94,9 +109,11 @@ impl Items {
         Some(DuplicateHolderOutcome::Wait { until, rivals })
     }
 
-    /// Settles which server keeps an item that others have too. Returns true if this one has to
-    /// release it. If it keeps the item, and another one's script may have taken it away from here,
-    /// its own scripts run again.
+    /// Settles which server keeps an item that others have too. Returns true if this server has to
+    /// release the item.
+    ///
+    /// If this server remains the only holder, and a rival's script may have drawn the item away
+    /// meanwhile, the local `alive` script is scheduled to run again.
     pub(crate) fn resolve_duplicate_holders(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
         let now = base.cx.now;
         let Some(outcome) = self.duplicate_holder_outcome(base, at) else {
@@ -137,9 +154,9 @@ impl Items {
 /// What this server does with an item that other servers hold too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DuplicateHolderOutcome {
-    /// They are not heard, or there is no quorum: nobody can tell yet.
+    /// None of the other holders answers this node, so it cannot tell yet.
     Undecided,
-    /// One of them may release it until then.
+    /// One of the `rivals` may release the item before `until`.
     Wait { until: Time, rivals: Vec<usize> },
     /// This server has to release it.
     Yield,

@@ -1,6 +1,10 @@
-//! Items that do not return to their home by themselves (`failback`). The server that has taken one
-//! records in the catalog that it stays there, so that all servers place it there, even after a
-//! restart.
+//! Items that do not return to their home by themselves (the setting `failback`). An item's *home*
+//! is the server to which it belongs while all are up.
+//!
+//! The server that has taken such a *sticky* item records in the catalog (the replicated config)
+//! that the item stays there. All servers then place the item on that server, its *stay*, even
+//! after a restart. The timer `NodeTimer::Stay` calls `Items::collect_stay_updates`, and the node
+//! writes the result to the catalog.
 //!
 //! ```text
 //!             its home fails                 this server holds it
@@ -62,7 +66,8 @@ impl Items {
         system.kind == SystemKind::Shard && item.policy.failback != Failback::Auto && !item.retired
     }
 
-    /// Returns the items here whose record in the catalog has to change.
+    /// Returns the items here whose stay in the catalog has to change, and sets the timer for the
+    /// next check.
     pub(crate) fn collect_stay_updates(&mut self, base: &mut LowerLayers) -> Vec<StayUpdate> {
         if !base.members.has_quorum || base.members.leaving.is_some() || base.members.is_removed() {
             return Vec::new();

@@ -1,6 +1,14 @@
 //! Planned moves (rule K3, make before break): the holder keeps an item until its successor, the
 //! server to which placement now assigns the item, reports that it holds it. [`ReleaseWait`] lists
 //! what the holder may have to wait for.
+//!
+//! The step of an item that is active here and assigned elsewhere calls `Items::release_wait`,
+//! and then either releases the item or calls `Items::wait_to_release`. Two kinds of items must
+//! never be on two servers, so they are released *before* the successor takes them, as soon as a
+//! successor is ready: items with a lease, and items with `first` (commands that run a service).
+//!
+//! An item is *stranded* if it is assigned only to servers that run another config. A *stall* is a
+//! pause of this node's own event loop, after which its knowledge may be outdated.
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -32,7 +40,8 @@ impl Items {
             let at = ItemRef { system, item };
             let is_here = self.table.holders(at).contains(&me);
             if is_here != before.contains(&me) {
-                // It does not wait for the next pass over all items.
+                // The item comes or goes, so its step does not wait for the next pass over all
+                // items.
                 self.table.schedule(at);
             }
 
@@ -60,16 +69,17 @@ impl Items {
         assigned.any(|server| *server != base.cx.config.me && base.members.view.is_up(*server))
     }
 
-    /// Returns whether another server may take an item. The one to which it belongs may be new and
-    /// not heard yet: if a quorum declares it down, the item goes to the next one.
+    /// Returns whether another server may take an item. Unlike in `has_successor_up`, the assigned
+    /// server may be one that was not heard yet: if a quorum declares it down, the item goes to the
+    /// next server.
     pub(crate) fn may_have_successor(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let mut assigned = self.assigned_holders(base, at).iter();
         assigned.any(|server| *server != base.cx.config.me && base.members.view.is_live(*server))
     }
 
-    /// Returns whether clients should get the item's announcements from another server from now on:
-    /// from its assigned holder or, if that one runs another config, from the server that has taken
-    /// it.
+    /// Returns whether another server announces the item from now on, so that this node has to
+    /// stop. That is the assigned server or, for a stranded item, any server that has taken the
+    /// item.
     pub(crate) fn is_successor_announced(&self, base: &LowerLayers, at: ItemRef) -> bool {
         if self.is_stranded_by_skew(base, at) {
             self.confirmed_successor(base, at).is_some()
@@ -93,8 +103,8 @@ impl Items {
         }
     }
 
-    /// An item that needs a lease is released first, but only if a successor can take it and get
-    /// the lease now.
+    /// Returns the wait for an item that needs a lease. It is released before its successor takes
+    /// it, but only if the successor is ready and can get the lease now.
     fn leased_release_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<ReleaseWait> {
         let has_successor =
             base.members.has_quorum && self.has_successor_up(base, at) && self.has_fit_successor(base, at);
@@ -115,7 +125,8 @@ impl Items {
         (now < until).then_some(ReleaseWait::VoterSetChange { until })
     }
 
-    /// An item with `first` is released first too, because its service must not run twice.
+    /// Returns the wait for an item with `first`. It is released before its successor takes it,
+    /// because its service must not run twice.
     fn service_release_wait(&self, base: &LowerLayers, at: ItemRef) -> Option<ReleaseWait> {
         let has_successor = self.may_be_taken(base, at) && self.has_successor_up(base, at);
         if !has_successor {
@@ -130,13 +141,16 @@ impl Items {
         let Some((taken_at, successor)) = self.confirmed_successor(base, at) else {
             return Some(ReleaseWait::Successor);
         };
-        // The voters' word on a silent successor is newer than any stall, which ends all cases.
+        // After a stall, the successor's report may be outdated, so the successor has to answer a
+        // ping. A silent successor is exempt. It counts only because other voters hear it, and
+        // their reports are newer than the stall, which has discarded all earlier ones.
         if base.members.is_responsive(successor) && !base.members.answers_since_stall(successor) {
             return Some(ReleaseWait::SuccessorPong(successor));
         }
 
-        // The successor may be about to release the item for this node, to which it belonged a
-        // moment ago.
+        // The wait begins no earlier than the item was assigned elsewhere. The successor's report
+        // may be older, from a move in the opposite direction, and it may be about to release the
+        // item.
         let item = self.table.at(at);
         let mut since = taken_at.max(item.holding.unwanted_since.unwrap_or(now));
 
@@ -150,8 +164,9 @@ impl Items {
         (now < until).then_some(ReleaseWait::Clients { until })
     }
 
-    /// Returns what a holder waits for so that a successor with the same config takes an item that
-    /// needs a lease. A server that must release all items does not wait for the same config.
+    /// Returns the wait until some successor is known to run this node's config; none if one is. By
+    /// another config, the successor might not take the released item. A holder that must release
+    /// all its items waits only until the configs are known.
     fn successor_config_wait(&self, base: &LowerLayers, at: ItemRef) -> Option<ReleaseWait> {
         let me = base.cx.config.me;
         let successors: Vec<_> =
@@ -202,9 +217,9 @@ impl Items {
                 .any(|item| self.assigned_holders(base, ItemRef { item, ..at }).contains(&base.cx.config.me))
     }
 
-    /// Returns since when a successor has published that it holds an item, and which one. The
-    /// report of a silent server does not count, because it may be outdated. For a drain it is
-    /// enough that other voters hear that server.
+    /// Returns the earliest time since which a successor has reported the item as active, and that
+    /// successor. The report of a silent server does not count, because it may be outdated. If this
+    /// node is drained, it is enough that other voters hear the successor.
     pub(crate) fn confirmed_successor(&self, base: &LowerLayers, at: ItemRef) -> Option<(Time, usize)> {
         let LowerLayers { cx, members, gossip, .. } = base;
         let is_drained = gossip.is_drained(cx, cx.config.me);

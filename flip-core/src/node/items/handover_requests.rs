@@ -1,7 +1,10 @@
-//! Requests for items that need a lease. Their planned move has a gap: the holder releases the item
-//! before its successor gets the lease. So the holder waits until the successor asks for the item,
-//! and is therefore claiming it. Until then the two may place it differently, and nobody would take
-//! it.
+//! Handover requests: the *successor*, to which placement now assigns an item, asks the present
+//! holder to release the item.
+//!
+//! They are only for items that need a lease. The planned move of such an item has a gap, because
+//! the holder releases it before the successor gets the lease. If the holder did so on its own
+//! while the two servers still placed the item differently, nobody would take it. A request proves
+//! that the successor is claiming the item.
 //!
 //! A holder that must release all its items does not wait, and neither does one whose successor
 //! runs an older release.
@@ -25,7 +28,7 @@ const REQUEST_TTL: Duration = Duration::from_millis(500);
 pub(super) enum HandoverRequest {
     /// The server to which the item is assigned has just asked for it.
     Received,
-    /// It has not, and the holder waits for that.
+    /// No recent request has arrived, and the holder waits for one.
     Awaited,
     /// The holder does not wait for a request.
     NotAwaited,
@@ -58,6 +61,7 @@ impl Items {
         }
     }
 
+    /// Records a server's request for items. Their next steps decide whether to release them.
     pub(crate) fn on_handover_request(&mut self, base: &LowerLayers, from: usize, ids: &[u64]) {
         for at in ids.iter().filter_map(|id| base.cx.find_item(ItemId(*id))) {
             self.table.at_mut(at).holding.requested_by = Some((base.cx.hash_of(from), base.cx.now));
@@ -65,6 +69,7 @@ impl Items {
         }
     }
 
+    /// Returns whether the successor has asked for an item, or need not ask.
     pub(super) fn handover_request(&self, base: &LowerLayers, at: ItemRef, now: Time) -> HandoverRequest {
         let LowerLayers { cx, members, gossip, .. } = base;
         let Some(&successor) = self.assigned_holders(base, at).first() else {

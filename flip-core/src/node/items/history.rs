@@ -49,7 +49,8 @@ impl Items {
                 _ => continue,
             };
 
-            // The reason is that of this node's own placement.
+            // Peers do not publish why they took an item, so this node derives the reason from its
+            // own placement.
             let at = if kind == MoveKind::Came { base.cx.find_item(*item) } else { None };
             let trigger = at.map(|at| match self.placement_reason(base, at) {
                 // The first start of an item is not a failback.

@@ -15,6 +15,9 @@
 //!
 //! A probe consists of a few frames, and any of them may be lost. So a host that has answered
 //! before must miss two probes in a row.
+//!
+//! The step of an item asks `Items::probe_wait` before it takes the item. The driver sends the
+//! probe, and reports to `Items::on_probed`.
 
 use std::time::Duration;
 
@@ -40,7 +43,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest such pause. A host may answer for days, and each probe is a broadcast.
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The takeover delay for a host that has an item outside of flip.
+/// The takeover delay for a host that has an item outside of flip: the item is never taken while
+/// that host answers.
 const INFINITE_TIMEOUT: Duration = Duration::MAX;
 
 /// The probe for a former holder of an item that is to be taken over.
@@ -67,7 +71,8 @@ pub(crate) struct ObservedHolder {
     missed: bool,
 }
 
-/// Returns the pause after an answer of a host that has answered for some time.
+/// Returns the pause before the next probe, for a host that has been answering for the time
+/// `answered`. The pause grows only if the wait has no limit.
 fn next_probe_delay(answered: Duration, max_delay: Duration) -> Duration {
     if max_delay == INFINITE_TIMEOUT {
         (answered / 8).clamp(PROBE_INTERVAL, MAX_PROBE_INTERVAL)
@@ -96,7 +101,7 @@ impl HolderProbe {
         if self.is_awaited(now) {
             return HolderProbeStep::WaitUntil(self.at + PROBE_TIMEOUT);
         }
-        // The pause only follows an answer.
+        // A probe that has timed out or got no answer is repeated without a pause.
         if self.in_flight || holder.missed {
             return HolderProbeStep::Probe;
         }
@@ -118,7 +123,7 @@ impl HolderProbe {
             return if self.is_retry { HolderProbeStep::Take } else { HolderProbeStep::Probe };
         }
 
-        // No host has answered, but that only counts for a moment.
+        // No host has answered. If that result is no longer fresh, the probe is repeated.
         if now.since(self.at) < PROBE_INTERVAL { HolderProbeStep::Take } else { HolderProbeStep::Probe }
     }
 
@@ -193,8 +198,9 @@ impl Items {
         }
     }
 
-    /// Finds out whether this host alone has an item: the other tool removed it from here, perhaps
-    /// to set it up on another host, and only flip's own copy is left.
+    /// Probes whether another host answers for an item that is active here, and releases the item
+    /// if so. It is called after another tool has removed its own copy of the address from this
+    /// host, perhaps to set it up on another host.
     pub(crate) fn verify_sole_holder(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let step = self.holder_probe_step(at, INFINITE_TIMEOUT, base.cx.now);
         let item = self.table.at_mut(at);
@@ -236,6 +242,8 @@ impl Items {
                 }
                 Some(holder)
             }
+            // A single probe may be lost, so a host that has answered is forgotten only after the
+            // second miss.
             (None, Some(before)) if !before.missed => Some(ObservedHolder { missed: true, ..before }),
             (None, _) => None,
         };
@@ -245,8 +253,8 @@ impl Items {
     }
 }
 
-/// Returns whether an item comes from a known holder. That one answers probes, as it should, even
-/// while it releases the item.
+/// Returns whether an item comes from a known holder. A probe would be useless then: the holder
+/// rightly answers until it has released the item.
 fn is_planned_move(base: &LowerLayers, at: ItemRef) -> bool {
     let LowerLayers { cx, members, .. } = base;
     // Without a quorum, nobody knows whether the last holder still has it.
@@ -257,8 +265,8 @@ fn is_planned_move(base: &LowerLayers, at: ItemRef) -> bool {
     let is_published = |state| {
         cx.others().any(|other| members.view.is_up(other) && base.published_state(other, at) == Some(state))
     };
-    // A server also runs a `down` hook to undo an `alive` hook that has failed, while one that is
-    // not seen may have the item.
+    // `Releasing` alone does not identify the holder: a server also runs `down` to undo a failed
+    // `alive` hook, while a server that is not up in this view may have the item.
     let sees_all = cx
         .others()
         .filter(|other| cx.config.servers[*other].systems.contains(&at.system))

@@ -2,6 +2,19 @@
 //! `alive` brings the item up, `down` releases it, and `announce` repeats its ARP or NDP
 //! announcement. A failed hook is retried with backoff; after `fall` failures of `alive`, the item
 //! is given up.
+//!
+//! An item's step starts a hook through `Items::start_transition`, and the driver reports the
+//! result to `Items::on_hook_done`:
+//!
+//! ```text
+//!  hook       succeeds                             fails
+//!  alive      Active                               retry; after `fall` failures, `down` runs
+//!  down       Standby, or Failing if given up      retry; an item with a lease may become Unclean
+//!  announce   no change                            retry
+//! ```
+//!
+//! An item that is given up (`exhausted`) is `Failing` here for a while, so that another server
+//! takes it. An `Unclean` item may still be on this host, so no other server may take it.
 
 use std::time::Duration;
 
@@ -21,7 +34,7 @@ use crate::node::items::table::LocalItem;
 struct FinishedHook {
     at: ItemRef,
     action: HookAction,
-    /// The item was to be given up here.
+    /// The item was marked to be given up here, so it becomes `Failing` after its `down` hook.
     exhausted: bool,
     /// The time after which the script has asked for its next call.
     requested_delay: Option<Duration>,
@@ -85,6 +98,7 @@ impl Items {
 
     /// Calls a hook of an item, without a change of its state.
     pub(crate) fn call_hook(&mut self, base: &mut LowerLayers, at: ItemRef, action: HookAction, why: Reason) {
+        // The lifetime is the time after which the kernel removes the item's address by itself.
         let lifetime = match action {
             HookAction::Alive => base.leases.hook_lifetime(&base.cx, &base.members, at, base.cx.now),
             HookAction::Down | HookAction::Announce => None,
@@ -108,6 +122,7 @@ impl Items {
     /// Handles the result of a hook: changes the state of its item, or schedules a retry.
     pub(crate) fn on_hook_done(&mut self, base: &mut LowerLayers, hook: u64, result: Result<(), String>) {
         let Some((at, action)) = self.table.hooks.remove(&hook) else {
+            // A `post` hook belongs to no item, but has its id from the same counter.
             return self.on_post_done(base, hook, result);
         };
         self.table.queue.hook_finished(at.system, action);
@@ -122,6 +137,8 @@ impl Items {
         let finished = FinishedHook { at, action, exhausted, requested_delay };
 
         let Err(error) = result else { return self.on_hook_succeeded(base, finished) };
+        // An error with a delay means "not finished, call again" (`flip.later`). It counts as a
+        // failure only when the hook's timeout is over.
         if let Some(delay) = requested_delay
             && self.defer_alive(base, at, delay, deferred_since)
         {
@@ -147,7 +164,9 @@ impl Items {
         match action {
             HookAction::Alive => {
                 if base.cx.config.systems[at.system].is_embedded() {
-                    // A program's handler has only just started, and may have resigned already.
+                    // The handler of a program that embeds flip has only just started, which proves
+                    // nothing yet, so `give_up_count` stays. The handler may even have resigned
+                    // already.
                     item.hooks.exhausted = exhausted;
                 } else {
                     item.hooks.give_up_count = 0;
@@ -201,8 +220,8 @@ impl Items {
             HookAction::Alive | HookAction::Down => {
                 let item = self.table.at_mut(at);
                 item.hooks.exhausted = exhausted;
-                // The item was adopted at the start and its `alive` hook failed, so that hook has
-                // to run again.
+                // If `alive` fails on an item that is `Active` already, the item was adopted (found
+                // on the host). The flag makes its next step call the hook again.
                 item.drift.adopted |= item.state == ItemState::Active;
                 self.delay_next_hook(base, at, retry_in);
             }
@@ -242,7 +261,8 @@ impl Items {
 
         base.leases.release_lease(&mut base.cx, at);
         if !base.needs_lease(at) && base.cx.config.systems[at.system].kind == SystemKind::Shard {
-            // There was no claim, but the next holder has to announce the item again (rule K4).
+            // There was no claim (counter 0), but the release message also makes the next holder
+            // announce the item again (rule K4).
             base.leases.queue_release(&mut base.cx, id, 0);
         }
     }
@@ -266,7 +286,8 @@ impl Items {
         if leased { timeout.min(base.leases.down_hook_timeout(base.cx.now)) } else { timeout }
     }
 
-    /// Takes an item down at once, whatever else was planned.
+    /// Takes an active item down at once. If a hook runs or the item is in another state, only its
+    /// next step is scheduled.
     pub(crate) fn release_now(&mut self, base: &mut LowerLayers, at: ItemRef, reason: Reason) {
         let item = self.table.at(at);
         if item.hooks.running.is_none() && item.state == ItemState::Active {

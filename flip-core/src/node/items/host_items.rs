@@ -202,7 +202,7 @@ impl Items {
         is_present && (!base.needs_lease(at) || base.may_hold(at, base.cx.now))
     }
 
-    /// Returns what the copies of an item that hosts have outside of flip demand here.
+    /// Returns the demand that external copies make on an item here; none if they make none.
     pub(crate) fn host_demand(&self, base: &LowerLayers, at: ItemRef) -> Option<ItemDemand> {
         let is_on_this_host = self.host_has(base, base.cx.config.me, base.cx.item_id(at));
         let may_come = matches!(self.item_state(at).0, ItemState::Standby | ItemState::Acquiring);
@@ -248,7 +248,8 @@ impl Items {
         maybe_elsewhere.extend(ever_present.iter());
     }
 
-    /// Clears that suspicion, because flip has acquired the item here.
+    /// Records that an item needs no probe for an external copy any more, because flip has acquired
+    /// it here.
     pub(crate) fn clear_host_suspicion(&mut self, base: &LowerLayers, at: ItemRef) {
         self.host_items.maybe_elsewhere.remove(&base.cx.item_id(at));
     }

@@ -4,6 +4,11 @@
 //! [`super::address_refresh`].
 //!
 //! A `position` is an item's index in `ItemIndex`.
+//!
+//! This node *claims* an item from the voters, *renews* their grants, and sends a *release* when
+//! the item is down. Settled leases are *attached* to one shared deadline, so only the *detached*
+//! ones have to be checked one by one. A *tick* is a 32nd of the lease's length. The rules with an
+//! R are in `docs/internals/guarantees.md`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +27,8 @@ use crate::node::items::base::LowerLayers;
 use crate::node::leases::{KernelLifetime, PendingRelease};
 use crate::rules::lease::{MAX_KERNEL_EXPIRY_DELAY, max_requested_lease, quarantine_duration};
 
-/// How long a release waits for those of other hooks that run, to share their datagram.
+/// How long a release message waits while other hooks run, so that the releases which those hooks
+/// cause can share its datagram.
 const RELEASE_BATCH_DELAY: Duration = Duration::from_millis(10);
 
 impl Items {
@@ -70,6 +76,7 @@ impl Items {
 
         for (position, lifetime) in base.leases.kernel_lifetimes.clone() {
             let KernelLifetime::Until(until) = lifetime else { continue };
+            // The kernel's timer did not run during the suspension, so it ends that much later.
             let until = until + by;
             base.leases.kernel_lifetimes.insert(position, KernelLifetime::Until(until));
 
@@ -90,7 +97,8 @@ impl Items {
     /// Sends the releases, claims and renewals that are due, and refreshes the lifetimes of
     /// addresses. The timer is set for the next of these, at least one tick later.
     pub(crate) fn on_lease_timer(&mut self, base: &mut LowerLayers) {
-        // Without leases, addresses that still have a lifetime need an infinite one.
+        // Even if the config uses no leases any more, releases may be unsent, and addresses that
+        // still have a lifetime need an infinite one.
         let is_needed = base.leases.in_use
             || !base.leases.pending_releases.is_empty()
             || base.leases.kernel_lifetimes.values().any(|expiry| matches!(expiry, KernelLifetime::Until(_)));
@@ -119,9 +127,10 @@ impl Items {
         }
     }
 
-    /// Compares the time with every deadline. This comes before anything else that an input causes
-    /// (rule R8): a node that was stopped must not act on outdated knowledge. Returns whether all
-    /// claimed items are up and leased.
+    /// Compares the time with every lease's deadline, and schedules the release of items whose
+    /// lease is over. This comes before anything else that an input causes (rule R8): a process
+    /// that was paused must not act on outdated knowledge. Returns whether all claimed items are up
+    /// and leased.
     pub(crate) fn check_leases(&mut self, base: &mut LowerLayers) -> bool {
         let mut is_settled = true;
         let mut next_expiry = base.leases.follow_shared_deadline(base.cx.now);
@@ -133,7 +142,8 @@ impl Items {
 
             let leased = base.leases.is_leased(&base.cx, at, base.cx.now);
             if leased {
-                // From its first lease on, the item goes when the lease ends.
+                // An item that became "drop" while it was here may stay without a lease for a
+                // while. That grace ends with its first lease.
                 base.leases.first_lease_deadlines.remove(&position);
             }
             base.leases.note_held(&mut base.cx, position, leased);
@@ -148,7 +158,8 @@ impl Items {
             }
 
             if state == ItemState::Standby && may_hold {
-                // It may have waited for other hooks, and meanwhile for a renewal of its lease.
+                // The item can be taken now. Its last step may have found the lease too short,
+                // after a wait for other hooks.
                 self.table.schedule(at);
             }
             if !matches!(state, ItemState::Active | ItemState::Acquiring) {
@@ -222,8 +233,8 @@ fn next_lease_round(
     let interval = leases.renewal_interval();
     let renewals = voters.filter_map(|voter| leases.next_renewal(members, voter, interval));
 
-    // A stall is noticed by a timer that is late. If all servers probe each other, the probe timers
-    // do that. Otherwise a holder needs a timer of its own for that.
+    // The node notices that it was paused by a timer that fires late. If all servers probe each
+    // other, the probe timers serve for that. Otherwise a holder needs this timer.
     let needs_watchdog = !members.is_full_mesh(cx) && (has_claims || next_refresh.is_some());
     let other_work = [
         next_refresh,

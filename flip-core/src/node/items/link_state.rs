@@ -21,6 +21,9 @@
 //! If no server is `Usable`, one that is `Returning` gets the item at once, because waiting would
 //! not help. Without such a server, the holder keeps the item, so that the restart of a switch
 //! costs no more than the time that it takes.
+//!
+//! `notify` is a program of the operator that runs when an item changes its state. Only the driver
+//! looks at the kernel: it reports each fault and its end to `Items::on_usable`.
 
 #[cfg(test)]
 mod tests;
@@ -200,7 +203,8 @@ impl Items {
         self.run_link_timer(base);
     }
 
-    /// Records that an item's `notify` program has started or exited.
+    /// Records that an item's `notify` program has started (`runs`) or exited. A run matters only
+    /// for an item in standby, which it keeps from returning for at most the timeout of a hook.
     pub(crate) fn on_preparing(&mut self, base: &mut LowerLayers, at: ItemRef, runs: bool) {
         if !runs {
             if self.links.preparing.remove(&at).is_some() {
@@ -274,8 +278,9 @@ impl Items {
         states.map(|state| state == Fitness::Fit)
     }
 
-    /// Returns the items for which this node is not fit, and the [checks](check_ids) that they
-    /// fail.
+    /// Returns the fitness of each item for which this node is not fit, to be published. The single
+    /// [checks](check_ids) that fail are listed too, under ids of their own, so that placement can
+    /// compare servers on all of which the item is unhealthy.
     pub(crate) fn unfit(&self, base: &LowerLayers) -> BTreeMap<ItemId, Fitness> {
         let mut unfit = self.health.unfit(&base.cx);
         for at in self.links.faults.keys().chain(self.links.preparing.keys()) {
@@ -304,8 +309,7 @@ impl Items {
     }
 
     /// Returns whether an item stays although clients cannot reach it here, because there is no
-    /// quorum or no other server can have it. An item that must never be on two servers does not
-    /// wait for that.
+    /// quorum or no other server can have it. An item that needs a lease never stays.
     pub(crate) fn has_no_better_holder(&self, base: &LowerLayers, at: ItemRef) -> bool {
         !base.needs_lease(at) && (!base.members.has_quorum || !self.has_successor_up(base, at))
     }

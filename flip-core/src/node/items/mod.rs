@@ -1,18 +1,28 @@
-//! The items: where they belong, and the hooks that bring them up and take them down on this node.
+//! The items of a node: where they belong, and the hooks that bring them up and take them down. An
+//! *item* is a resource that flip keeps available, such as an address or a job. A *system* is a
+//! list of items with the same hooks. A *sharded* item has one holder at a time, and a *replicated*
+//! item is on every server that may have it.
+//!
+//! Each item has one of these states on this node:
 //!
 //! ```text
-//!            wanted, quorum seen            hook ok
-//!  Standby ──────────────────────▶ Acquiring ─────▶ Active
-//!     ▲  ▲                            │  ▲ retry      │ not wanted, and its successor has it;
-//!     │  │ hook ok                    │  │            │ or shut down
-//!     │  └──────── Releasing ◀────────│──│────────────┘
-//!     │ after a while                 ▼ failed 3 times
-//!     └─────────────────────────── Failing (the item goes elsewhere; also if a health check fails)
+//!  Standby ──▶ Acquiring ──▶ Active ──▶ Releasing ──▶ Standby
+//!              `alive` runs             `down` runs
+//!
+//!  Failing   given up here for a while: `alive` failed `fall` times, or a check or the link fails
+//!  Unclean   `down` failed for an item with a lease, so no other server may take the item
 //! ```
 //!
-//! At most one hook runs on an item. When it ends, the newest decision counts. Each system runs as
-//! many hooks at once as the config says. Items that may come up have their step before those that
-//! may go down, so that a takeover loses no time.
+//! The work flows through the modules in this order:
+//!
+//! 1. `pending_changes` learns what has changed in the membership, the gossip and the leases.
+//! 2. `assignment` computes the *placement*: which server should hold each item.
+//! 3. `queue` picks the items that need a *step*, which is one pass of their state machine.
+//! 4. `demand` says what is wanted of such an item, and `next` chooses the action.
+//! 5. `steps` carries the action out, and `hooks` starts the hooks and handles their results.
+//!
+//! At most one hook runs on an item. When the hook ends, the newest decision counts. Items that may
+//! come up have their step before those that may go down, so that a takeover loses no time.
 
 pub(crate) mod acquisition;
 mod address_refresh;
@@ -80,9 +90,11 @@ pub(crate) struct Items {
     /// By system, the placement without the servers that run another config. Computed when
     /// needed.
     pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::HolderList>>,
-    /// For each item that stays here, the time since which its home has been eligible for it.
+    /// For each item that stays here away from its home server, the time since which that server
+    /// has been eligible for the item.
     failback: BTreeMap<ItemId, Time>,
-    /// By holder, the ids of the items that it is asked for at the end of the present steps.
+    /// By holder, the ids of the items that this node asks that holder to release. The requests are
+    /// sent when the steps of the present input are done.
     handover_requests: BTreeMap<usize, Vec<u64>>,
 }
 
@@ -121,7 +133,8 @@ impl Items {
         let forgot_preflight = preflights.reindex(to, old, new);
         let forgot_copy = host_items.reindex(to, old, new);
         if forgot_fault || forgot_preflight || forgot_copy {
-            // The other servers still keep these items away from this host, or leave them to it.
+            // The published facts still name what was just forgotten, and the other servers place
+            // the items by those facts.
             table.fitness_changed();
         }
 

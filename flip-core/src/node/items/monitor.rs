@@ -1,10 +1,14 @@
-//! Monitors the items of scripts: their holder calls `observe` at intervals, because no kernel
-//! reports that a service has crashed or that a provider routes an address elsewhere.
+//! Monitors the items of scripts: their holder calls the script's `observe` hook at intervals,
+//! because no kernel reports that a service has crashed or that a cloud provider routes an address
+//! elsewhere. Each step of an item calls `Items::monitor`, and the driver reports the result to
+//! `Items::on_monitored`.
 //!
-//! Only the sole holder with a quorum calls it, so that two servers do not take an item from each
-//! other in turns. A server that was acquiring the item and has gone may have left a request with
-//! the provider. So the holder then calls it at once, and at doubling intervals for as long as a
-//! hook may take.
+//! Only the sole holder with a quorum calls `observe`, so that two servers do not take an item from
+//! each other in turns.
+//!
+//! An item is *contested* while another server may have asked the provider for it. That request may
+//! still take effect after the other server has gone. So when a contest ends, the holder calls
+//! `observe` at once, and then at doubling intervals for as long as a hook may take.
 
 use std::time::Duration;
 
@@ -32,7 +36,7 @@ pub(crate) struct MonitorState {
     ended_at: Option<Time>,
     /// Another server may have asked the provider for the item.
     pub(crate) is_contested: bool,
-    /// When that was last true.
+    /// When the last contest ended.
     contested_until: Option<Time>,
 }
 
@@ -65,7 +69,8 @@ impl Items {
             return;
         }
 
-        // The id spreads the calls of items that arrived together.
+        // One byte of the id shortens the interval by up to a quarter, which spreads the calls of
+        // items that arrived together.
         let id = base.cx.item_id(at);
         let interval = interval - interval * u32::from(id.0.to_le_bytes()[0]) / 1024;
         let timeout = self.hook_timeout(base, at, HookAction::Alive);
@@ -110,6 +115,8 @@ impl Items {
         let Some(started_at) = item.monitor.started_at.take() else { return };
         item.monitor.ended_at = Some(now);
 
+        // If an `alive` hook began after this call of `observe`, the hook may have repaired the
+        // item.
         let is_outdated = item.hooks.alive_started_at.is_some_and(|alive| alive > started_at);
         if present != Some(false) || !is_sole_holder || is_outdated {
             return;

@@ -1,10 +1,15 @@
-//! The next step of an item on this server: a table of its state, and of what is wanted of it.
+//! The decision table of an item on this server: `next` maps the item's state, and what is
+//! demanded of the item, to an action. It is a pure function, which each step of an item calls.
 //!
 //! ```text
 //!  all parts of the node ─▶ ItemDemand ──────────┐
 //!                                                ├─▶ next ─▶ NextStep ─▶ steps.rs carries it out
 //!  the item's own entry ──▶ ItemSituation ───────┘
 //! ```
+//!
+//! The hook `Alive` brings an item up, and `Down` releases it. A `Failing` item was given up here
+//! for a while. An `Unclean` item may still be on the host, because its `Down` hook has failed.
+//! *Drift* is a change that something other than flip has made on the host.
 
 use crate::base::event::{ItemState, Reason};
 use crate::io::HookAction;
@@ -15,17 +20,19 @@ use crate::io::HookAction;
 pub(crate) enum ItemDemand {
     /// The config has no such server or item any more, or defines the item in a new way.
     Gone(Reason),
-    /// This server shuts down. True if the item stays on the host.
+    /// This server shuts down. `stays` is true if the item is left on the host.
     Shutdown { stays: bool },
-    /// The host has it by other means too. Flip's own copy is there as well, and is not announced.
+    /// Another tool has put the item on this host too. flip keeps or adds its own copy, and does
+    /// not announce it.
     CoexistsWithHost,
-    /// The host had it too until a moment ago. Another host may have it by now.
+    /// Another tool had the item on this host until a moment ago, and may have moved it to another
+    /// host.
     MaybeHostOwned,
     /// A host has the item outside of flip.
     HostOwned,
     /// Other servers take the item, because they cannot hear this one.
     TakenByOthers,
-    /// Clients cannot reach the item here. True if no other server would be better.
+    /// Clients cannot reach the item here. `stays` is true if no other server would be better.
     NoLink { stays: bool },
     /// Its checks have no result yet.
     Unproven,
@@ -49,7 +56,8 @@ pub(crate) struct ItemSituation {
     pub(crate) stray: bool,
     /// It needs a lease (`"isolated": "drop"`).
     pub(crate) needs_lease: bool,
-    /// It needs a lease since a moment ago, and still waits for the first one.
+    /// It needs a lease and has none. An active item may be in that state for a while after the
+    /// config has changed it to "drop".
     pub(crate) awaits_lease: bool,
     /// There is a quorum, or the item may be taken without one.
     pub(crate) may_be_taken: bool,
@@ -64,7 +72,8 @@ pub(crate) struct ItemSituation {
 pub(crate) enum NextStep {
     /// It stays as it is.
     Stay,
-    /// This server cancels its acquisition.
+    /// It is not here, and this server stops trying to get it: probes and the claim on its lease
+    /// end.
     Forget,
     /// A hook runs, for this reason.
     Run(HookAction, Reason),
@@ -76,7 +85,7 @@ pub(crate) enum NextStep {
     Become(ItemState, Option<Reason>),
     /// It comes here, once the preconditions are met.
     Take,
-    /// It comes here if none of its own servers takes it.
+    /// It comes here if none of the servers to which it is assigned takes it in time.
     Inherit,
     /// Its lease is claimed.
     Claim,
@@ -84,7 +93,7 @@ pub(crate) enum NextStep {
     Keep,
     /// It stays, and is not announced.
     KeepSilent,
-    /// It stays if no other host answers for it.
+    /// This server probes the network, and keeps the item only if no other host answers for it.
     FindOut,
     /// It goes, once another server has it.
     HandOver,
@@ -92,7 +101,7 @@ pub(crate) enum NextStep {
     ShutDown,
 }
 
-/// Returns the next step of an item.
+/// Returns the next step of an item. The first arm that matches counts, so their order matters.
 pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
     use HookAction::{Alive, Down};
     use ItemDemand::{
@@ -110,6 +119,8 @@ pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
         (Standby, Gone(reason)) if item.stray => Run(Down, reason),
         (Standby, Gone(_) | Shutdown { .. }) => Forget,
         (Standby | Acquiring, CoexistsWithHost) => Run(Alive, Reason::Home),
+        // A stray item that needs a lease is here without one, so it goes even if it belongs here.
+        // Any other stray item that belongs here is simply taken.
         (Standby, _) if item.stray && item.needs_lease => Run(Down, Reason::Drift),
         (Standby, Here) if item.may_be_taken => Take,
         (Standby, Unclaimed) => Inherit,
@@ -128,8 +139,8 @@ pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
         (Acquiring | Active, Unhealthy) => Run(Down, Reason::HealthCheck),
         (Acquiring | Active, LeaseExpired) => Run(Down, Reason::LeaseLost),
 
-        // After a failed hook, the item waits for the end of the partition: nothing moves
-        // meanwhile.
+        // Steps happen between hooks, so `Acquiring` means that `Alive` is to be tried again.
+        // Without a quorum nothing moves, so the retry waits for the end of the partition.
         (Acquiring, _) if !item.needs_lease && !item.may_be_taken => Stay,
         (Acquiring, Here) => Take,
         (Acquiring, _) => Place(Down),
@@ -139,6 +150,7 @@ pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
         (Active, Here) => Keep,
         (Active, _) => HandOver,
 
+        // Likewise, `Releasing` means that the `Down` hook has failed.
         (Releasing, Shutdown { .. }) if item.retries_exhausted => Stay,
         (Releasing, Shutdown { .. }) => Run(Down, Reason::Shutdown),
         (Releasing, Here) if item.may_be_taken && item.may_return && !item.needs_lease => Place(Alive),

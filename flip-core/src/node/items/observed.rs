@@ -1,5 +1,15 @@
-//! Reconciles items with what the host reports: missing items, strays (present but not wanted),
-//! leftovers of an earlier run, and address conflicts.
+//! Reconciles items with what the driver observes on the host, and repeats their announcements
+//! (gratuitous ARP or NDP). A difference that flip has not caused is called *drift*. The cases are:
+//!
+//! - A *missing* item is active here, but gone from the host. It is brought up again.
+//! - A *stray* item is in standby here, but present on the host. Its next step takes it down, or
+//!   takes it properly if it belongs here.
+//! - A *leftover* is from an earlier run (*generation*) of this daemon. It is *adopted*: it counts
+//!   as active until its rightful holder is known, so that a restart interrupts nothing.
+//! - In a *conflict*, a host outside of the cluster uses the item's address.
+//!
+//! Most reports only set flags. The item's next step acts on them, through `Items::maintain`.
+//! `via` names a script that tells a cloud provider about an address after flip has added it.
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
@@ -12,9 +22,10 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 
 impl Items {
-    /// Repairs an item that should be here, if necessary. If it is missing while another server
-    /// reports that it holds it, that server took it while this node was away: then it is released
-    /// instead, even if that server is about to fall silent.
+    /// Brings a missing item up again, or runs the `alive` hook of an adopted one.
+    ///
+    /// A missing item is released instead if another server reports that it holds the item, even if
+    /// that server is about to fall silent. It has taken the item while this node was away.
     pub(crate) fn repair(&mut self, base: &mut LowerLayers, at: ItemRef) {
         if self.table.at(at).holding.missing {
             self.repair_missing(base, at);
@@ -23,10 +34,12 @@ impl Items {
 
         let item = self.table.at_mut(at);
         if std::mem::take(&mut item.drift.adopted) {
-            // Its lifetime and its announcements come from an earlier generation, and its holder is
+            // The hook below renews the address's lifetime, and an announcement follows. Both date
+            // from an earlier generation, which left the item here while its rightful holder was
             // not known yet.
             item.announcement.due = true;
             // The script under `via` is not called for an address that may belong elsewhere.
+            // The flag makes `observe` check the provider once this server is the sole holder.
             item.monitor.is_contested |= base.cx.config.systems[at.system].hooks.via.is_some();
             self.call_hook(base, at, HookAction::Alive, Reason::Adopted);
         }
@@ -38,7 +51,8 @@ impl Items {
             return;
         }
         if let Some(until) = base.members.announcements_suppressed_until(&base.cx, base.cx.now) {
-            // It may have expired while this node was stopped, and be on another server.
+            // This process was just paused. The address may have expired meanwhile and be on
+            // another server, so the repair waits for news from the peers.
             base.cx.timers.set_earlier(NodeTimer::Item(at), until);
             return;
         }
@@ -137,11 +151,13 @@ impl Items {
 
     /// Handles the kernel's report of whether an item is on this host.
     pub(crate) fn on_observed(&mut self, base: &mut LowerLayers, at: ItemRef, present: bool) {
-        // Under `via`, the script may have found its part alone. Adoption would add the address.
+        // With `via`, an item has two parts: the address, and the provider's route. The report may
+        // be about the route alone, and adopting the item would then add the address.
         let is_whole = base.cx.config.systems.get(at.system).is_some_and(|system| system.hooks.via.is_none());
         self.record_presence(base, at, present, is_whole);
     }
 
+    /// Records whether an item is on the host. `may_adopt` allows a leftover to become active.
     fn record_presence(&mut self, base: &mut LowerLayers, at: ItemRef, present: bool, may_adopt: bool) {
         if !base.cx.config.has_item(at) {
             return;
@@ -150,7 +166,8 @@ impl Items {
 
         let state = self.table.at(at).state;
         if self.table.at(at).hooks.running.is_some() {
-            // An announcement does not change whether the item is here; other hooks do.
+            // A running hook may change whether the item is present, so the report is ignored. The
+            // exception is an active item, which is meant to be present throughout.
             if state == ItemState::Active {
                 self.table.at_mut(at).holding.missing = !present;
             }
@@ -159,6 +176,7 @@ impl Items {
 
         let is_starting = !base.members.ever_had_quorum;
         match (state, present) {
+            // The config says to leave alone what is found at the start.
             (ItemState::Standby, true)
                 if is_starting && !base.cx.config.systems[at.system].hooks.remove_on_start => {}
             (ItemState::Standby, true) if is_starting && may_adopt && !base.needs_lease(at) => {

@@ -1,6 +1,9 @@
 //! Items that must be released because the config changed. A *retired* item was removed from the
 //! config, and stays listed until nothing refers to it. An *outdated* item was redefined, and its
 //! old form must be released first.
+//!
+//! An item's step asks `Items::forced_release_reason` before anything else. The code that adopts
+//! a new config uses the other functions to find out when it may drop the old entries.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -12,6 +15,7 @@ impl Items {
     /// Returns the items of the present config that have to go from here.
     pub(crate) fn obsolete_items(&self, base: &LowerLayers) -> Vec<ItemRef> {
         let retired = base.cx.config.systems.iter().enumerate().flat_map(|(system, spec)| {
+            // Retired items are at the end of their system's list.
             let retired = spec.items.iter().rev().take_while(|item| item.retired).count();
             (spec.items.len() - retired..spec.items.len()).map(move |item| ItemRef { system, item })
         });
@@ -24,8 +28,8 @@ impl Items {
         self.table.is_engaged(at) || base.leases.is_claimed(base.cx.item_index.at(at))
     }
 
-    /// Returns whether another server may have an item, this voter is bound to a promise of it, or
-    /// a `post` hook still has to report it.
+    /// Returns whether another server may have an item, this node has promised the item's lease to
+    /// a server, or a `post` hook still has to report the item.
     pub(crate) fn is_still_referenced(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
         self.table.post_hooks.has_pending_change(at)
             || base.leases.is_promised(base.cx.item_index.at(at), now)

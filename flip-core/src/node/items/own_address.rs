@@ -1,17 +1,13 @@
-//! The address that this server uses to talk to its peers. If the host loses it (a DHCP lease
-//! ended, or brought another address), no peer hears this server, while its kernel still answers
-//! for its items.
+//! Handles the loss of the address that this server uses to talk to its peers, for example because
+//! a DHCP lease has ended. No peer hears this server then, so the peers take its items over, while
+//! its kernel still answers for them.
 //!
-//! ```text
-//!            gone                for longer than `ping_timeout`
-//!  present ────────▶ waits ───────────────────────────────────▶ unfit: releases what others take
-//!     ▲                │ back                                      │ back
-//!     └────────────────┴───────────────────────────────────────────┘
-//! ```
+//! To avoid duplicate addresses, this server releases the items that the peers will take, once its
+//! own address has been gone for `ping_timeout`. It waits that long because network managers remove
+//! an address for a moment when they set up an interface again.
 //!
-//! It waits because network managers remove an address for a moment when they set up an interface
-//! again. With a second network it releases items only while it reaches none of the others: those
-//! that hear it take nothing.
+//! A server that still reaches a peer over a second network releases nothing, because peers that
+//! hear it take nothing.
 
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
@@ -34,7 +30,7 @@ impl Items {
         self.table.schedule_all();
     }
 
-    /// Returns whether that address has been gone for so long that the peers miss this server.
+    /// Returns whether this server's own address has been gone for so long that the peers miss it.
     pub(crate) fn is_own_address_gone(&self, base: &LowerLayers, now: Time) -> bool {
         let timeout = base.cx.config.timing.ping_timeout;
         self.own_address_lost_at.is_some_and(|since| now.since(since) >= timeout) && !has_other_network(base)

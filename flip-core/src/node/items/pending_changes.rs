@@ -1,6 +1,13 @@
 //! Reacts to changes in membership, gossip and leases. Those layers cannot call the items, so they
 //! queue their changes in `Ctx::changes`, and [`Items::apply_pending_changes`] applies them in a
 //! fixed order.
+//!
+//! The node calls that function after each message, timer and input. Most changes only schedule
+//! *steps* (passes of an item's state machine) or a new *placement* (which server should hold each
+//! item). *Facts* are what a server publishes about its items, and a *generation* is one run of a
+//! server as its peers count it.
+//!
+//! The departure of this node and the publication of its own facts are here as well.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -73,6 +80,9 @@ impl Items {
             self.schedule_stay_check(base);
         }
 
+        // If several servers fail together, placement waits (`stale`) until all of them are
+        // declared down or cleared, or until the deadline below, so that their items move only
+        // once.
         if pending.needs_placement || misplaced || (pending.cases_settled && self.table.stale) {
             self.request_placement(base);
         }
@@ -140,9 +150,9 @@ impl Items {
         self.publish_facts(base);
         base.gossip.republish_script_facts(&mut base.cx, &base.members);
 
-        // A server that was declared down is not ready for items, and others have taken its own.
+        // After being declared down, this node has a hold-down, and others have taken its items.
         self.compute_placement(base);
-        // They may also have released them again, and neighbours still send there.
+        // Those servers may have released the items again, while neighbours still send to them.
         self.reannounce_all(base);
         base.members.ping_all(&mut base.cx);
     }

@@ -1,6 +1,9 @@
-//! `post` hooks. Each runs once when all moves of its system are done, and gets everything that has
-//! changed (Wackamole's `post up` and `post down`). A failure is reported and not retried: the hook
-//! is called again after the next moves.
+//! `post` hooks, for work that is needed once after a batch of moves (Wackamole's `post up` and
+//! `post down`).
+//!
+//! Each change of an item's state is recorded here. When no item of a system is coming or going any
+//! more, the system's `post` hook runs once, and gets all the changes. A failure is reported and
+//! not retried: the hook is called again after the next moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,7 +89,8 @@ impl Items {
             ItemState::Standby | ItemState::Failing => state.here.remove(&at.item),
             ItemState::Acquiring | ItemState::Releasing | ItemState::Unclean => false,
         };
-        // An item that was found here at the start has not come.
+        // An item goes straight from `Standby` to `Active` only if it was found on the host at the
+        // start, which is not a move.
         if !is_change || from == ItemState::Standby {
             return;
         }

@@ -1,9 +1,11 @@
 //! The results of a script's `preflight` hook, by which a server shows that it could take an item
-//! over.
+//! over, for example that its cloud API works. The driver runs the hook, and reports to
+//! `Items::on_preflight`.
 //!
-//! A failure is no fault of the item: its holder serves it as before. So the server only counts as
-//! `Unproven`. It keeps what it has, is no standby, and takes an item only if no other server may.
-//! An API that is down for all servers thus moves nothing, and does not prevent a failover either.
+//! A failure is no fault of the item, whose holder serves it as before. So the server does not
+//! count as `Unhealthy`, but only as `Unproven`: it keeps the items that it has, does not count as
+//! a standby, and takes an item only if no other server may. An API that is down for all servers
+//! thus moves nothing, and does not prevent a failover either.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +35,8 @@ struct PreflightFailure {
 }
 
 impl PreflightFailures {
-    /// Remaps positions after a config change. The driver tests a redefined item again.
+    /// Remaps positions after a config change. The failure of a redefined item is forgotten,
+    /// because the driver tests the item again. Returns whether any failure was forgotten.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let count = self.0.len();
         self.0.retain(|at, _| is_same_for_driver(*at, to, old, new));
@@ -73,6 +76,8 @@ impl PreflightFailures {
 }
 
 impl Items {
+    /// Handles the result of a `preflight` hook. Only a change between success and failure is an
+    /// event.
     pub(crate) fn on_preflight(&mut self, base: &mut LowerLayers, at: ItemRef, result: Result<(), String>) {
         if !base.cx.config.has_item(at) {
             return;
@@ -108,8 +113,9 @@ impl Items {
         self.table.fitness_changed();
     }
 
-    /// Ignores a failure while the item has no server, until it is active on one. Only an item with
-    /// health checks needs that: placement gives any other to an unproven server by itself.
+    /// Waives a failed preflight while placement finds no server for the item. The waiver ends when
+    /// the item is active here or placed on a fit peer. Only an item with health checks needs that:
+    /// placement gives any other item to an unproven server by itself.
     pub(crate) fn update_preflight_waiver(&mut self, base: &LowerLayers, at: ItemRef) {
         let Some(was_waived) = self.preflights.0.get(&at).map(|failure| failure.is_waived) else { return };
 

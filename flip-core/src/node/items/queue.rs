@@ -1,5 +1,14 @@
 //! The work queue: items that need a step (one pass of their state machine), and those that wait
 //! until another hook of their system has ended.
+//!
+//! The reconciliation loop (`steps.rs`) calls `Items::step_due_items` at the end of each input,
+//! which is called a *turn* here. An item gets a step in one of three ways:
+//!
+//! - It was scheduled singly, because something about it has changed.
+//! - A *sweep*, or round over all items, is under way. With many items, a sweep takes several
+//!   turns, and the next sweep begins only after a pause.
+//! - It has waited for a *slot*, and one is free now. A system runs only `parallel` hooks at once,
+//!   and a limited number of announcements.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -37,12 +46,12 @@ pub(crate) struct StepQueue {
 struct SystemHookQueue {
     /// Number of running hooks, without announcements.
     running: usize,
-    /// Items that have a step when one of these has ended: first those that may come, then those
-    /// that may go.
+    /// The items that wait for a slot, as `(is_release, item)`. `false` sorts first, so items that
+    /// may come up get a slot before those that may go down.
     waiting: BTreeSet<(bool, ItemRef)>,
     /// Number of running announcements.
     announcing: usize,
-    /// Items that are announced when one of these has ended.
+    /// The items that wait for a running announcement to end.
     unannounced: BTreeSet<ItemRef>,
 }
 
@@ -107,7 +116,8 @@ impl StepQueue {
         self.due.len() + self.sweep_remaining.len() + if self.is_sweep_due() { items } else { 0 }
     }
 
-    /// Returns whether steps are due in this turn of the event loop.
+    /// Returns whether steps are due in this turn. If there are too many for one turn, they run
+    /// only when the timer `ContinueSteps` has allowed the next batch.
     pub(crate) fn is_due(&self, items: usize) -> bool {
         let steps = self.pending_steps(items);
         (self.is_sweep_due() || steps > 0) && (steps <= limits::MAX_ITEMS_PER_TURN || self.next_batch_due)
@@ -126,8 +136,8 @@ impl StepQueue {
             self.sweep_remaining = all.collect();
             self.next_sweep = self.now + sweep_interval(self.sweep_remaining.len()) * overload_factor;
 
-            // A short round includes the items that are due by themselves. In a long one they come
-            // first.
+            // A sweep that fits into this turn covers the singly scheduled and the waiting items.
+            // In a longer sweep they stay queued, so that they need not wait for its end.
             if self.sweep_remaining.len() <= limits::MAX_ITEMS_PER_TURN {
                 self.due.clear();
                 for queue in &mut self.systems {
@@ -215,8 +225,8 @@ impl Items {
         self.table.queue.systems[system].running < most
     }
 
-    /// Returns whether an item has to go at once because its lease has ended. It does not wait for
-    /// other hooks: its lease does not either.
+    /// Returns whether an item has to be released at once because its lease has ended. Such an item
+    /// does not wait for a slot.
     pub(crate) fn is_urgent(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
         let here = !matches!(self.table.at(at).state, ItemState::Standby | ItemState::Failing);
         here && base.needs_lease(at) && !base.may_hold(at, now)

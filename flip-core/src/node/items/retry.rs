@@ -1,4 +1,12 @@
 //! Retries of failed hooks, after a pause or at an operator's request.
+//!
+//! There are two kinds of pauses, and both are stored in `hooks.not_before`:
+//!
+//! - The *backoff* follows each failure of a hook, and doubles with each one.
+//! - The *cool-down* begins when an item is given up (`exhausted`), for example after `fall`
+//!   failures in a row. The item is `Failing` here meanwhile, so that another server takes it.
+//!
+//! A *handler* is the task that a program which embeds flip runs for an item.
 
 use std::time::Duration;
 
@@ -16,7 +24,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::next::ItemDemand;
 use crate::report::status::FailureStatus;
 
-/// How often the pause of a program's item doubles at most, if its handler keeps failing here.
+/// The most times that the cool-down doubles for an item whose handler keeps failing here.
 const MAX_COOL_DOWN_DOUBLINGS: u32 = 4;
 
 impl super::ItemTable {
@@ -48,17 +56,20 @@ impl Items {
         let item = self.table.at_mut(at);
         item.hooks.give_up_count = item.hooks.give_up_count.saturating_add(1);
 
-        // A handler is tried by giving it the item, so each try interrupts the service.
+        // Only a handler's cool-down grows. The only way to test a handler is to give it the item,
+        // so each attempt interrupts the service.
         let system = &base.cx.config.systems[at.system];
         let doublings = if system.is_embedded() { item.hooks.give_up_count - 1 } else { 0 };
         let pause = system.hooks.cool_down * 2u32.pow(doublings.min(MAX_COOL_DOWN_DOUBLINGS));
         self.delay_next_hook(base, at, pause);
     }
 
-    /// Gives up an item at its handler's wish. The pause is that after a first failure.
+    /// Gives up an item at its handler's wish. That is no failure, so the cool-down is the shortest
+    /// one.
     pub(crate) fn on_resigned(&mut self, at: ItemRef) {
         let item = self.table.at_mut(at);
-        // It is still being acquired in the pause after a failure during its warm-up.
+        // A handler can also resign while its item is `Acquiring`: in the pause after a failure
+        // during its warm-up.
         if !matches!(item.state, ItemState::Acquiring | ItemState::Active) {
             return;
         }
@@ -86,6 +97,7 @@ impl Items {
         }
 
         item.hooks.deferred_since = Some(since);
+        // The step of an active item calls `alive` again only if this flag is set.
         item.drift.adopted |= item.state == ItemState::Active;
         let pause = delay.min(timeout).mul_f64(base.cx.rng.random_range(1.0..1.25));
         self.delay_next_hook(base, at, pause);
@@ -103,8 +115,9 @@ impl Items {
         }
     }
 
-    /// Counts a command that has failed right after its start. After `fall` of them, a job is given
-    /// up like one whose hooks fail. An address stays: the command is not what its clients use.
+    /// Counts a command of `flip run` that has failed right after its start. After `fall` such
+    /// failures, a job is given up like an item whose hooks fail. An address stays, because its
+    /// clients do not depend on the command.
     pub(crate) fn on_command_failed(&mut self, base: &LowerLayers, at: ItemRef, why: String, now: Time) {
         let system = &base.cx.config.systems[at.system];
         let item = self.table.at_mut(at);
@@ -125,9 +138,9 @@ impl Items {
         }
     }
 
-    /// Shortens the pause of a `Failing` item if no other server may have it. The pause is there
-    /// because another server has the item. Without one, this server tries again soon, and each
-    /// time a little later.
+    /// Shortens the cool-down of a `Failing` item if placement finds no other server for it. The
+    /// cool-down is meant to leave the item to another server. Without one, this server tries again
+    /// soon, and each time a little later.
     pub(crate) fn shorten_cool_down(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let item = self.table.at(at);
         // After a conflict, the foreign host may still have the address.

@@ -1,5 +1,22 @@
-//! The reconciliation loop. A step compares an item's state with what is demanded of it, and
-//! carries out the result of [`next`].
+//! The reconciliation loop of the items, such as addresses and jobs. The node runs it
+//! (`Items::step_all`) at the end of every input.
+//!
+//! A *step* compares the state of one item on this server with what is demanded of the item, and
+//! carries out the action that [`next`] chooses: it starts a hook (`alive` brings the item up,
+//! `down` releases it), changes the state, or arranges a wait. Terms:
+//!
+//! - *Placement* computes which server should hold each item.
+//! - A *sweep* gives every item a step. With many items, it is spread over several inputs.
+//! - *Facts* are what a server publishes about itself, such as the items that it holds.
+//! - A *stray* item is present on this host although flip has not brought it up.
+//! - An item is *stranded* if placement assigns it only to servers that run another config.
+//!
+//! Three flags of the item table say how current the placement is:
+//!
+//! - `stale`: placement was never computed, or is deliberately put off because more servers may be
+//!   declared down in a moment. A timer ends that delay.
+//! - `placement_dirty`: this node's own state has changed in a way that affects placement.
+//! - `placed`: the start is over, because a sweep has ended while there was a quorum.
 
 use std::time::Duration;
 
@@ -33,7 +50,8 @@ impl Items {
         self.table.facts_published_at = Some(base.cx.now);
         self.publish_facts(base);
 
-        // This node places `Failing` items elsewhere, as do all that receive its facts.
+        // The other servers compute placement anew when they receive these facts, so this node does
+        // too. If `stale` is set, a computation is scheduled already.
         if std::mem::take(&mut self.table.placement_dirty) && !self.table.stale {
             self.request_placement(base);
         }
@@ -42,6 +60,7 @@ impl Items {
     /// Takes all steps that are due, publishes the facts that they change, and calls `post` hooks.
     /// A leaving node sends its leave message when it has released its items.
     pub(crate) fn step_all(&mut self, base: &mut LowerLayers) {
+        // During the start, placement is not put off: the first steps need one.
         if self.table.stale && !self.table.placed {
             self.compute_placement(base);
         }
@@ -71,7 +90,8 @@ impl Items {
         }
     }
 
-    /// Returns whether no hook runs, and each item is released, is to stay, or cannot be released.
+    /// Returns whether a leaving node is done with its items: no hook runs, and each item is
+    /// released, is meant to stay on the host, or has a hook that failed `fall` times.
     fn is_ready_to_leave(&self, base: &LowerLayers) -> bool {
         if !self.table.hooks.is_empty() || !self.table.post_hooks.is_idle() {
             return false;
@@ -89,6 +109,7 @@ impl Items {
 
     /// Takes the next step of an item: starts a hook, changes its state, or lets it wait.
     pub(crate) fn step(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        // These two come first, because they also apply while a hook runs or the item pauses.
         self.shorten_cool_down(base, at);
         self.monitor(base, at);
         if self.table.at(at).hooks.running.is_some() {
@@ -100,12 +121,15 @@ impl Items {
             base.cx.timers.set_earlier(NodeTimer::Item(at), end);
             return;
         }
+        // A system runs only `parallel` hooks at once. An item whose lease has ended cannot wait.
         if !self.has_slot(base, at.system) && !self.is_urgent(base, at, base.cx.now) {
             let is_release = is_release_likely(self.table.at(at).state);
             self.table.queue.wait_for_slot(at, is_release);
             return;
         }
 
+        // Some waits for health checks depend on whether another server can hold the item. They are
+        // updated first, because the demand depends on them.
         if self.health.has_checks {
             self.end_hold_down(base, at);
             self.waive_inconclusive_checks(base, at);
@@ -114,6 +138,7 @@ impl Items {
         }
 
         let demand = self.demand(base, at);
+        // The wait before a stranded item is inherited has to be unbroken.
         if demand != ItemDemand::Unclaimed
             && let Some(item) = self.table.touched_mut(at)
         {
@@ -188,6 +213,9 @@ impl Items {
     /// Brings an item here that belongs here, or waits until its preconditions are met.
     fn take(&mut self, base: &mut LowerLayers, at: ItemRef) {
         if let Some(wait) = self.take_wait(base, at, base.cx.now) {
+            // With these two waits, the present holder runs another config and keeps the item,
+            // perhaps for long. A stray copy on this host would be a duplicate for all that time,
+            // so it is taken down.
             let is_kept = matches!(wait, TakeWait::Holder(_) | TakeWait::OtherConfig(_));
             if is_kept && self.table.at(at).drift.stray {
                 return self.start_transition(base, at, HookAction::Down, Reason::Drift);
@@ -206,14 +234,19 @@ impl Items {
 
         let item = self.table.at(at);
         let reason = match item.state {
+            // The `alive` hook has asked to be called again later (`flip.later`).
             ItemState::Acquiring if item.hooks.deferred_since.is_some() => item.reason,
+            // No hook runs during a step. So if the item is still `Acquiring`, its last `alive`
+            // hook has failed, and this call is a retry.
             ItemState::Acquiring => Reason::HookFailed,
             _ => self.placement_reason(base, at),
         };
         self.start_transition(base, at, HookAction::Alive, reason);
     }
 
-    /// Keeps an item here, unless another server has it too and this one has to release it.
+    /// Keeps an active item on this server, and repairs or announces it if necessary. The item is
+    /// released instead if it was given up (`exhausted`), or if another server holds it too and
+    /// this server has to yield.
     fn keep(&mut self, base: &mut LowerLayers, at: ItemRef) {
         if self.table.at(at).hooks.exhausted {
             return self.start_transition(base, at, HookAction::Down, Reason::HookFailed);
@@ -225,10 +258,14 @@ impl Items {
 
         let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
         if self.resolve_duplicate_holders(base, at) {
+            // A server yields an item that is assigned to it only to a holder with another config,
+            // so the configs are the reason in that case too.
             let by_config = wanted || self.is_stranded_by_skew(base, at);
             let reason = if by_config { Reason::OtherConfig } else { self.placement_reason(base, at) };
             self.start_transition(base, at, HookAction::Down, reason);
         } else if !wanted && self.is_successor_announced(base, at) {
+            // The item stays until the handover is complete, but must not draw clients back from
+            // its successor.
             self.stop_announcing(base, at);
             self.repair(base, at);
         } else {
@@ -236,8 +273,8 @@ impl Items {
         }
     }
 
-    /// Releases an item because this node leaves. If a server is about to take the item, it stays
-    /// until that one has it, but not for long.
+    /// Releases an item because this node leaves. If a successor is about to take the item, the
+    /// release waits until the successor holds it, for at most `HANDOVER_TIMEOUT`.
     fn shut_down(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let since = base.members.leaving.as_ref().map_or(base.cx.now, |leaving| leaving.since);
         let may_wait = self.item_state(at).0 == ItemState::Active
@@ -248,11 +285,15 @@ impl Items {
             && self.may_have_successor(base, at);
         if may_wait && let Some(wait) = self.release_wait(base, at, base.cx.now) {
             self.wait_to_release(base, at, wait);
+            // The item stays for the wait, unless another server holds it too and this server has
+            // to yield. In that case it is released below.
             if !self.resolve_duplicate_holders(base, at) {
                 return self.stop_announcing(base, at);
             }
         }
 
+        // The node stops trying after `fall` failures (see `is_ready_to_leave`). Earlier failures
+        // of the `alive` hook must not use up the attempts of the `down` hook.
         self.table.at_mut(at).hooks.failures = 0;
         self.start_transition(base, at, HookAction::Down, Reason::Shutdown);
     }
@@ -266,7 +307,8 @@ fn facts_interval(base: &LowerLayers) -> Duration {
         return for_servers;
     }
 
-    // A server of an older release that receives them takes a step of each item.
+    // The list of items may not fit into a datagram. Publishing it is also costly for a receiver of
+    // an older release, which then takes a step of every item.
     let for_items = limits::PER_ITEM_FACTS_INTERVAL * u32::try_from(items).unwrap_or(u32::MAX);
     limits::MIN_LONG_FACTS_INTERVAL.max(for_items).max(for_servers)
 }

@@ -1,6 +1,11 @@
 //! The item table: this node's state for each item of the config ([`LocalItem`]), and the
 //! placement, hooks and work queue that all items share ([`ItemTable`]). It only stores state; the
 //! sibling modules make the decisions. "Here" means on this node.
+//!
+//! An `ItemRef`, usually called `at`, is an item's position in the present config, and `reindex`
+//! remaps those after a config change. *Placement* says which server should hold each item. A
+//! *step* is one pass of an item's state machine. *Facts* are what this node publishes about its
+//! items.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::OnceLock;
@@ -28,9 +33,9 @@ pub(crate) struct ItemTable {
     pub(crate) due_observations: VecDeque<ItemId>,
     /// By system, then by item.
     pub(crate) items: Vec<Vec<ItemSlot>>,
-    /// Stands for each item of which nothing but its slot is known.
+    /// The default state, which `at` returns for each item that has no `LocalItem` of its own.
     untouched: LocalItem,
-    /// The servers to which placement assigns each item. Follows the view after it has settled.
+    /// By system, then by item: the servers to which placement assigns the item.
     pub(crate) placement: Vec<Vec<HolderList>>,
     /// The reverse of `placement`: the items of each server. Computed when needed.
     assignments: OnceLock<Vec<Vec<ItemRef>>>,
@@ -44,11 +49,13 @@ pub(crate) struct ItemTable {
     homes: Vec<Vec<usize>>,
     /// For each system, whether it [`awaits_first_round`].
     pub(crate) awaits_homes: Vec<bool>,
+    /// The running hooks of items, by id.
     pub(crate) hooks: BTreeMap<u64, (ItemRef, HookAction)>,
     pub(crate) next_hook_id: u64,
     /// The changes that `post` hooks have to report.
     pub(crate) post_hooks: PendingPostHooks,
-    /// The view has changed, and placement waits for it to settle.
+    /// Placement was never computed, or is put off because more servers may be declared down in a
+    /// moment.
     pub(crate) stale: bool,
     /// The items that need a step, and the number of running hooks.
     pub(crate) queue: StepQueue,
@@ -56,14 +63,15 @@ pub(crate) struct ItemTable {
     pub(crate) facts_dirty: bool,
     /// When the facts were last published because of such a change.
     pub(crate) facts_published_at: Option<Time>,
-    /// Since placement was computed, the fitness of this node has changed, or a state that it
-    /// depends on.
+    /// This node's fitness or the state of an item here has changed in a way that affects
+    /// placement. Placement is computed again when the facts are published.
     pub(crate) placement_dirty: bool,
-    /// With a quorum, placement was computed and every item had a step, at least once.
+    /// The start is over: with a quorum, placement was computed and every item had a step.
     pub(crate) placed: bool,
     /// Items that the config defines in a new way. Their old form has to go from here first.
     pub(crate) outdated: BTreeSet<ItemId>,
-    /// Retired or redefined items or servers of an earlier config remain.
+    /// True while retired or redefined items, or retired servers, remain from an earlier config. It
+    /// has nothing to do with `DriftState::adopted`.
     pub(crate) adopting: bool,
     /// Some while a batch of membership updates is being merged: whether placement has to be
     /// computed at its end.
@@ -132,15 +140,16 @@ pub(crate) struct HookRuns {
     pub(crate) command_failures: Option<(u32, Time)>,
     /// The error of the last hook that failed, until one succeeds.
     pub(crate) error: Option<String>,
-    /// The time after which the running `alive` hook wants the next call: its own if it has not
-    /// finished, else that of `observe`.
+    /// The delay that the running `alive` hook has asked for. If the hook ends unfinished, it is
+    /// called again after that delay. If it succeeds, the delay is the interval of `observe`.
     pub(crate) requested_delay: Option<Duration>,
     /// Since when the `alive` hook has asked to be called later.
     pub(crate) deferred_since: Option<Time>,
     /// No hook starts before this time.
     pub(crate) not_before: Option<Time>,
-    /// The `alive` hook failed too often, or a conflict forces this node to give the item up. It
-    /// becomes `Failing` when the `down` hook has succeeded.
+    /// This node gives the item up: `alive` or a command failed too often, the item keeps
+    /// disappearing, its handler has resigned, or a foreign host uses its address. The item becomes
+    /// `Failing` when the `down` hook has succeeded.
     pub(crate) exhausted: bool,
 }
 
@@ -163,8 +172,8 @@ pub(crate) struct AcquisitionState {
 pub(crate) struct HoldingState {
     /// The kernel reports that the item is gone.
     pub(crate) missing: bool,
-    /// The host had the item by other means too, and since then nobody has found out which host has
-    /// it now.
+    /// Another tool had the item on this host too, and no probe has shown since that the tool has
+    /// not moved it to another host.
     pub(crate) had_host_copy: bool,
     /// Since when the item has belonged elsewhere.
     pub(crate) unwanted_since: Option<Time>,
@@ -199,8 +208,8 @@ pub(crate) struct AnnouncementState {
 /// Differences between an item and the host that flip did not make.
 #[derive(Debug, Hash)]
 pub(crate) struct DriftState {
-    /// The item was here at the start, or another server had it too for a while, and its `alive`
-    /// hook has to run again.
+    /// The item is active, but its `alive` hook has to run again: the item was found on the host at
+    /// the start, another server had it too for a while, or the last such call did not succeed.
     pub(crate) adopted: bool,
     /// The item is here, though it should not be.
     pub(crate) stray: bool,
@@ -362,7 +371,8 @@ impl ItemTable {
         id
     }
 
-    /// Ends every wait of an item that has to go from here for good. What failed was its old form.
+    /// Ends the waits of an item that was removed or redefined. A pause after a failure no longer
+    /// applies, because the failure was that of the old definition.
     pub(crate) fn cancel_waits(&mut self, at: ItemRef) {
         let item = self.at_mut(at);
         if matches!(item.state, ItemState::Failing | ItemState::Acquiring) {
@@ -444,6 +454,8 @@ impl ItemTable {
         self.homes[at.system].get(at.item).copied()
     }
 
+    /// Returns the local state of an item. Unlike `at_mut`, it allocates nothing for an untouched
+    /// item.
     pub(crate) fn at(&self, at: ItemRef) -> &LocalItem {
         self.slot(at).local.as_deref().unwrap_or(&self.untouched)
     }

@@ -1,8 +1,11 @@
-//! Decides which version of a system the members ask for, while one replaces another.
+//! Decides which version of a system gets holders while one system replaces another, as in a
+//! rolling update that changes the number of shards. A version's *members* are the live servers
+//! that take part in it. This node takes no item of a system that waits for another version.
 //!
-//! The version that has holders keeps them as long as it has members. If none has, the earliest one
-//! that has members begins. So a rolling update switches when its last old member leaves, and so
-//! does a rollback. Members may disagree for a moment, and then the voters decide (rule R14).
+//! The version that has holders keeps them as long as it has members. If no version has holders,
+//! the earliest one that has members begins. So a rolling update switches when its last old member
+//! leaves, and so does a rollback. Nodes may disagree for a moment. That is safe, because a voter
+//! grants leases for only one version at a time (rule R14).
 
 use std::collections::BTreeSet;
 

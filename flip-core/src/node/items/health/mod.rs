@@ -1,4 +1,7 @@
-//! Health checks: their schedule, their results, and the servers that are fit to hold an item.
+//! Health checks: their results, and the servers that are fit to hold an item. `schedule` runs the
+//! checks, and placement keeps an item away from servers on which they fail.
+//!
+//! Each check has a `Fitness` on this node:
 //!
 //! ```text
 //!              rise successes in a row
@@ -98,9 +101,10 @@ struct CheckTracker {
     inconclusive_runs: u32,
     /// At least one run was conclusive.
     ever_conclusive: bool,
-    /// When an edit added it, until it has passed on some server.
+    /// When an edit of the config added the check; none once it has passed on some server.
     added_at: Option<Time>,
-    /// Its last failure was a timeout, while this server held an item of it.
+    /// The failure that ended its healthy state was a timeout, while this server held an item that
+    /// depends on the check.
     timed_out_as_holder: bool,
     flaps: FlapCount,
     /// Since when it has succeeded again without counting as healthy yet.
@@ -167,17 +171,20 @@ impl CheckTracker {
         self.required_item.is_none() && self.spec.passes_on != Some(PassesOn::Holder)
     }
 
-    /// Returns whether the check timed out under the load of its item, and passed once that had
-    /// left.
+    /// Returns whether the check timed out under the load of its item's clients, and passed again
+    /// as soon as the item had left.
     fn was_overloaded(&self) -> bool {
         let soon = self.since + self.spec.timeout + 2 * self.spec.interval;
         self.timed_out_as_holder && self.recovering_since.is_some_and(|since| since <= soon)
     }
 
-    /// Returns for how long it has to succeed before it counts as healthy again.
+    /// Returns for how long a flapping check has to succeed before it counts as healthy again:
+    /// `max(mature, CHECK_HOLD_DOWN_PERIOD) * 2^(flaps - 1)` up to a limit, from the second flap
+    /// on.
     fn hold_down(&self, mature: Duration, now: Time) -> Duration {
         let flaps = self.flaps.recent(now);
-        // A role that comes back is not a flap, and nobody else has it.
+        // A role check is exempt: a server that regains a role is not flapping, and no other server
+        // has that role.
         if flaps < 2 || self.spec.looks_for_role() {
             return Duration::ZERO;
         }
@@ -211,7 +218,7 @@ impl CheckTracker {
 pub(crate) struct RunningCheck {
     id: u64,
     since: Time,
-    /// This node was stopped meanwhile, so the result does not count.
+    /// This process was paused during the run, so the result does not count.
     invalidated: bool,
 }
 
@@ -361,9 +368,10 @@ impl Items {
         base.published_state(server, at).unwrap_or(ItemState::Standby)
     }
 
-    /// Returns whether another server to which an item belongs has published that it is fit for it.
-    /// An item that has to be released before another server takes it must not be released for an
-    /// unfit one. Without checks, it is enough that none of its facts are missing here.
+    /// Returns whether another server to which an item is assigned has published that it is fit for
+    /// the item. An item that is released before its successor takes it must not be released for an
+    /// unfit successor. For an item without checks, it is enough that the successor's facts are
+    /// current.
     pub(crate) fn has_fit_successor(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let LowerLayers { cx, members, gossip, .. } = base;
         let mut successors = self.assigned_holders(base, at).iter().filter(|server| **server != cx.config.me);
@@ -397,8 +405,9 @@ impl Items {
         })
     }
 
-    /// Returns whether an item stays although its checks fail, because no other server is better or
-    /// there is no quorum.
+    /// Returns whether an item stays although its checks fail. That needs
+    /// `"when_all_fail": "keep"`, and either placement finds no better server or there is no
+    /// quorum.
     pub(crate) fn is_kept_while_unhealthy(&self, base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
         if base.cx.config.item_at(at).policy.when_all_fail != WhenAllFail::Keep {
             return false;

@@ -5,6 +5,9 @@
 //! counts as broken only if this node has seen two servers pass the checks at the same time. While
 //! a role moves, the former holder still counts as fit until `fall` runs have failed, so an overlap
 //! that begins with a recovery has to last longer than that.
+//!
+//! No placement depends on the result. It only decides whether the status reports a failing server
+//! as a fault or as an expected standby (`Items::may_be_standby`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,6 +25,7 @@ use crate::node::items::base::LowerLayers;
 #[derive(Debug, Default)]
 pub(crate) struct PassHistory(BTreeMap<ItemRef, PassPattern>);
 
+/// How many servers were seen to pass the checks of one item.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum PassPattern {
     /// At most one server passes, and none fails.
@@ -29,7 +33,7 @@ enum PassPattern {
     Unknown,
     /// At most one server passes, and another one fails.
     One,
-    /// After that, two have passed since this time.
+    /// After the state `One`, two servers have passed since this time. A role may be moving.
     Overlap(Time),
     /// Several servers can pass at once.
     Several,
@@ -43,6 +47,7 @@ impl PassPattern {
             Self::Overlap(since) if now.since(since) > switchover => Self::Several,
             _ if passing < 2 && failing > 0 => Self::One,
             _ if passing < 2 => Self::Unknown,
+            // No server was failing before, so no moving role explains the overlap.
             Self::Unknown => Self::Several,
             Self::One => Self::Overlap(now),
             Self::Overlap(_) => self,

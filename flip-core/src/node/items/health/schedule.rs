@@ -6,6 +6,11 @@
 //!
 //! The interval varies by a tenth. At most 64 checks run at a time, and the others wait. A run
 //! during which the daemon was stopped or the machine slept is discarded and repeated.
+//!
+//! A run fails, succeeds, or is *inconclusive* (`CheckFault::NotAsked`: the service could not be
+//! queried). After `fall` failures in a row a check is `Unhealthy`, and after `rise` successes it
+//! is `Fit`. A *hold-down* is a further time for which a recovered check has to succeed. A *role
+//! check* tests for a role that one server has at a time, such as a database's primary.
 
 use std::time::Duration;
 
@@ -174,8 +179,9 @@ impl Items {
     fn schedule_next_run(&self, base: &mut LowerLayers, index: usize, started_at: Time, has_failed: bool) {
         let CheckTracker { spec, state, .. } = &self.health.trackers[index];
 
-        // A standby polls faster, to notice its promotion. It may stay a standby for years, so that
-        // is permanent only for database queries, which are cheap; a script may not be.
+        // While another server has the role, this one polls faster, to notice its own promotion. It
+        // may stay a standby for years, so only the cheap query for a PostgreSQL primary keeps that
+        // pace. Any other check does so only while it still counts as `Fit`.
         let polls_faster =
             has_failed && (spec.asks_for_one() || *state == Fitness::Fit) && self.has_lost_role(base, index);
         let interval =
@@ -227,8 +233,8 @@ impl Items {
         let tracker = &self.health.trackers[index];
         let Some(added_at) = tracker.added_at else { return result };
 
-        // A peer also counts as fit before it has the new config, and if only the holder runs the
-        // check.
+        // A fit peer proves that the check can pass only if the peer really runs it. A peer also
+        // counts as fit before it has the new config, and if only the holder runs the check.
         let peers_run_it = tracker.runs_on_standby()
             && base.members.all_have_this_config()
             && base.cx.now.since(added_at) >= limits::CHECK_WARM_UP_PERIOD;
@@ -285,6 +291,8 @@ impl Items {
         base.cx.event(Event::CheckFailed { check: tracker.at, error, failures: tracker.failures, fall });
     }
 
+    /// Counts a successful run. After `rise` of them the check is healthy, unless a hold-down
+    /// applies.
     fn count_success(&mut self, base: &mut LowerLayers, index: usize) {
         let tracker = &mut self.health.trackers[index];
         tracker.failures = 0;
@@ -299,6 +307,7 @@ impl Items {
                 && base.cx.now < since + wait
                 && self.items_of_check(base, index).all(|at| self.may_hold_down(base, index, at))
             {
+                // The check stays unhealthy, and the status shows the wait in place of an error.
                 let secs = wait.as_secs();
                 let error = format!(
                     "check is passing again, but {why}: it must pass for {secs} s to be considered healthy"
@@ -330,8 +339,9 @@ impl Items {
         has_moved.then(|| (limits::CHECK_HOLD_DOWN_PERIOD, "another server has just taken over".to_owned()))
     }
 
-    /// If no other server may have the item, stops waiting for things that are no evidence against
-    /// this server: checks that were never conclusive, and a running `notify` program.
+    /// If placement finds no server for an item, stops waiting for things that are no evidence
+    /// against this server: checks that were never conclusive, which then count as `Fit`, and a
+    /// running `notify` program.
     pub(crate) fn waive_inconclusive_checks(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let is_nowhere = self.table.placed && self.assigned_holders(base, at).is_empty();
         let may_waive = is_nowhere
@@ -349,8 +359,8 @@ impl Items {
         }
     }
 
-    /// Ends that waiver once the item is on a fit peer. This server would count as a standby
-    /// otherwise, although its checks have never passed.
+    /// Undoes `waive_inconclusive_checks` once the item is on a fit peer. Otherwise this server
+    /// would count as a standby, although its checks have never passed.
     pub(crate) fn end_waiver(&mut self, base: &mut LowerLayers, at: ItemRef) {
         for index in self.health.check_indices(at) {
             let tracker = &self.health.trackers[index];
@@ -367,15 +377,15 @@ impl Items {
             .all(|at| self.item_state(at).0 == ItemState::Standby && self.is_placed_on_fit_peer(base, at))
     }
 
-    /// Returns whether a check that passes again may wait, because an item is as well off
-    /// elsewhere.
+    /// Returns whether a check that passes again may be kept in its hold-down, because the item is
+    /// no worse off on another server.
     fn may_hold_down(&self, base: &LowerLayers, index: usize, at: ItemRef) -> bool {
         let is_elsewhere =
             matches!(self.assigned_holders(base, at)[..], [holder] if holder != base.cx.config.me);
         self.is_placed_on_fit_peer(base, at) || (is_elsewhere && self.health.trackers[index].was_overloaded())
     }
 
-    /// Ends the damping of the checks of an item, if no other server is fit for it.
+    /// Ends the hold-down of an item's checks, if no other server is fit for the item.
     pub(crate) fn end_hold_down(&mut self, base: &mut LowerLayers, at: ItemRef) {
         for index in self.health.check_indices(at) {
             if self.health.trackers[index].recovering_since.is_some() && !self.may_hold_down(base, index, at)
@@ -396,6 +406,7 @@ impl Items {
     /// Returns whether an inconclusive check keeps its state: if it was healthy, or if an item was
     /// here before the daemon started.
     fn keeps_state_if_inconclusive(&self, base: &LowerLayers, index: usize) -> bool {
+        // Another server reports that it has the role, which is evidence against this server.
         if self.has_lost_role(base, index) {
             return false;
         }

@@ -1,5 +1,10 @@
-//! A lease covers the addresses that its item had when it was claimed, whatever the config calls
-//! them later (rule R13). An address is identified without its prefix length and its interface.
+//! Leases on addresses (rule R13). A lease is granted for an item, but an edit of the config can
+//! rename the item or move an address to another item. The address must still never be on two
+//! servers.
+//!
+//! So a lease covers the addresses that its item had when it was claimed, whatever the config calls
+//! them later. An address is identified without its prefix length and its interface. A *claim* (a
+//! holder's request for leases) lists each item with the counter of its claim, then its addresses:
 //!
 //! ```text
 //!  Claim.items:  (item, counter) (address, 0) (address, 0) (item, counter) (address, 0) …
@@ -44,7 +49,8 @@ pub(super) struct LeasedAddresses {
     /// The addresses of the last promise of each item.
     promised: BTreeMap<ItemId, PromisedAddresses>,
     /// Addresses that the config has on several interfaces. Servers may call an interface
-    /// differently, so only the names of their items tell these apart.
+    /// differently, so only the names of the items tell such addresses apart. Claims leave them
+    /// out.
     ambiguous: BTreeSet<IpAddr>,
     /// Addresses that no `drop` item has any more, and when a lease from before that is over.
     vacated: BTreeMap<IpAddr, Time>,
@@ -118,7 +124,8 @@ impl NodeLeases {
             let Some(epoch) = self.holder.epoch(*position) else { continue };
             let mut entries = vec![(cx.item_index.id(*position).0, epoch.counter)];
             let addresses = self.addresses.ids(cx, *position);
-            // The largest possible group does not fit, so the voter assumes its addresses.
+            // An item with too many addresses for one datagram is claimed without them. The voter
+            // then takes the addresses from its own config.
             if addresses.len() < limits::CLAIMS_PER_DATAGRAM {
                 entries.extend(addresses.into_iter().map(|id| (id, ADDRESS_ENTRY)));
             }
@@ -189,7 +196,10 @@ impl NodeLeases {
         let id = self.addresses.items.get(&address)?;
         let position = cx.item_index.find(*id)?;
         let holder = self.voter.promised_to(position, now)?;
-        // The holder may have been ahead of this voter's config, and it renews that claim for good.
+        // If the claim named no addresses, this voter assumed those of its own config, which may
+        // have been behind the holder's. The holder renews that promise indefinitely, so a wrong
+        // guess would block the address for good. The guess is known to be wrong once both run the
+        // same config and the item lacks the address.
         let was_wrongly_assumed = self.addresses.promised.get(id)?.assumed
             && runs_this_config(members, holder)
             && !self.addresses.ids(cx, position).contains(&address);
@@ -231,6 +241,7 @@ impl NodeLeases {
         now: Time,
     ) -> Option<usize> {
         let addresses = || self.addresses.of(cx, at);
+        // An item without addresses waits for nobody.
         addresses().next()?;
 
         if !self.addresses.items.is_empty()

@@ -4,6 +4,15 @@
 //! A claim has a unique epoch (rule R1), a voter promises an item to one server at a time (R2), and
 //! the release is sent only after the item is down (R8). Items are named by their position in the
 //! item index.
+//!
+//! Both sides are here. The lease timer calls `NodeLeases::send_claims`, a voter answers in
+//! `NodeLeases::grant`, and the holder handles the answer in `NodeLeases::on_grant`. A node
+//! that is a voter asks itself without a message. A claim is *pending*, and is repeated, until all
+//! voters have granted it.
+//!
+//! An *epoch* is the random session of the process and a counter. A *tick* is a 32nd of the lease's
+//! length. A claim also proposes a fencing *token* (`tokens.rs`). Before its grants change, a claim
+//! is *detached* from the deadline that settled leases share (`shared.rs`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,8 +33,8 @@ use crate::rules::lease::{ClaimDecision, ClaimEpoch, ClaimResponse, max_requeste
 use crate::wire::message::{Claim, Grant, LeaseRelease, Message};
 use crate::wire::voters::VoterMessage;
 
-/// The pause between two attempts of a claim doubles after this many, from a tick to a quarter of a
-/// lease.
+/// The pause between two attempts of a claim doubles after this many attempts. It grows from a tick
+/// to a quarter of a lease.
 const ATTEMPTS_PER_DOUBLING: u32 = 4;
 const MAX_DOUBLINGS: u32 = 3;
 
@@ -40,7 +49,8 @@ pub(super) struct ClaimBatch {
 /// Where a claimant runs, compared with the earlier process of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Succession {
-    /// It has the same disk and address, so it has taken over whatever that one left.
+    /// The claimant has the same disk and address as the earlier process, so it has taken over
+    /// whatever that process left, and inherits its promises.
     SameHost,
     /// The earlier host may still have the items.
     OtherHost,
@@ -126,8 +136,10 @@ impl NodeLeases {
         self.slow_down_granted_claims(cx);
     }
 
-    /// Stops sending the claims that all voters have granted. One that a quorum has granted is sent
-    /// rarely, and when a voter's quarantine ends: the next voter may restart right after that.
+    /// Stops sending the claims that all voters have granted. A claim that only a quorum has
+    /// granted is repeated every quarter of a lease, and also as soon as a voter's refusal ends. In
+    /// a rolling restart, the next voter may stop right after the previous one has left its
+    /// quarantine.
     fn slow_down_granted_claims(&mut self, cx: &Ctx) {
         let voters = if cx.voting.is_legacy() { cx.config.voters.clone() } else { cx.lease_granters() };
         let has_token = |at: usize| cx.voting.set().is_none() || self.tokens[at].confirmed.is_some();
@@ -163,7 +175,7 @@ impl NodeLeases {
 
         let tick = self.tick_interval();
         let timeout = (2 * self.quorum_round_trip(cx)).min(self.lease / 4);
-        // Claims share it, so that they stay in the same datagrams.
+        // All claims get the same jitter, so that they stay in the same datagrams.
         let mut jitter = None;
 
         let mut due = Vec::new();
@@ -194,9 +206,9 @@ impl NodeLeases {
         due
     }
 
-    /// Returns the earliest time for more claims, if the voters have many holders. Each of these
-    /// then has one batch under way, so that voters which fall behind get fewer claims instead of
-    /// more.
+    /// Returns the earliest time for more claims in a large cluster; none in a small one. Each
+    /// holder then has one batch under way, so that voters which fall behind get fewer claims
+    /// instead of more.
     pub(crate) fn next_claim_batch(&self, cx: &Ctx, members: &Membership) -> Option<Time> {
         let pause = if self.has_claim_answers(cx) {
             self.quorum_round_trip(cx).max(FAST_RETRY_INTERVAL)
@@ -296,8 +308,8 @@ impl NodeLeases {
         }
     }
 
-    /// Returns the claims that some voters granted a while ago, but no quorum, and those whose
-    /// token has lapsed.
+    /// Returns the claims that have to begin anew: those that some voters granted a while ago, but
+    /// no quorum, and those whose lease has had a gap, which voids its token.
     pub(crate) fn split_votes(&self, now: Time) -> Vec<usize> {
         // The other grants may be on their way.
         let slowest = self.renewals.values().map(|renewal| renewal.round_trip).max().unwrap_or_default();
@@ -314,8 +326,9 @@ impl NodeLeases {
         split.chain(lapsed).collect()
     }
 
-    /// Gives up claims, and claims the items again after a random pause. They share it, so that
-    /// they stay in the same datagrams.
+    /// Gives up claims, and claims the items again after a random pause, so that rivals do not
+    /// split the votes again. All items get the same pause, so that they stay in the same
+    /// datagrams.
     pub(crate) fn back_off_claims(&mut self, cx: &mut Ctx, items: &[ItemRef]) {
         if items.is_empty() {
             return;
@@ -329,13 +342,14 @@ impl NodeLeases {
         }
     }
 
-    /// Handles a holder's claim, as a voter.
+    /// Handles a claim in the older format (rule R9), as a voter. Such a claim counts only if its
+    /// `electorate`, the hash of the claimant's list of voters, equals this node's.
     pub(crate) fn on_claim(&mut self, cx: &mut Ctx, members: &mut Membership, from: usize, claim: &Claim) {
         if claim.electorate != cx.voters_hash {
             return members.report_config_skew(cx, from);
         }
         if cx.grants_leases(cx.config.me) {
-            // An older release shows no disk.
+            // This format does not name the claimant's disk, so the same host is assumed.
             self.grant(cx, members, from, claim, Succession::SameHost);
         }
     }
@@ -362,6 +376,7 @@ impl NodeLeases {
 
         let mut grant =
             Grant { session: claim.session, sent: claim.sent, granted: Vec::new(), refused: Vec::new() };
+        // Each chunk is one item, followed by its addresses (see `addresses.rs`).
         for entries in claim.items.chunk_by(|_, (_, counter)| *counter == ADDRESS_ENTRY) {
             let [(id, counter), addresses @ ..] = entries else { continue };
             let Some(at) = cx.item_index.find(ItemId(*id)) else { continue };
@@ -396,6 +411,7 @@ impl NodeLeases {
     /// Handles a voter's answer to a claim of this node.
     pub(crate) fn on_grant(&mut self, cx: &mut Ctx, voter: usize, grant: &Grant) {
         let sent = Time::from_nanos(grant.sent);
+        // The answer may be for an earlier process, or from a disk that no longer votes.
         if grant.session != self.holder.session() || sent < self.disks_changed_at {
             return;
         }
@@ -460,6 +476,7 @@ impl NodeLeases {
         for (id, counter) in &release.items {
             let id = ItemId(*id);
             let Some(at) = cx.item_index.find(id) else { continue };
+            // The counter is 0 for an item without a lease, which only has to be announced again.
             if *counter > 0 {
                 let epoch = ClaimEpoch { session: release.session, counter: *counter };
                 self.voter.release((at, id), from, epoch);

@@ -1,5 +1,10 @@
 //! Decides whether this node may take or keep an item that needs a lease (`"isolated": "drop"`),
 //! and starts and ends its claim. An item is given up a safety margin before its lease expires.
+//!
+//! The steps of the items call these functions. A *claim* is this node's request to the voters for
+//! a lease. With L as the length of a lease, the margin is L/16 for an address that the kernel
+//! removes, and L/3 for an item that a `down` hook has to release. The rules with an R are in
+//! `docs/internals/guarantees.md`.
 
 use std::time::Duration;
 
@@ -18,7 +23,9 @@ impl NodeLeases {
     /// Returns until when this node may hold an item under its lease; none without a lease.
     pub(crate) fn lease_deadline(&self, cx: &Ctx, at: ItemRef) -> Option<Time> {
         let position = cx.item_index.at(at);
-        // Under a voter set, a lease begins with its token and ends with its first gap (V11).
+        // If the voters are an agreed set, grants count as a lease only from the confirmation of a
+        // fencing token until their first gap (rule V11). Without such a set there are no tokens,
+        // and the grants alone count.
         let is_held = match self.held_until(position) {
             Some(end) => cx.now < end,
             None => cx.voting.set().is_none(),

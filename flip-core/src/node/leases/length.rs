@@ -1,6 +1,12 @@
-//! The length of the leases that this node asks for. It is that of the config, with two exceptions.
+//! The length of the leases that this node asks for. It is the config's `lease`, with two
+//! exceptions:
 //!
-//! Neither exceeds [`max_requested_lease`], for which each voter waits after its start (rule R4).
+//! - While a large cluster of programs that embed flip is overloaded, the length is doubled.
+//! - A host without a *fence* (a packet filter rule that cuts an address off when its lease ends)
+//!   asks for 4 s if the config's lease is below 3 s.
+//!
+//! Neither exception exceeds [`max_requested_lease`], for which each voter waits after its start
+//! (rule R4).
 
 use std::time::Duration;
 

@@ -1,5 +1,10 @@
 //! Address lifetimes (`valid_lft`): the kernel removes an address before its lease expires (rules
 //! R5 to R7), or some time after the daemon has died (K5).
+//!
+//! This file computes the lifetime that an `alive` hook or a refresh gives to an address.
+//! `node::items::address_refresh` decides when to refresh. A *fence* is a packet filter rule that
+//! cuts an address off at an exact time. A lifetime with `seconds: 0` means that the fence does so
+//! at `latest`. The rules are in `docs/internals/guarantees.md`.
 
 use std::time::Duration;
 
@@ -50,8 +55,9 @@ impl NodeLeases {
         let mut lifetime = self.hook_lifetime(cx, members, at, cx.now)?;
         let is_limited = lifetime.latest.is_none() && lifetime.seconds != Lifetime::FOREVER;
         if is_limited && cx.config.item_at(at).has_own_mac() {
-            // The lifetime must outlast a tolerated silence of the daemon, even if a third of it
-            // has already passed. The refresh interval depends on the lease.
+            // The lifetime must outlast a silence of the daemon that the peers tolerate
+            // (`ping_timeout`), even if a third of the lifetime has already passed. It is also at
+            // least one lease, because the pace of the refreshes depends on the lease.
             let min_lifetime = cx.config.lease.max(2 * cx.config.timing.ping_timeout);
             let seconds = u32::try_from(min_lifetime.as_millis().div_ceil(1000));
             lifetime.seconds = lifetime.seconds.min(seconds.unwrap_or(Lifetime::FOREVER));

@@ -1,5 +1,17 @@
 //! Leases: permissions from a majority of the voters to hold an item that must never be on two
-//! servers.
+//! servers (`"isolated": "drop"`). This module connects the pure rules of `rules::lease` to the
+//! node's messages and timers. `node::items::leased` drives it.
+//!
+//! A node has two roles, and `NodeLeases` has the state of both:
+//!
+//! - As a *holder*, it sends a *claim* for an item to the voters. The *grants* of a quorum are a
+//!   lease. It *renews* the grants while it has the item, and then sends a *release*.
+//! - As a *voter*, it *promises* each item to one server at a time. Promises are not stored, so
+//!   after a start it grants nothing until its earlier promises must have ended (the *quarantine*).
+//!
+//! A *generation* is one run of the daemon. The rules with an R are in
+//! `docs/internals/guarantees.md`, and those with a V in `rules::voters`. R9 is the older way to
+//! change the voters, which applies while a member runs 0.1.0.
 
 mod addresses;
 pub(crate) mod claims;
@@ -65,7 +77,7 @@ pub(crate) struct NodeLeases {
     claim_batch: ClaimBatch,
     /// By voter.
     renewals: BTreeMap<usize, RenewalState>,
-    /// Voters that get all claims again.
+    /// The voters whose promises differ from this node's claims. They get all claims again.
     voters_to_resync: BTreeSet<usize>,
     /// By holder, when its next renewal is overdue.
     renewals_expected: BTreeMap<usize, Time>,
@@ -139,7 +151,8 @@ impl PendingClaim {
         Self { first_granted_at: None, retry_at, fast_retries: 0, attempts: 0, refused_until: None }
     }
 
-    /// Records a voter's refusal, which lasts for `wait`. Returns when the next refusal ends.
+    /// Records a voter's refusal, which lasts for `wait`. Returns the earliest time at which one of
+    /// the recorded refusals ends.
     fn note_refusal(&mut self, wait: Duration, now: Time) -> Time {
         // The voter has rounded its answer down to milliseconds.
         let mut until = now + wait + Duration::from_millis(1);
@@ -164,9 +177,9 @@ struct RenewalState {
     /// When claims were sent that this voter has not answered. Before the answer, a renewal would
     /// name fewer items than the voter may have granted.
     claims_sent_at: Option<Time>,
-    /// When it last got all claims because it had granted none.
+    /// When the voter was last sent all claims because it had granted none.
     resynced_at: Option<Time>,
-    /// How long its last answer to a claim or a renewal took.
+    /// How long the voter's last answer to a claim or a renewal took.
     round_trip: Duration,
 }
 
@@ -276,8 +289,8 @@ impl NodeLeases {
         }
     }
 
-    /// Remaps positions after a config change. Items that are claimed here or promised to a server
-    /// are still in it.
+    /// Remaps positions after a config change. The new config must still have every item that is
+    /// claimed here or promised to a server. `granters` are the servers that grant leases now.
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
@@ -367,9 +380,9 @@ impl NodeLeases {
         self.voter.voter_set_changed(longest, now);
     }
 
-    /// Returns until when a quorum may grant nothing new, because the voter set has changed (R9). A
-    /// quorum has changed at most one lease later than this node, which would have lost its own
-    /// leases otherwise.
+    /// Returns until when a quorum may grant nothing new, because the voter set has changed (R9).
+    /// That is this node's own wait plus one lease: a quorum has followed the change at most one
+    /// lease later than this node, or else this node would have lost its leases.
     pub(crate) fn no_new_grants_until(&self) -> Time {
         self.voter.nothing_new_until() + self.lease
     }
@@ -408,8 +421,8 @@ impl NodeLeases {
         self.voter.forgot(lease.max(cx.config.lease), cx.now);
     }
 
-    /// Records that commands of an earlier generation may still run here. It renewed their leases
-    /// until it stopped, at the latest just now.
+    /// Records that commands of an earlier generation (`flip run`) may still run here. That
+    /// generation renewed their leases until it stopped, so they end at most one lease from now.
     pub(crate) fn set_commands_left(&mut self, cx: &Ctx) {
         self.commands_until = cx.now + self.longest_promise.lease().max(max_requested_lease(&cx.config));
     }

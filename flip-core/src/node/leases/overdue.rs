@@ -3,6 +3,9 @@
 //! SWIM probes members at random, so now and then a death goes unnoticed for seconds. A holder's
 //! renewals are a heartbeat that costs nothing more, and with it the verdict comes before the lease
 //! has ended.
+//!
+//! To suspect a holder means to open a *case*, in which the voters ping it. If a quorum gets no
+//! answer, their *verdict* declares it down.
 
 use std::time::Duration;
 
@@ -17,6 +20,7 @@ const MAX_OPEN_CASES: usize = 8;
 impl NodeLeases {
     /// Expects a holder's next renewal within half of its lease, in which it sends at least two.
     pub(super) fn expect_renewal(&mut self, cx: &mut Ctx, holder: usize, lease: Duration) {
+        // If all servers probe each other in every round, no death goes unnoticed.
         if cx.config.timing.probes_everybody(cx.config.servers.len()) {
             return;
         }
@@ -37,6 +41,7 @@ impl NodeLeases {
         self.renewals_expected.retain(|_, due| *due > cx.now);
 
         for holder in overdue {
+            // If this node is overloaded itself, the missing renewal may be its own fault.
             let keeps_up = members.cases.len() < MAX_OPEN_CASES
                 && !members.has_recent_stall(cx.now)
                 && !members.expects_load(cx.now);

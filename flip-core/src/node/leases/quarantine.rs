@@ -1,11 +1,13 @@
-//! The length of the quarantine (rule R4): a voter that has started waits for the longest lease
-//! that it may have promised, counted from its start.
+//! The length of the quarantine (rule R4). A voter does not store its promises, so after a start it
+//! grants no lease until the longest one that it may have promised has ended.
 //!
-//! A lost or restored disk looks like any other, so the stored length and the config are only lower
-//! bounds. A longer lease that the catalog or a claim brings later extends the quarantine, and
-//! resumes it if it has ended. That stops once it has ended and the other voters have been seen
-//! with this node's config: a lease that grows after that was never promised before the start, and
-//! a quarantine would only cost the holders their leases.
+//! The voter's disk names that length, but a lost or restored disk looks like any other. So the
+//! stored length and the config are only lower bounds. If the catalog or a claim later brings a
+//! longer lease, the quarantine is extended, or resumed if it has ended.
+//!
+//! The extensions stop once the quarantine has ended and the other voters have been seen with this
+//! node's config. A lease that grows after that was never promised before the start, and a
+//! quarantine would only cost the holders their leases.
 
 use std::time::Duration;
 

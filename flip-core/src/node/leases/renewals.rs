@@ -1,5 +1,13 @@
-//! Renewals: one digest renews everything that a voter has granted, counted from when the renewal
-//! was sent (rule R3).
+//! Renewals of leases, on both sides. The lease timer of a holder calls
+//! `NodeLeases::send_renewals`.
+//!
+//! 1. The holder sends each voter a *digest*: a checksum of all claims that the voter has granted.
+//! 2. If the voter's promises give the same digest, the voter extends them all.
+//! 3. The holder extends the grants, counted from when it *sent* the renewal (rule R3). If the
+//!    voter has disagreed, the holder sends it all claims again (a *resync*).
+//!
+//! So a renewal costs the same for one item as for thousands. A *tick* is a 32nd of the lease's
+//! length.
 
 use std::time::Duration;
 
@@ -31,8 +39,9 @@ impl NodeLeases {
         }
     }
 
-    /// Returns the time between two renewals. A voter gets several within a lease, but only a few
-    /// per second, unless the lease is very short.
+    /// Returns the time between two renewals: an eighth of the lease, but at least 200 ms. It is
+    /// never more than a quarter of the lease, which is also the interval if the voters have many
+    /// holders.
     pub(crate) fn renewal_interval(&self) -> Duration {
         if self.has_many_holders {
             return self.lease / 4;
@@ -102,8 +111,8 @@ impl NodeLeases {
         }
     }
 
-    /// Returns when a voter gets its next renewal: `pause` after the newest one, or sooner if that
-    /// is overdue. None if there is nothing to renew.
+    /// Returns when a voter gets its next renewal: `pause` after the newest one, or sooner if the
+    /// answer to that one is overdue. None if there is nothing to renew.
     pub(crate) fn next_renewal(&self, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
         self.holder.digest(voter)?;
         let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
@@ -112,8 +121,9 @@ impl NodeLeases {
         let pause = if retries_soon { self.renewal_timeout(renewal) } else { pause };
         let due = renewal.sent.map(|sent| sent + pause);
 
-        // A voter of an older release refuses a renewal that crosses its grants. So claims postpone
-        // it, but only once, however often they are repeated.
+        // A voter of an older release refuses a renewal whose digest lacks grants that are still on
+        // their way. So unanswered claims postpone the renewal, but by at most two ticks, however
+        // often the claims are repeated.
         let claims_sent_at = renewal.claims_sent_at.map(|sent| due.map_or(sent, |due| due.min(sent)));
         let postponed = claims_sent_at.map(|sent| sent + 2 * self.tick_interval());
         Some(due.max(postponed).unwrap_or(Time::ZERO))
@@ -157,7 +167,8 @@ impl NodeLeases {
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
     }
 
-    /// Handles a holder's renewal, as a voter.
+    /// Handles a renewal in the older format (rule R9), as a voter. It counts only if its
+    /// `electorate`, the hash of the holder's list of voters, equals this node's.
     pub(crate) fn on_renew(
         &mut self,
         cx: &mut Ctx,

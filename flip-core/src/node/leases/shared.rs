@@ -1,5 +1,9 @@
-//! Keeps the fencing tokens in step with the [shared deadline](crate::rules::lease::shared). The
-//! token of an attached claim is not updated: its lease has no gap until that deadline.
+//! Keeps the fencing tokens in step with the [shared deadline](crate::rules::lease::shared).
+//!
+//! Settled leases are *attached* to one deadline, so that a renewal need not touch each of them. A
+//! token is valid only while its lease has no gap, and records until when that is certain
+//! (`held_until`). That field is not updated while the claim is attached: the shared deadline
+//! stands in for it, and is copied into it when the claim is *detached*.
 
 use crate::base::time::Time;
 use crate::node::leases::NodeLeases;
@@ -32,8 +36,8 @@ impl NodeLeases {
         }
     }
 
-    /// Extends the shared deadline by the renewals, or detaches all claims if it is near. Returns
-    /// when it will be.
+    /// Extends the shared deadline by the renewals, or detaches all claims if the deadline is near.
+    /// Returns when they will have to be detached; none if no claim is attached any more.
     pub(crate) fn follow_shared_deadline(&mut self, now: Time) -> Option<Time> {
         let detach_at = self.shared.extend(&self.holder, now)?;
         if detach_at <= now {

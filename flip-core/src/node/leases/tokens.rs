@@ -1,5 +1,14 @@
-//! Gives each lease its fencing token ([`crate::rules::lease::token`]). Under a voter set, grants
-//! are a lease only once the token is confirmed, and only until their first gap. Rule R9 has no
+//! Gives each lease its fencing token ([`crate::rules::lease::token`]): a number that exceeds those
+//! of all earlier holders of the item, so that a resource can refuse an outdated holder.
+//!
+//! 1. The claimant draws a token, and proposes it with its claim.
+//! 2. Each voter that grants the claim votes on the token. It sends the vote only when its disk has
+//!    a *ceiling* at least as high, from which it would continue after a restart.
+//! 3. The token is confirmed when a quorum has accepted it. After a rejection, the claimant draws a
+//!    higher one.
+//!
+//! Grants are a lease only once the token is confirmed, and only until their first gap. All this
+//! needs an agreed *voter set*. A cluster with a member of release 0.1.0 (rule R9) has none, and no
 //! tokens.
 
 use std::time::Duration;
@@ -24,8 +33,8 @@ impl NodeLeases {
         }
     }
 
-    /// Proposes a token for those of these claims that need one. They share it, and so their
-    /// messages.
+    /// Proposes a token for those of these claims that need one. They all get the same token, so
+    /// that they can share their messages.
     pub(super) fn draw_token(&mut self, cx: &Ctx, positions: &[usize]) {
         let mut drawn = None;
         for position in positions {
@@ -43,8 +52,8 @@ impl NodeLeases {
         }
     }
 
-    /// Records that another cluster may have used the tokens below this one. Returns false if that
-    /// was known.
+    /// Records that another cluster, which this one has met after a split, may have used the tokens
+    /// below `token`. Returns false if that was known.
     pub(crate) fn raise_min_token(&mut self, cx: &mut Ctx, token: u64) -> bool {
         if token <= self.token_counter.min_token {
             return false;
@@ -83,6 +92,7 @@ impl NodeLeases {
         let mut items = Vec::new();
         for &(id, counter) in &claim.items {
             let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
+            // The item was granted just now if it is promised to the claimant for a whole lease.
             let is_granted = self.voter.promised_for(at, cx.now) >= promise_duration(lease)
                 && self.voter.promised_to(at, cx.now) == Some(from);
             if is_granted {

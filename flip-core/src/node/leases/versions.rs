@@ -1,5 +1,8 @@
 //! A voter has promises for only one version of a system at a time (rule R14). Two quorums share a
 //! voter, so only one version has holders, whatever the members know of each other.
+//!
+//! The *versions* of a system are systems that replace each other, as in a rolling update that
+//! changes the number of shards. A voter checks this rule before it grants any claim.
 
 use std::time::Duration;
 
@@ -8,8 +11,8 @@ use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
 
 impl NodeLeases {
-    /// Makes a system the only version for which this voter has promises. If another one still has
-    /// some, returns how long one of these lasts.
+    /// Makes a system the only version for which this voter has promises. If another version still
+    /// has a promise, the error is the time for which that promise lasts.
     pub(super) fn switch_version(&mut self, cx: &Ctx, system: usize) -> Result<(), Duration> {
         if self.promised_versions.contains(&system) {
             return Ok(());

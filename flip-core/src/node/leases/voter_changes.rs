@@ -1,4 +1,15 @@
-//! Carries leases across a change of the voter set (rules V4, V5 and V7).
+//! Carries leases across a change of the *voter set*: the numbered list of the servers that grant
+//! leases, each with the id of its disk. `rules::voters` lists the rules, of which these matter
+//! here:
+//!
+//! - V4: until the new set is settled, a lease needs a majority of the former set as well.
+//! - V7: a holder keeps its deadlines and its grants when it learns of a new set.
+//! - V10: a forced quorum starts a new *founding*, a line of sets that does not follow from the old
+//!   one.
+//! - V11: each lease has a fencing token, which begins with the number of a set.
+//!
+//! Under rule R9, which applies while a member runs 0.1.0, there is no set, and the config lists
+//! the voters.
 
 use std::time::Duration;
 
@@ -10,7 +21,8 @@ use crate::rules::lease::promise_duration;
 use crate::wire::voters::VoterSource;
 
 impl NodeLeases {
-    /// Gives the holder the voters whose grants count, unless those of the config do.
+    /// Tells the holder's side whose grants count, and how many it needs. Under rule R9, it keeps
+    /// the voters of the config.
     pub(crate) fn follow_voters(&mut self, cx: &Ctx) {
         self.detach_all();
 
@@ -43,7 +55,8 @@ impl NodeLeases {
         }
     }
 
-    /// Goes on with the voters of `cx`, after those of `previous`.
+    /// Adapts the claims to the new voters in `cx`, which replace `previous`. All claims are sent
+    /// again.
     pub(crate) fn on_voters_changed(&mut self, cx: &mut Ctx, previous: &VoterSource<VoterSet>) {
         if previous.set().zip(cx.voting.set()).is_some_and(|(old, new)| old.founding != new.founding) {
             // Nobody has waited for the leases of the other founding (V10).
@@ -54,7 +67,8 @@ impl NodeLeases {
             let name = &cx.config.servers[*server].id;
             let before = previous.set().and_then(|set| set.all_voters().find(|voter| voter.name == *name));
             if before.is_none_or(|voter| voter.disk != Some(*disk)) {
-                // Its grants, also those on their way, are from another disk, or under R9 from any.
+                // This server's grants, including those on their way, came from another disk or,
+                // under rule R9, from an unknown one. They no longer count.
                 self.holder.forget_grants(*server);
                 self.disks_changed_at = cx.now;
             }

@@ -1,10 +1,31 @@
 //! Detects clock drift beyond assumption A1 (every clock runs within 1 % of real time), on which
-//! leases rely. No server has a reference clock, but each renewal carries a reading of the holder's
-//! clock, which the voter compares with its own. If the two diverge faster than A1 allows, one of
-//! them is wrong.
+//! leases rely. The result is only a warning for the operator.
 //!
-//! Network delay distorts each sample, so only the fastest renewal of a window counts. A lasting
-//! change of the delay shifts the offset once, whereas drift shifts it in every window.
+//! No server has a reference clock. But each renewal of a lease carries the time at which its
+//! holder (the *peer*) sent it, and the voter computes:
+//!
+//! ```text
+//!  offset = local receive time - peer send time
+//!  drift  = (earlier offset - later offset) / local time between the two
+//! ```
+//!
+//! A positive drift means that the peer's clock is faster. If the drift exceeds what A1 allows, one
+//! of the two clocks is wrong.
+//!
+//! The offset includes the network delay. So samples are grouped into windows of at least 10 s, and
+//! only the lowest offset of each window counts, which is that of its fastest renewal. Each window
+//! is compared with the one two before it, because the samples of adjacent windows may be only a
+//! moment apart.
+//!
+//! A lasting change of the delay distorts two comparisons, whereas drift shows in all. So drift is
+//! reported only after three in a row:
+//!
+//! ```text
+//!  window          1    2    3    4    5
+//!  delay           low  low  high high high
+//!  compared with             1    2    3
+//!  distorted                 yes  yes  no
+//! ```
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,6 +50,7 @@ pub struct ClockDriftMonitor {
 
 #[derive(Debug)]
 struct PeerClock {
+    /// Identifies the peer's process. The times of different processes cannot be compared.
     session: u64,
     /// The fastest renewals of the last two windows, the older one first.
     previous: [Option<ClockSample>; 2],
@@ -38,21 +60,22 @@ struct PeerClock {
     fastest: ClockSample,
     /// How many windows in a row were out of bounds.
     drifting_windows: u32,
-    /// How fast its clock is, in parts per million. None if that is within bounds.
+    /// By how many parts per million the peer's clock is faster than the local one. None if that is
+    /// within bounds.
     ppm: Option<i64>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct ClockSample {
     at: Time,
-    /// How far this clock is ahead of the other one, in nanoseconds.
+    /// The offset in nanoseconds: local receive time - peer send time.
     ahead: i128,
 }
 
 impl ClockDriftMonitor {
-    /// Records a renewal that a server sent when its clock read `sent`. If this sample first shows
-    /// more drift than A1 allows, returns by how many parts per million that clock is faster than
-    /// the local one.
+    /// Records a renewal that `server` sent when its clock read `sent`. If this sample first shows
+    /// more drift than A1 allows, returns by how many parts per million that server's clock is
+    /// faster than the local one.
     pub fn record_sample(&mut self, server: usize, session: u64, sent: u64, now: Time) -> Option<i64> {
         let ahead = i128::from(now.as_nanos()) - i128::from(sent);
         let sample = ClockSample { at: now, ahead };
@@ -78,8 +101,9 @@ impl ClockDriftMonitor {
         if was_reported { None } else { peer.ppm }
     }
 
-    /// Servers whose clocks differ too much, and how many parts per million they are fast. A server
-    /// that was not heard for long is left out: its clock may have been repaired.
+    /// Returns the servers whose clocks are out of bounds, each with the parts per million by which
+    /// it is fast. A server that has sent no renewal for a minute is left out: its clock may have
+    /// been repaired.
     pub fn out(&self, now: Time) -> impl Iterator<Item = (usize, i64)> + '_ {
         let recent =
             self.peers.iter().filter(move |(_, peer)| now.since(peer.last_sample_at) < SAMPLE_WINDOW * 6);
@@ -107,8 +131,8 @@ impl PeerClock {
         }
     }
 
-    /// Compares a window with the one before the last, so that at least a whole window lies between
-    /// the two.
+    /// Compares the window that ends with the one two before it, so that at least a whole window
+    /// lies between the two samples.
     fn end_window(&mut self) {
         let [old, last] = self.previous;
         self.previous = [last, Some(self.fastest)];
@@ -118,8 +142,8 @@ impl PeerClock {
         let ppm = (old.ahead - self.fastest.ahead) * 1_000_000 / elapsed.max(1);
         let ppm = i64::try_from(ppm).unwrap_or(i64::MAX);
 
-        // Both clocks may be off by `MAX_CLOCK_DRIFT` in opposite directions, and the slow one
-        // measures the fast.
+        // With ρ = `MAX_CLOCK_DRIFT`, the worst allowed case is a local clock at 1 - ρ and a peer
+        // at 1 + ρ. The measured drift is then 2ρ / (1 - ρ).
         let limit = (2.0 * MAX_CLOCK_DRIFT / (1.0 - MAX_CLOCK_DRIFT) * 1e6) as i64;
         self.drifting_windows = if ppm.abs() > limit { self.drifting_windows + 1 } else { 0 };
         self.ppm = (self.drifting_windows >= MIN_DRIFTING_WINDOWS).then_some(ppm);

@@ -2,6 +2,19 @@
 //! refusal. The node may hold the item while a quorum of grants is valid. One renewal extends all
 //! grants of a voter, and identifies them by a digest. R1 to R10 are in
 //! `docs/internals/guarantees.md`.
+//!
+//! `LeaseHolder` only keeps the books: `node::leases` sends the messages and passes the answers
+//! in. The central result is `LeaseHolder::deadline`. For example, with three voters and a quorum
+//! of two:
+//!
+//! ```text
+//!  voter   newest answered request was sent at   its grant lasts until (lease: 4 s)
+//!  a       10.0                                  14.0
+//!  b        9.5                                  13.5   ◀── the deadline
+//!  c        7.0                                  11.0
+//! ```
+//!
+//! A claim is identified by its *epoch*: the random session of this process and a counter.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -46,7 +59,8 @@ struct VoterGrants {
     items: BTreeMap<usize, HeldGrant>,
     /// Sum of the digests of all current grants: each renewal carries it.
     digest: u64,
-    /// When the newest renewal that it acknowledged was sent, and the length that was asked for.
+    /// When the newest renewal that the voter acknowledged was sent, and the length that it asked
+    /// for.
     renewed: Option<(Time, Duration)>,
 }
 
@@ -213,8 +227,8 @@ impl LeaseHolder {
         answer: ClaimResponse,
         now: Time,
     ) {
-        // After the lease became longer, claims are sent again: an answer to an earlier one does
-        // not count.
+        // An answer counts only for the present claim. It does not count either if it was requested
+        // before the lease became longer, because the voter has promised only the shorter length.
         if self.claims.get(&at) != Some(&counter) || sent > now || sent < self.lengthened_at {
             return;
         }
@@ -281,7 +295,7 @@ impl LeaseHolder {
     }
 
     /// Returns whether the newest renewal of every voter includes an item, and has the present
-    /// length. All later ones then include it too, and end later.
+    /// length. All later renewals then include the item too, and end later.
     pub(crate) fn is_renewed_by_all(&self, at: usize) -> bool {
         let former = self.former.iter().flat_map(|(voters, _)| voters);
         self.voters.iter().chain(former).all(|voter| {
@@ -291,11 +305,14 @@ impl LeaseHolder {
         })
     }
 
-    /// Returns a time until which each item may be held that [`Self::is_renewed_by_all`].
+    /// Returns a lower bound for the deadline of every item for which [`Self::is_renewed_by_all`]
+    /// holds.
     pub(crate) fn renewed_until(&self) -> Option<Time> {
         self.joint_quorum_until(|granted| granted.renewed.map(|(sent, lease)| sent + lease))
     }
 
+    /// Returns until when a quorum of the voters, and also of the former voters if there are any,
+    /// is valid. `until` gives the end for one voter.
     fn joint_quorum_until(&self, until: impl Fn(&VoterGrants) -> Option<Time>) -> Option<Time> {
         let mut deadline = self.quorum_until(&until, &self.voters, self.quorum);
         if let Some((voters, quorum)) = &self.former {
@@ -336,7 +353,8 @@ impl LeaseHolder {
         self.grants.remove(&voter);
     }
 
-    /// Returns the latest time that `until` gives for `quorum` of these voters.
+    /// Returns the latest time until which `quorum` of these voters are all valid: the `quorum`-th
+    /// largest of the times that `until` gives. None if too few voters have a time.
     fn quorum_until(
         &self,
         until: impl Fn(&VoterGrants) -> Option<Time>,
@@ -375,8 +393,8 @@ impl VoterGrants {
     }
 
     /// Returns whether this voter may have granted an item after it refused the claim that was sent
-    /// at `sent`. Messages may overtake each other: the grant of a later claim the refusal, or the
-    /// refused claim an earlier one that was granted.
+    /// at `sent`. Messages can be reordered in two ways: the grant of a later claim overtakes the
+    /// refusal, or the refused claim overtakes an earlier claim, which is then granted.
     fn outdates_refusal(&self, at: usize, sent: Time) -> bool {
         self.sent(at).is_some_and(|newer| newer > sent)
             || self.items.get(&at).is_some_and(|grant| grant.received > sent)

@@ -1,10 +1,15 @@
-//! The deadlines for stopping a command that runs under a lease (`flip run`). L is the length of
-//! the lease; the bottom row shows the time that is left of it.
+//! The deadlines for stopping a command that runs under a lease (`flip run`). The command must be
+//! dead when the lease ends, because another server may then start it. Each renewal moves all
+//! deadlines.
+//!
+//! With L as the length of the lease, and m = max(L/16, 100 ms):
 //!
 //! ```text
-//!  may start          no renewal: SIGTERM         SIGKILL    kernel timer, even if flip hangs
-//!  ├──────────────────┼───────────────────────────┼──────────┼─────────┤ end of the lease
-//!  L                 L/2       L/3                max(L/16, 100 ms) + 50 ms
+//!  time left   field   what happens
+//!  L/2         begin   last moment at which a command may start
+//!  L/3         ask     SIGTERM
+//!  m + 50 ms   kill    SIGKILL
+//!  m           burn    a kernel timer kills the command, even if flip hangs
 //! ```
 
 use std::time::Duration;

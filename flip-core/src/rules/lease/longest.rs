@@ -1,6 +1,10 @@
 //! The longest lease that a voter may have promised. Promises are not persisted, so after a restart
 //! the voter grants nothing for that long (rule R4, quarantine). It may exceed the configured
 //! lease, if that was shortened meanwhile.
+//!
+//! The voter calls `LongestPromise::promise` before each grant or renewal, and stores the result
+//! on its disk. For example, after `lease` is cut from 60 s to 4 s, the disk says 60 s until the
+//! last promise of that length has expired.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -45,6 +49,7 @@ impl LongestPromise {
         let steps = lease.as_millis().div_ceil(ROUNDING_MS);
         let lease = Duration::from_millis(u64::try_from(steps * ROUNDING_MS).unwrap_or(u64::MAX));
 
+        // The new promise outlasts all earlier ones that are no longer than it.
         while self.lengths.back().is_some_and(|(shorter, _)| *shorter <= lease) {
             self.lengths.pop_back();
         }

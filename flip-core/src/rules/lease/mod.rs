@@ -13,6 +13,12 @@
 //!
 //! After Gray and Cheriton, "Leases" (1989), granted by a quorum instead of one server. A verdict
 //! says who should hold an item, a lease who may hold it: nothing here knows which servers are up.
+//!
+//! An *epoch* identifies one claim, and a *digest* is a checksum of all claims that one voter has
+//! granted. A *verdict* is a quorum's finding that a server is down. This file has the lengths and
+//! margins, and the lifetimes that make the kernel remove an address before its lease ends.
+//! `holder` and `voter` have the two sides, and `node::leases` connects them to messages and
+//! timers.
 
 mod clock_drift;
 mod holder;
@@ -81,8 +87,8 @@ impl ClaimEpoch {
     }
 }
 
-/// The longest lease for which a server with this config may ask: nobody knows whether another host
-/// has a fence.
+/// The longest lease for which a server with this config may ask. A host without a fence may ask
+/// for [`UNFENCED_LEASE_TTL`], and no server knows whether another host has a fence.
 #[must_use]
 pub fn max_requested_lease(config: &Config) -> Duration {
     config.lease.max(UNFENCED_LEASE_TTL)
@@ -109,7 +115,9 @@ pub fn quarantine_duration(lease: Duration) -> Duration {
     promise_duration(lease) + Duration::from_secs(1)
 }
 
-/// The longest lifetime that a kernel may give an address now, so that the address is gone when the
+/// Returns a lifetime in whole seconds, and the `latest` moment at which it may still be set.
+///
+/// It is the longest that a kernel may give an address now, so that the address is gone when the
 /// lease ends at `deadline`, however late the kernel is (R5: no address outlives its lease). None
 /// if not even a second fits.
 #[must_use]

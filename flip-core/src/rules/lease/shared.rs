@@ -10,6 +10,9 @@
 //!
 //! The shared deadline is a lower bound for that of each attached claim, and never goes back. No
 //! lease ends by it: all claims are detached well before, and each then has its own deadline again.
+//!
+//! A *claim* is this node's request for the lease of one item. It is *attached* while the shared
+//! deadline stands in for its own, so that the lease timer has to check only the *detached* claims.
 
 use std::collections::BTreeSet;
 
@@ -86,7 +89,8 @@ impl SharedDeadline {
             return None;
         }
 
-        // After a gap, another server may have held the items (V11).
+        // A deadline that has passed is never extended: during the gap, another server may have
+        // held the items (rule V11).
         if now < self.until {
             self.until = self.until.max(holder.renewed_until().unwrap_or_default());
         }
@@ -95,7 +99,8 @@ impl SharedDeadline {
             "R3: no attached claim ends before the shared deadline"
         );
 
-        // An item may have to be given up with a third of its lease left (R10).
+        // An item may have to be given up with a third of its lease left (rule R10). Two fifths is
+        // a little earlier, so each claim has its own deadline again by then.
         Some(self.until - holder.length(now) * 2 / 5)
     }
 }

@@ -1,17 +1,25 @@
-//! Fencing tokens (rule V11): the token of an item's holder exceeds those of all earlier holders.
+//! Fencing tokens (rule V11 in `rules::voters`): the token of an item's holder exceeds those of all
+//! earlier holders, so that a resource can refuse an outdated holder. `node::leases::tokens` sends
+//! the messages.
 //!
 //! ```text
 //!  token:  0 │ number of the claimant's voter set, 33 bits │ counter, 30 bits
-//!
-//!  claimant                          voter
-//!    │ Claim {token} ─────────────▶  │  accepts the token with its grant, if it has accepted no
-//!    │ ◀── Grant, TokenVote {highest}│  equal or higher one for the item, and its ceiling is stored
-//!    │ begins when a quorum has accepted, in grants that still last; if rejected, it draws again
 //! ```
 //!
-//! Two holders that count a common set share a voter, which accepted the earlier one's token first.
-//! Otherwise the later holder has the later set (V5, V6). A restarted voter goes on from its
-//! ceiling, and a lost disk returns only in a later set (V3).
+//! 1. The claimant draws a token above all that it knows, and sends it with its claim for the
+//!    lease.
+//! 2. A voter that grants the claim accepts the token, unless it has accepted an equal or higher
+//!    one for the item. Its vote also names the highest token that it knows.
+//! 3. The lease begins when a quorum has accepted the token, in grants that still last. After a
+//!    rejection, the claimant draws again.
+//!
+//! A voter does not store each token. It stores a *ceiling* well above them, votes only up to that,
+//! and continues above it after a restart.
+//!
+//! Tokens grow for this reason: if two holders count a common voter set, their quorums share a
+//! voter, which accepted the earlier holder's token first. Otherwise the later holder has the later
+//! set (V5, V6), whose number makes its token higher. A voter that has lost its disk returns only
+//! in a later set (V3).
 
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
@@ -37,13 +45,15 @@ pub(crate) const fn first_token_of(number: u64) -> u64 {
 /// The tokens that a node knows of, as a claimant and as a voter.
 #[derive(Debug, Default)]
 pub(crate) struct TokenCounter {
-    /// The highest token that it has drawn or heard of, in any founding.
+    /// The highest token that this node has drawn or heard of, even before the cluster bootstrapped
+    /// anew.
     pub(crate) highest: u64,
-    /// The ceiling on its disk. It sends no vote for a higher token.
+    /// The ceiling on this node's disk. The node sends no vote for a higher token.
     pub(crate) stored_ceiling: u64,
-    /// The last token that it has accepted for each item of the config.
+    /// The last token that this node has accepted for each item of the config.
     accepted: BTreeMap<ItemId, (u64, ClaimEpoch)>,
-    /// No token that it has accepted and forgotten is higher.
+    /// An upper bound for the tokens that this node has accepted and then forgotten. An item
+    /// without an entry in `accepted` needs a token above it.
     floor: u64,
     /// Another cluster may have used the tokens below this one (V18).
     pub(crate) min_token: u64,
@@ -57,6 +67,7 @@ impl TokenCounter {
         self.floor = ceiling;
     }
 
+    /// Records that a token is in use. Tokens stay below 2^63.
     pub(crate) fn observe(&mut self, token: u64) {
         self.highest = self.highest.max(token.min(u64::MAX >> 1));
     }
@@ -72,7 +83,8 @@ impl TokenCounter {
         self.accepted.clear();
     }
 
-    /// Returns a new token of this set; none if a token of a higher number is known.
+    /// Returns a new token of the voter set with this number; none if the next token would belong
+    /// to a later set.
     pub(crate) fn draw(&mut self, number: u64) -> Option<u64> {
         self.enter_set(number);
         let token = self.highest + 1;
@@ -149,6 +161,7 @@ impl IndexMut<usize> for ClaimTokens {
 }
 
 impl ClaimToken {
+    /// Drops the proposed token and its votes. A confirmed token stays.
     pub(crate) fn withdraw(&mut self) {
         self.proposed = None;
         self.votes.clear();
@@ -159,6 +172,7 @@ impl ClaimToken {
         self.proposed.is_some() && self.votes.get(&voter).is_none_or(|until| *until <= now)
     }
 
+    /// Returns whether the lease has had a gap. That is final: the item has to be claimed anew.
     pub(crate) fn has_lapsed(&self, now: Time) -> bool {
         self.held_until.is_some_and(|until| until <= now)
     }

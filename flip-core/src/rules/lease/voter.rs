@@ -2,6 +2,12 @@
 //! the lease ends, and refuses all other nodes meanwhile. Promises are not stored, so after a
 //! restart the voter grants nothing for the length of a lease (*quarantine*). R1 to R10 are in
 //! `docs/internals/guarantees.md`.
+//!
+//! `LeaseVoter` only keeps the books: `node::leases` passes it each claim, renewal and release,
+//! and sends the answers. A claim is identified by its *epoch*: the random session of the
+//! claimant's process and a counter. A renewal names all claims of a node by one *digest*, the sum
+//! of their hashes. So a promise ends at the later of two times: its own end, and the end that
+//! renewals have given to all promises to that node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -53,8 +59,9 @@ struct PromiseSet {
 }
 
 impl PromiseSet {
-    /// Returns whether a digest is that of these claims, or of all but the newest ones: a renewal
-    /// may have crossed their grants. Either way, all that it names is promised.
+    /// Returns whether a renewal's digest is that of these claims, or of all but the newest ones,
+    /// whose grants may not have reached the holder yet. Either way, all that the digest names is
+    /// promised.
     fn includes(&self, digest: u64) -> bool {
         let mut sum = self.digest;
         for (share, _) in self.recent.iter().rev() {
@@ -114,7 +121,8 @@ impl LeaseVoter {
         self.persistent = remembered;
     }
 
-    /// Restarts the quarantine, because the previous run may have promised leases of up to `lease`.
+    /// Restarts the quarantine at `now`, because the previous run may have promised leases of up to
+    /// `lease`, which this run does not remember.
     pub fn forgot(&mut self, lease: Duration, now: Time) {
         self.quarantined_until = now + quarantine_duration(lease);
     }
@@ -184,7 +192,7 @@ impl LeaseVoter {
             && self.promises.iter().flatten().any(|promised| promised.to == to && now < self.until(promised))
     }
 
-    /// For how much longer nothing is promised.
+    /// Returns the rest of the quarantine, during which nothing is promised.
     #[must_use]
     pub fn silent_for(&self, now: Time) -> Duration {
         if self.skips_quarantine { Duration::ZERO } else { self.quarantined_until.since(now) }
@@ -246,7 +254,7 @@ impl LeaseVoter {
         debug_assert!(is_same_holder || !is_still_promised, "R2: an item is promised to one node at a time");
 
         if is_same_holder {
-            // Its kernel may keep the address until the end of an earlier, longer promise.
+            // The holder's kernel may keep the address until the end of an earlier, longer promise.
             until = until.max(previous_until);
         }
 
@@ -285,6 +293,7 @@ impl LeaseVoter {
             return false;
         }
 
+        // Zero is the digest of no claims.
         let Some(set) = self.sets.get_mut(&to) else { return digest == 0 };
         set.prune_recent(lease, now);
         if set.includes(digest) {
@@ -341,6 +350,7 @@ impl LeaseVoter {
         self.promised_for(at, now).max(orphaned)
     }
 
+    /// Returns the end of a promise, including the renewals.
     fn until(&self, promised: &LeasePromise) -> Time {
         promised.until.max(self.sets.get(&promised.to).map_or(Time::ZERO, |set| set.until))
     }

@@ -3,6 +3,10 @@
 //!
 //! A server publishes each check that it does not pass as if that were an item for which it is
 //! unfit. Older releases carry such facts along, and publish none.
+//!
+//! For example, if a shared backend is down, its check fails on all servers. A server on which a
+//! second check fails too is still the worse holder. `eligible.rs` uses this file to leave that
+//! server out.
 
 use crate::base::id::{ItemId, ItemRef};
 use crate::config::{Config, WhenAllFail};
@@ -16,7 +20,7 @@ pub(crate) fn check_ids(config: &Config, at: ItemRef) -> Vec<ItemId> {
         return Vec::new();
     }
 
-    // No name of an item has a line feed.
+    // No name of an item has a line feed, so these ids cannot be those of items.
     let of_system = (0..system.checks.len()).map(|check| format!("\n{check}"));
     let of_item = (0..item.checks.len()).map(|check| format!("{}\n{check}", item.name));
     let names = of_system.chain(of_item).chain([format!("{}\nlink", item.name)]);

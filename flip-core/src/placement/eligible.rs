@@ -1,5 +1,19 @@
 //! The rules for which servers may hold an item. Placement uses them, and so do
 //! [`crate::placement::plan`], which predicts it, and [`crate::report::why`], which explains it.
+//!
+//! `SystemRules` is the entry. A server is *ready* if it is not down, drained (kept empty by an
+//! operator), inactive or leaving. It is in its *hold-down* for a while after its start or
+//! recovery. For each item, the first of these groups that has a server is eligible:
+//!
+//! 1. Ready servers past their hold-down, on which the item's checks, link and hooks work.
+//! 2. Such servers in their hold-down.
+//! 3. Drained servers on which the item works, if the config allows them as a last resort.
+//! 4. The fallback of `ItemEligibility::fit`, such as the unhealthy holder with
+//!    `"when_all_fail": "keep"`.
+//!
+//! `Fitness` sums up an item's checks and link on one server. `Unproven` means that there is no
+//! result yet. `Young` means the same just after the server's start, and counts as passing, so that
+//! the item waits for that server instead of moving twice.
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -30,7 +44,7 @@ pub(crate) trait EligibilitySource {
     fn is_failing(&self, server: usize, at: ItemRef) -> bool;
     /// Returns whether a server has the item, or is about to.
     fn holds(&self, server: usize, at: ItemRef) -> bool;
-    /// Returns all such servers.
+    /// Returns all servers that have the item, or are about to.
     fn holders(&self, at: ItemRef) -> HolderList;
     /// Returns whether a server must not get the item, because another host may have it.
     fn is_barred(&self, server: usize, at: ItemRef) -> bool;
@@ -228,7 +242,8 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         let Self { config, system, .. } = *self;
         let mut members = placement::members(config, system);
         if self.candidates.is_empty() {
-            // Each orphan would ask all servers that are down.
+            // This only saves time: each item that is away from its home would otherwise try all
+            // servers that are down.
             members.retain(|server| self.ready[*server]);
         }
 
@@ -245,8 +260,9 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
 /// Returns which servers are past their hold-down. `hold_down_ends` has the end of the hold-down
 /// for each server that may hold items at all. If none is past it, it is waived for all.
 fn servers_past_hold_down(hold_down_ends: &[Option<Time>], now: Time, hold_down: Duration) -> Vec<bool> {
-    // If two servers declared each other down and met again, neither may take items from the other
-    // because it has been up a moment longer.
+    // A hold-down that ends within a quarter of `hold_down` after the first one counts as over too.
+    // If two servers declared each other down and met again, neither may take the other's items
+    // only because it has been up a moment longer.
     let first = hold_down_ends.iter().flatten().min().copied().unwrap_or(now);
     let until = if first <= now { now.max(first + hold_down / 4) } else { now };
 

@@ -3,6 +3,16 @@
 //!
 //! It needs no messages: two nodes with the same config and the same live members compute the same
 //! holders. The present holder only decides whether an item stays there ([`place_sticky`]).
+//!
+//! The items of a *sharded* system have one holder each, which is found in three steps:
+//!
+//! 1. `homes` gives each item a *home*, from the config alone: its server while all are up.
+//! 2. Each item goes to its first eligible preferred server: its *stay* (where the catalog says
+//!    that it remains after a failover), its home, or a further server that it names.
+//! 3. The remaining items, the *orphans*, go to the eligible servers with the fewest items.
+//!
+//! An item of a *replicated* system is on every eligible server. `eligible` decides which servers
+//! are eligible, and `node::items::assignment` calls all this whenever the cluster changes.
 
 pub(crate) mod check_results;
 pub(crate) mod eligible;
@@ -76,6 +86,8 @@ pub fn homes(config: &Config, system: usize) -> Vec<usize> {
         return assign_homes(config, system, members(config, system));
     }
 
+    // The homes of this system depend on the loads from all systems before it, so those are
+    // computed first.
     let mut loads = vec![0usize; config.servers.len()];
     let mut homes = Vec::new();
     for current in 0..=system {
@@ -200,13 +212,13 @@ pub fn members(config: &Config, system: usize) -> Vec<usize> {
 /// Places all items of `system`. `eligible(server, item)` tells whether a server may hold an item
 /// now.
 ///
-/// An item that stays on a server (`failback`) is there while that one is eligible, and otherwise
-/// at home while its home is eligible, or else on the first eligible one that it names after its
-/// home. The other items go, in listed order, to the eligible server with the fewest items. Two
-/// items that are to be apart are never on one server, even if one of them is then nowhere. Ties
-/// are decided by priority, then by rendezvous hash. So if a node fails, only its items move, and
-/// when it returns, only its items come back. Loads differ by at most one if all items may be
-/// everywhere.
+/// An item goes to the first eligible server among its stay (`failback`), its home, and the servers
+/// that it names after its home. The other items go, in listed order, to the eligible server with
+/// the fewest items. Ties are decided by priority, then by rendezvous hash. Two items that are to
+/// be `apart` are never on one server, even if one of them is then nowhere.
+///
+/// So if a server fails, only its items move, and when it returns, only its items come back. Loads
+/// differ by at most one if all items may be everywhere.
 #[must_use]
 pub fn place(config: &Config, system: usize, eligible: impl Fn(usize, usize) -> bool) -> Vec<Holders> {
     into_holders(assign_items(config, system, &members(config, system), eligible).placed)

@@ -4,6 +4,11 @@
 //! changes nothing. The answer is the final state. On the way there, items may be elsewhere for a
 //! while, because a hook fails, a lease must expire first, or a server has not been up for long
 //! enough.
+//!
+//! `flip plan` shows the result. The function applies the events to a copy of the state, places all
+//! items before and after, and lists the differences. A server's *hold-down* is the time after its
+//! start or recovery in which it gets no items, and `mature` refers to its end. A *drained* server
+//! is kept empty by an operator.
 
 pub(crate) mod stop;
 mod takeover;

@@ -6,6 +6,13 @@
 //! An item has only two possible servers: its holder, and the one that [`place`](super::place)
 //! gives it, which does not depend on who holds what. So nodes that learn of a move at different
 //! times never send one item to two new servers.
+//!
+//! An item's *home* is its server while all are up, and an *orphan* is an item that neither its
+//! home nor another preferred server may hold. Only orphans are sticky. The steps are:
+//!
+//! 1. Compute the plain placement, which gives each orphan a *target*.
+//! 2. Leave each orphan without constraints with its present holder instead, if that is eligible.
+//! 3. While the loads are too uneven, move such items to their targets, one at a time.
 
 use std::collections::BTreeMap;
 
@@ -62,13 +69,15 @@ pub(super) fn assign_sticky(
     for server in placed.iter().flatten() {
         load[*server] += 1;
     }
-    // Constraints and homes may make even loads impossible.
+    // Constraints and homes may make even loads impossible, so the loads need not become more even
+    // than those of the plain placement.
     let plain_spread = load_spread(&members, &load);
 
     let mut kept: BTreeMap<usize, Vec<StickyItem>> = BTreeMap::new();
     for item in orphans {
         let [target] = placed[item][..] else { continue };
-        // While an item moves, both servers have it. Then the new one counts.
+        // While an item moves, both servers have it. If the target is one of them, the move goes
+        // on.
         let holders = holders(item);
         let is_free = items[item].placing.is_none() && apart.conflicts_of(item).is_empty();
         if !is_free || holders.contains(&target) {

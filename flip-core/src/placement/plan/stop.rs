@@ -1,4 +1,8 @@
 //! Whether a server may stop: finds the items that would be left without a holder.
+//!
+//! `flip plan` uses this for the event `stop`. The stop is simulated in two phases: the server is
+//! drained and hands its items over, and then it is gone together with its vote. So an item is lost
+//! if no other server may hold it, or if the remaining voters are no quorum and the item needs one.
 
 use super::{
     ClusterSnapshot, ClusterState, clear_server_facts, holders_without_quorum, place_all, quorum_after,
@@ -18,8 +22,8 @@ pub(crate) struct StopImpact {
     pub(crate) has_quorum: bool,
 }
 
-/// Returns what would be missing if a server stopped. Items that are on no server already do not
-/// count, unless the quorum is missing, because then this server is needed.
+/// Returns what would be missing if `server` stopped. An item that has no holder now is not counted
+/// as lost, unless there would be no quorum: the cluster then needs `server` to place the item.
 ///
 /// A drained server without items was already allowed to stop, so it counts as gone. Otherwise all
 /// servers could ask at the same time, and all of them would stop.

@@ -1,4 +1,9 @@
 //! Whether another server could take an item over if its holder died.
+//!
+//! The status uses this to warn of *unprotected* items, which have no standby. For each holder, the
+//! rules of placement are evaluated as if that holder were down. A takeover needs another server
+//! that the config allows, a quorum without the holder (unless `"isolated": "take"`), and working
+//! checks on that other server.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +13,9 @@ use crate::base::id::ItemRef;
 use crate::config::{Check, Config, IsolationPolicy, SystemKind};
 use crate::placement::eligible::SystemRules;
 
-/// Like [`unprotected_items`](super::unprotected_items), but a server that `has_problem` with an
-/// item would not get it with the role either.
+/// Like [`unprotected_items`](super::unprotected_items), with one more input for items that follow
+/// a role, such as a database's primary. A server normally counts as their standby although it
+/// fails the role check. It does not if `has_problem(item, server)` is true.
 pub(crate) fn unprotected_items_given_problems(
     config: &Config,
     state: &ClusterState,
@@ -18,13 +24,15 @@ pub(crate) fn unprotected_items_given_problems(
     let mut unprotected = Vec::new();
     let systems = config.systems.iter().enumerate();
     for (system, spec) in systems.filter(|(_, spec)| !spec.trial) {
-        // The rules without a server, by the server that dies.
+        // By holder, the rules as if that holder were down. They are computed once for all its
+        // items.
         let mut without = BTreeMap::new();
         for (item, item_spec) in spec.items.iter().enumerate() {
             let mut holders = state.present.live_holders(item_spec);
             let Some(holder) = holders.next() else { continue };
 
-            // Only a replica with a lease needs a quorum to stay.
+            // A second fit replica protects the item, unless it needs a lease: the holder's death
+            // may also end the quorum that renews the lease.
             let has_other_replica = spec.kind == SystemKind::Replicate
                 && item_spec.policy.isolated != IsolationPolicy::Drop
                 && holders.any(|other| state.present.fitness(other, item_spec) == Fitness::Fit);
@@ -66,7 +74,8 @@ fn takeover_blocker(
         return Some(TakeoverBlocker::Quorum);
     }
 
-    // A lease also ends if its holder lives, and a voter dies that the quorum needs.
+    // A lease also ends if its holder lives but the quorum is lost. So one voter must be to spare,
+    // even if the holder does not vote.
     if item.policy.isolated == IsolationPolicy::Drop {
         if config.voters.len() <= needed {
             return Some(TakeoverBlocker::Config);

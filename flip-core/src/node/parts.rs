@@ -1,8 +1,15 @@
-//! The parts of a node, and the path of every input through them.
+//! The parts of a node, and the path of every input through them. `NodeParts::handle` takes an
+//! input (a datagram, a timeout, a command, the result of a hook) through four stages:
 //!
-//! ```text
-//!  input ─▶ one part changes its state ─▶ pending changes ─▶ settle: quorum, steps ─▶ outputs
-//! ```
+//! 1. `prepare_input` sets the clock, and ends the leases that are over.
+//! 2. The part that the input is for changes its state.
+//! 3. The items learn what has changed. Lower parts cannot call them, and queue *pending changes*
+//!    instead.
+//! 4. `settle` counts the quorum, runs the state machines of the items (their *steps*), and sends
+//!    the messages.
+//!
+//! The driver, which does all I/O, then fetches the results with `NodeParts::next_output`. The
+//! *catalog* is the replicated config, and `replica` manages this node's copy of it.
 
 mod dispatch;
 mod receive;
@@ -30,7 +37,8 @@ pub(crate) struct NodeParts {
     pub(crate) base: LowerLayers,
     pub(crate) items: Items,
     pub(crate) replica: ReplicaManager,
-    /// None in a node whose driver does not store a voter's state. Such a node follows rule R9.
+    /// The agreement on who votes. None in a node whose driver does not store a voter's state: such
+    /// a node takes the voters from its config, as release 0.1.0 does (rule R9).
     pub(crate) voters: Option<VoterAgreement>,
     pub(super) discovery: Discovery,
     pub(super) was_asked_to_leave: bool,
@@ -48,7 +56,7 @@ enum ConfigChange {
 impl NodeParts {
     /// Handles one input completely.
     pub(crate) fn handle(&mut self, input: NodeInput<'_>, now: Time) {
-        // It is repeated in each turn, so it must not cost a pass through the parts.
+        // The driver repeats this input in each turn of its loop, so it skips the other stages.
         if let NodeInput::Host(state) = input {
             return self.set_host_state(state);
         }
@@ -76,7 +84,8 @@ impl NodeParts {
             }
 
             NodeInput::Datagram { from, data } => {
-                // A refused datagram changes nothing, and must not cost as much as an accepted one.
+                // A refused datagram changes nothing, so a flood of them must not cost a `settle`
+                // each. The exception is if `prepare_input` has found something to do.
                 let is_accepted = self.on_datagram(from, data);
                 if !is_accepted && !late {
                     return;
@@ -155,10 +164,11 @@ impl NodeParts {
         self.settle();
     }
 
-    /// Returns the next output. What a part has queued for the driver follows the outputs of all
-    /// parts.
+    /// Returns the next output: first those of the common queue, then the requests that single
+    /// parts have queued for the driver.
     pub(crate) fn next_output(&mut self) -> Option<NodeOutput> {
         match self.base.cx.outputs.pop_front() {
+            // The membership reports every departure as `Left`, because it does not know the cause.
             Some(NodeOutput::Stopped(StopReason::Left)) => Some(NodeOutput::Stopped(self.leave_reason())),
             Some(output) => Some(output),
             None => self.next_queued_output(),
@@ -233,6 +243,8 @@ impl NodeParts {
 
     /// Switches to another config. Only what has changed is touched.
     fn switch_config(&mut self, config: Arc<Config>, change: ConfigChange) {
+        // In a large cluster, a change that all servers make is not announced to each of them,
+        // which would take a datagram for each pair.
         let tells_few =
             change == ConfigChange::Shared && self.base.members.expect_shared_change(&self.base.cx);
 
@@ -247,8 +259,8 @@ impl NodeParts {
         self.settle();
     }
 
-    /// Sets the clock, and first of all ends leases that are over. Returns true if there were any,
-    /// or if the loop was late.
+    /// Sets the clock, and first of all ends leases that are over. Returns true if a lease may have
+    /// ended or the event loop was late, so that the node has to settle whatever the input is.
     fn prepare_input(&mut self, now: Time) -> bool {
         self.base.cx.now = now;
         let ended = self.items.check_leases_if_due(&mut self.base);
@@ -277,6 +289,8 @@ impl NodeParts {
 
             let is_handing_over = voters.as_ref().is_some_and(|voters| voters.is_handing_over(base));
             let delays_stop = voters.as_ref().is_some_and(|voters| voters.delays_stop(base, replica));
+            // A leaving node holds its leave message back while its vote or its removal from the
+            // config still needs it.
             if let Some(leaving) = &mut base.members.leaving {
                 let awaits_removal =
                     base.cx.config.my().retired && (replica.awaits_majority() || is_handing_over);
@@ -364,7 +378,7 @@ impl NodeParts {
             }
 
             NodeTimer::DeferredPlacement | NodeTimer::HoldDownEnd => items.compute_placement(base),
-            // Facts are published at the end of each input.
+            // The timer only wakes the node: `settle` publishes the facts at the end of each input.
             NodeTimer::PublishFacts => {}
             NodeTimer::Handover | NodeTimer::OwnAddress | NodeTimer::StepAll => items.table.schedule_all(),
             NodeTimer::Lease => items.on_lease_timer(base),

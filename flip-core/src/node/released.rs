@@ -1,5 +1,10 @@
 //! The released way to make and drive a node, as an adapter around [`Node::restore`] and the types
 //! of [`crate::interface`]. flip's own drivers do not use it.
+//!
+//! "Released" means published in an earlier release of this crate, so these names and signatures
+//! have to stay. A *driver* is the code that does the node's I/O: it passes each `Input` to
+//! `Node::handle`, and carries out each `Output` of `Node::poll_output`. A *generation* is
+//! one run of the daemon.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +51,8 @@ impl Node {
 
     /// Returns the next effect for the driver to carry out, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
-        // The other outputs have queues of their own, and methods below.
+        // Queries, lookups, observations and the voter's state have queues of their own, which the
+        // other `poll_` methods read.
         self.parts.base.cx.outputs.pop_front().and_then(released_output)
     }
 

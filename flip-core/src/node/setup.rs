@@ -1,4 +1,8 @@
 //! Makes a node from everything that it starts with.
+//!
+//! The *driver*, which does the node's I/O, reads the stored state, looks at the host, and passes
+//! both to `Node::restore` as a `NodeSetup`. A *generation* is one run of the daemon, and the
+//! *catalog* is the replicated config. The rules with an R are in `docs/internals/guarantees.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -205,7 +209,8 @@ impl NodeParts {
         members.removal.address_changed = local.has_moved();
         members.seeds = SeedDiscovery::start(cx, local.seeds.clone(), local.bootstrap().is_some());
 
-        // Whatever name the config has for this server, now or later: it stays where it listens.
+        // This server's own host name, now or in a later config, always resolves to the address on
+        // which it listens.
         let answers = local.answers().clone().at(cx.local_addr().ip());
         local.set_resolved_hosts(&answers);
         self.replica.lookups.answers = answers;

@@ -1,5 +1,15 @@
 //! Exposed items: no server could take them if their holder died or stopped. Reporting them with
 //! the reasons lets an operator fix the problem before it causes an outage.
+//!
+//! The status and the metrics call `Observer::exposed_items`. A *standby* is another server that
+//! could take an item over now. Four groups are reported:
+//!
+//! 1. Items without a standby, grouped by their reasons.
+//! 2. Items with a lease, while the voters change or some voter cannot grant leases.
+//! 3. Items whose health checks have no result yet on their holder.
+//! 4. All items, while `flip freeze` pauses the health checks.
+//!
+//! An item of the first group (`named`) is not repeated in the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +34,8 @@ struct ExposureReasons {
 
 impl Observer<'_> {
     /// Returns the items that no server could take if their holder died, grouped by the reasons.
-    /// None without a quorum, because that is the bigger problem, and on a server that is leaving,
-    /// because its view counts on its own vote.
+    /// Returns none without a quorum, because that is the bigger problem. It also returns none on a
+    /// server that is leaving or removed, whose view still counts its own vote.
     pub(crate) fn exposed_items(&self, now: Time) -> Option<Vec<ExposureStatus>> {
         let members = &self.base.members;
         if !members.has_quorum || members.is_removed() || members.leaving.is_some() {
@@ -114,8 +124,8 @@ impl Observer<'_> {
         absent
     }
 
-    /// Returns the items beyond those `named` whose checks have no result yet on their holder. It
-    /// may be unfit, and then their standby is needed already.
+    /// Returns the items beyond those `named` whose checks have no result yet on their holder. The
+    /// holder may turn out to be unfit, and then the standby is needed already.
     fn unproven_exposure(&self, state: &ClusterState, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
         let cx = &self.base.cx;
         let mut names = Vec::new();

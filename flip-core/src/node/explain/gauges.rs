@@ -32,9 +32,9 @@ pub struct Gauges {
     pub unclean: usize,
     /// Number of items that no server could take if their holder died, by cause.
     pub exposed: BTreeMap<ExposureCause, usize>,
-    /// Number of open cases.
+    /// Number of open cases: suspicions that a server is down, which the voters are examining.
     pub cases: usize,
-    /// Number of ballots that count in them.
+    /// Number of votes for "down" that count in those cases.
     pub ballots: usize,
     /// Number of servers that are drained.
     pub drained: usize,

@@ -1,5 +1,9 @@
 //! Hints: problems that need an operator, with their remedies. This file collects all of them, and
 //! has those about servers and the network.
+//!
+//! `flip status` shows the result of `Observer::hints`. A hint has a text for the problem, and
+//! steps: `act` adds advice in words, `run` a command, and `run_on` a command for other servers.
+//! Each function here returns no hint if its problem does not exist.
 
 mod items;
 #[cfg(test)]
@@ -51,6 +55,8 @@ impl Observer<'_> {
         hints.extend(self.undecryptable_hints(now));
         hints.extend(self.wrong_address_hints(now));
 
+        // A server that has lost its disk refuses edits until its catalog is complete again, so the
+        // commands of the hints have to run on other servers.
         let refuses_edits = self.catalog_status().is_some_and(|catalog| !catalog.complete);
         for hint in &mut hints {
             hint.global = cx.is_federation;
@@ -282,7 +288,7 @@ impl Observer<'_> {
             return Some(hint);
         }
 
-        // A server that does not vote needs a voter.
+        // A server that does not vote also gets the hint if it reaches no voter at all.
         let lacks_voter = !cx.is_voter() && members.unreachable_voters(cx).len() == cx.config.voters.len();
         if (members.has_quorum && !lacks_voter) || members.is_removal_confirmed(cx.now) {
             return None;

@@ -1,4 +1,7 @@
 //! Builds the status, hints, explanations and metrics from a node's state.
+//!
+//! The queries of `Node` create an `Observer` and call one of its methods. Each module adds the
+//! methods for one kind of answer, such as `flip status`, `flip why` or `flip plan`.
 
 mod exposure;
 pub(crate) mod gauges;

@@ -1,4 +1,6 @@
 //! The history of moves, with names instead of ids.
+//!
+//! `node::items::history` records the moves that this node has seen, and `flip why` shows them.
 
 use crate::base::event::Reason;
 use crate::base::id::ItemRef;
@@ -31,6 +33,8 @@ impl Observer<'_> {
     /// Returns a move with names instead of ids; none if its server has left the config.
     pub(crate) fn summarize_move(&self, moved: &PastMove, now: Time) -> Option<MoveSummary> {
         let server = self.base.cx.server_with(moved.server)?;
+        // A drained server takes an item only if no other server can. `drain` would be a misleading
+        // reason for that move.
         let is_last_resort =
             moved.kind == MoveKind::Came && moved.was_drained && moved.trigger == Some(Reason::Drain);
         let trigger = if is_last_resort { Some("last_resort") } else { moved.trigger.map(Reason::name) };

@@ -1,4 +1,8 @@
 //! The reasons against a server as the holder of an item, for `flip why`.
+//!
+//! They only describe: `placement::eligible` makes the decision. This node knows the details of its
+//! own checks and hooks. Of another server it knows only the published fitness, and the text of a
+//! problem if that server has reported one.
 
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
@@ -97,8 +101,9 @@ impl Observer<'_> {
         against
     }
 
-    /// Returns whether a server that is not ready for an item may wait for the item's program under
-    /// `notify`. Other servers do not report what they wait for.
+    /// Returns whether a server that is not ready for an item may be waiting for the item's
+    /// `notify` program to exit. Other servers do not report what they wait for, so for them it is
+    /// enough that the item has such a program.
     pub(crate) fn may_be_preparing(&self, at: ItemRef, server: usize) -> bool {
         let cx = &self.base.cx;
         if server == cx.config.me {

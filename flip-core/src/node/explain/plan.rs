@@ -1,5 +1,8 @@
 //! Builds the answer to `flip plan`: where the items would go after a change, and why a server
 //! should not stop.
+//!
+//! `placement::plan` computes the moves. This file gives it the node's present state, adds the
+//! advice for the operator, and limits the cost, because a plan runs in the node's event loop.
 
 use crate::base::id::ItemRef;
 use crate::base::limits::{MAX_PLAN_COST, MAX_PLAN_EVENTS};
@@ -106,8 +109,8 @@ impl Observer<'_> {
             return "With this config, the cluster has no quorum without this server".to_owned();
         }
 
-        // Waiting would never end: a standby fails the check for as long as this server has the
-        // role.
+        // The item follows a role, such as a database's primary. Waiting would never end, because
+        // the other servers fail that check for as long as this server has the role.
         if impact.has_quorum && config.item_checks(lost).any(Check::looks_for_role) {
             let name = &config.item_at(lost).name;
             return format!("Switch over first, so that another server has the role that {name} follows");

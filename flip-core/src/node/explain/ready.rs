@@ -37,10 +37,12 @@ impl Observer<'_> {
         summary
     }
 
-    /// Returns whether the node has finished starting: it knows the state of every server, has
-    /// merged its config file, and has acquired or tried the addresses that are initially assigned
-    /// to it. It does not wait for items that scripts, programs or `first` bring up, because those
-    /// may be services that wait for this start.
+    /// Returns whether the node has finished starting. That has two conditions:
+    ///
+    /// 1. It knows the state of every server.
+    /// 2. It has merged its config file, and has acquired or tried the addresses that are initially
+    ///    assigned to it. It does not wait for items that scripts, programs or `first` bring up,
+    ///    because those may be services that wait for this start.
     ///
     /// Both conditions have a time limit: a cluster in which no other server runs must not keep a
     /// machine from booting.
@@ -48,8 +50,8 @@ impl Observer<'_> {
         let LowerLayers { cx, members, .. } = self.base;
         let timing = &cx.config.timing;
 
-        // A server that never appears gets the grace period, then a case of about one window, and
-        // then its verdict spreads.
+        // This is how long it takes to declare a server down that never appears: the grace period,
+        // the voters' pings, and the time for their verdict to spread.
         let discovery_deadline = cx.started + cx.startup_grace() + timing.ping_timeout * 2 + timing.settle;
         if !members.has_quorum {
             return now >= discovery_deadline;

@@ -1,4 +1,8 @@
 //! Why a server is no standby for an item: it could not take the item over now.
+//!
+//! The warnings about items without a standby, and the advice of `flip plan`, quote these reasons.
+//! Each reason is either *planned*, such as a drain or a recent stop, or a *fault*. Only the first
+//! reason that applies to a server is reported.
 
 use std::collections::BTreeMap;
 
@@ -78,7 +82,7 @@ impl Observer<'_> {
             Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
                 StandbyObstacle::fault("waiting for health checks or the `notify` program")
             }
-            // It counts as a fault until it is known to be none.
+            // Checks without a result count as a fault, because they may yet fail.
             Fitness::Young | Fitness::Unproven => StandbyObstacle::fault("waiting for health checks"),
             Fitness::Fit if server != cx.config.me && gossip.current_facts(members, server).is_none() => {
                 StandbyObstacle::fault("waiting for health checks")
@@ -99,7 +103,8 @@ impl Observer<'_> {
     pub(crate) fn reported_problems(&self, server: usize) -> BTreeMap<String, String> {
         let facts = self.base.gossip.script_facts_of(&self.base.members, server);
         let text = facts.and_then(|facts| facts.get(PROBLEMS_FACT));
-        // A program that embeds a node may publish something else under this name.
+        // A program that embeds a node may publish something else under this name, so a text that
+        // does not parse counts as no problems.
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 }

@@ -38,6 +38,8 @@ impl Observer<'_> {
         }
     }
 
+    /// Returns the status. It leaves `federation`, `privileges` and `fence` empty, because the node
+    /// does not know them.
     pub(crate) fn status(&self, now: Time) -> Status {
         let LowerLayers { cx, members, .. } = self.base;
         let named = &cx.config.servers[..cx.config.named_servers()];
@@ -106,6 +108,7 @@ impl Observer<'_> {
         let state = self.member_state(server);
         let round_trip = members.pings.round_trip(server);
         let mut facts = gossip.script_facts(members, server);
+        // That fact is shown as `troubles` instead.
         facts.remove(PROBLEMS_FACT);
         let addr = cx.addr_of(server);
         let address = if addr.ip().is_unspecified() {

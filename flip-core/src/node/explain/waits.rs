@@ -1,4 +1,9 @@
 //! The reasons why an item is not yet where it belongs, for `flip why`.
+//!
+//! The *wanted* servers are those to which placement assigns the item. For this node, the reasons
+//! come from the functions that the item's state machine uses itself (`take_wait`, `release_wait`).
+//! For other servers they are inferred from the published states. A *case* is an open suspicion
+//! that a server is down.
 
 use std::collections::BTreeSet;
 

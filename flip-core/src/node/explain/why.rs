@@ -1,4 +1,8 @@
 //! Builds the answer to `flip why`: why an item is where it is, and what it waits for.
+//!
+//! `Observer::explain` puts the answer together from `obstacles.rs` (the reasons against each
+//! server), `waits.rs` and `moves.rs`. An item's *home* is the server to which it belongs while all
+//! are up. Its *stay* is another server on which it remains after a failover (`failback`).
 
 #[cfg(test)]
 mod tests;
@@ -88,7 +92,7 @@ impl Observer<'_> {
             .collect()
     }
 
-    /// Returns why an item cannot be at home although that server is up; none if that is not so.
+    /// Returns why an item is unhealthy on its home server, if that server is up; none otherwise.
     pub(crate) fn unfit_home_reason(&self, at: ItemRef) -> Option<Reason> {
         let home = self.items.table.home(at)?;
         let unfit = self.items.fitness_on(self.base, home, at) == Fitness::Unhealthy;

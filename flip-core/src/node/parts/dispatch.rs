@@ -1,5 +1,15 @@
 //! Hands the messages of other servers to the parts that they are for, and tells all parts of a
 //! member that has come up.
+//!
+//! `receive.rs` has already authenticated each message. `server` is the position of its sender in
+//! the config. A *generation* is one run of a server's daemon, and messages from a generation that
+//! is over do not count. *Facts* are what a server publishes about its items, and *flags* mark
+//! drained servers and unclean items. A *ballot* is one voter's finding that a server is silent,
+//! and a *verdict* is a quorum of ballots. A *digest* is a hash by which two servers find what one
+//! of them has missed.
+//!
+//! Some messages keep older names: `Hint` is a suspicion, `Marks` are flags, `Told` and `Heard`
+//! carry the facts of scripts and their versions, and `Kept` acknowledges catalog entries.
 
 use std::time::Duration;
 
@@ -21,7 +31,8 @@ impl NodeParts {
         if matches!(message, Message::Claim(_) | Message::Renew(_))
             && let Some(voters) = voters.as_ref().filter(|voters| !voters.is_legacy())
         {
-            // It names no set, so its sender is behind (V5).
+            // These two are the older lease messages, which name no voter set. This node has agreed
+            // on a set, so the sender is behind, and is told of that set instead (rule V5).
             return voters.send_status(base, replica, server, true);
         }
         if matches!(message, Message::Catalog(_) | Message::Entries(_))
@@ -31,6 +42,8 @@ impl NodeParts {
         }
 
         let LowerLayers { cx, members, gossip, leases } = base;
+        // Messages name servers by short ids, which may collide. A dropped message is repeated, or
+        // made up for by digests.
         if members.has_ambiguous_subject(cx, server, &message) {
             return;
         }
@@ -41,7 +54,9 @@ impl NodeParts {
             Message::Pong(pong) => self.on_pong(server, pong),
             Message::Ballot(ballot) => {
                 members.on_ballot(cx, server, ballot);
-                // In a partial partition, facts of the other side arrive only through this voter.
+                // The sender hears a server that this node may not hear. In such a partial
+                // partition, that server's facts arrive only through the sender, and the digest
+                // makes it pass them on.
                 let subject = cx.server_of(ballot.about);
                 if subject.is_some_and(|subject| members.heard_by(cx, subject, cx.now).contains(&server)) {
                     gossip.send_digest(cx, members, server);
@@ -102,7 +117,7 @@ impl NodeParts {
                 self.wake_voters();
             }
             Message::Ways(report) => cx.channel.paths.on_report(cx.addr_of(server), report, cx.now),
-            // A datagram is too short for these.
+            // These are too long for a datagram, and arrive through `on_request` and `on_response`.
             Message::State(_) | Message::Exchange(_) => {}
             // These were handled when the datagram was opened.
             Message::Hello(_) | Message::Duplicate(_) => {}
@@ -202,7 +217,8 @@ impl NodeParts {
     /// Merges everything that another server knows.
     fn on_full_state(&mut self, from: usize, state: FullState) {
         let LowerLayers { cx, members, .. } = &mut self.base;
-        // A stream proves only that TCP passes. Datagrams have to pass as well.
+        // The state may have come over TCP, which does not prove that datagrams pass. So it does
+        // not bring its sender up: it is dropped, and the sender is pinged.
         if !members.view.is_up(from) || state.generation > members.view.get(from).generation {
             return members.ping(cx, from, PingPurpose::Probe);
         }
@@ -291,8 +307,8 @@ impl NodeParts {
         }
     }
 
-    /// Handles a message from a generation of a member. Returns false if that generation is over,
-    /// or may not hear this node.
+    /// Records that a generation of a member has sent a message. Returns false if the message must
+    /// be ignored: that generation is over, or it may be able to send but not to receive.
     fn accept_sender(&mut self, server: usize, generation: u64) -> bool {
         let LowerLayers { cx, members, .. } = &mut self.base;
         if members.may_be_send_only(cx, server, generation) {
@@ -323,7 +339,7 @@ impl NodeParts {
         members.note_up(cx, server);
         let is_known_by_gossip = members.last_heard(server) != Some(cx.now);
 
-        // It may run on another disk than its last status names.
+        // The member may have restarted on another disk than its last status as a voter names.
         if is_known_by_gossip && let Some(voters) = &mut self.voters {
             voters.forget_status(&cx.config.servers[server].id);
         }

@@ -1,5 +1,17 @@
 //! Receives datagrams and stream frames: checks them, runs the session handshake, and takes their
 //! messages out. [`super::dispatch`] hands those to the parts.
+//!
+//! A datagram passes these stages:
+//!
+//! 1. `admit` checks its seal (encryption and authentication under the cluster's key), and opens
+//!    it.
+//! 2. Its *session*, the random number of the sending process, must be known to be live. A valid
+//!    seal alone could be a recording. So an unknown session gets a random *challenge*, and its
+//!    datagrams are refused until one echoes the challenge (the *proof*). Both travel in a `Hello`.
+//! 3. Its messages are decoded and dispatched.
+//!
+//! A *frame* arrives over TCP. It has a message that is too long for a datagram, a message of the
+//! join protocol, or a datagram that is tunnelled because UDP is blocked.
 
 use std::net::SocketAddr;
 
@@ -19,7 +31,8 @@ use crate::wire::voters::{MESSAGE_KIND, PART_KIND};
 impl NodeParts {
     /// Handles a datagram. Returns false if it was refused: then nothing has changed.
     pub(super) fn on_datagram(&mut self, from: SocketAddr, data: &[u8]) -> bool {
-        // It is a beacon for a seed, from a member that has not heard this node yet.
+        // An empty datagram is a beacon, which a member sends to a seed address until it has heard
+        // the node there. It needs no answer.
         if data.is_empty() {
             return false;
         }
@@ -75,6 +88,8 @@ impl NodeParts {
         debug_assert_ne!(server, self.base.cx.config.me, "datagrams with this node's id are refused earlier");
 
         let LowerLayers { cx, members, .. } = &mut self.base;
+        // A member reports a second daemon under this node's id. The report names this process's
+        // session, so it is no old recording, and needs no handshake.
         if let Some(duplicate) = message::duplicate(body)
             && duplicate.session == cx.channel.seals.session()
         {
@@ -119,7 +134,8 @@ impl NodeParts {
             return false;
         }
 
-        // Another process runs there, which may have other keys.
+        // A new process runs under that server's id, so its keys, its catalog and its status as a
+        // voter are unknown again.
         cx.channel.keys.peer_keys.remove(&server);
         self.replica.clear_in_sync(cx, server);
         if let Some(voters) = &mut self.voters {
@@ -161,7 +177,8 @@ impl NodeParts {
             None => proved && !messages.iter().any(|message| matches!(message, Message::Ping(_))),
         };
 
-        // Under overload many datagrams cross the proof, and each has a challenge.
+        // Under overload, many datagrams with a challenge are sent before the proof arrives. A ping
+        // for each of them would add to the load.
         let is_needless = members.overload_factor(cx) > 1 && members.view.is_up(server);
         if needs_ping && !is_needless {
             members.ping(cx, server, PingPurpose::Probe);
@@ -174,8 +191,8 @@ impl NodeParts {
         }
     }
 
-    /// Handles everything in a datagram in its order. `messages` are those of its parts that
-    /// [`decode_all`] knows.
+    /// Handles all messages of a datagram in their order. `messages` has those that [`decode_all`]
+    /// has decoded. It skips the messages of the voters and of the items, which are decoded here.
     fn dispatch_all(&mut self, server: usize, body: &[u8], messages: Vec<Message>) {
         let mut messages = messages.into_iter();
         for (kind, content) in message::contents(body) {
@@ -245,8 +262,8 @@ impl NodeParts {
         }
     }
 
-    /// Hands an answer in the join protocol to the parts. Each one knows its own by a random
-    /// number.
+    /// Offers an answer in the join protocol to each part that may have asked. A part recognises
+    /// the answer to its own request by a random number.
     fn on_join_response(&mut self, frame: &[u8]) {
         if self.with_discovery(|discovery, parts| discovery.on_reply(parts, frame)) == Some(true) {
             return;

@@ -1,4 +1,7 @@
 //! Hints about items: without a holder, away from home, or following a database with two primaries.
+//!
+//! `hints.rs` collects them for `flip status`. An item's *home* is the server to which it belongs
+//! while all are up, and a *drained* server is kept empty by an operator.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +26,7 @@ impl Observer<'_> {
             return Vec::new();
         }
 
-        // Items that the same servers may hold have one hint.
+        // The items by system and by the servers that may hold them. Each such group gets one hint.
         let mut unheld: BTreeMap<(usize, Vec<usize>), Vec<usize>> = BTreeMap::new();
         for at in cx.item_refs() {
             // A holder may keep an item that belongs to a server that is down.

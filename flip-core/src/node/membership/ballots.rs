@@ -1,6 +1,14 @@
-//! Ballots: a voter's statement that a server is down, or its withdrawal. This node casts its own
-//! at the end of a [case](super::cases), collects those of the other voters, and turns a quorum of
-//! them into a [verdict](super::verdicts).
+//! Counts ballots. A *ballot* is a voter's statement that a server is down, or the withdrawal of
+//! that statement.
+//!
+//! 1. This node investigates a silent server in a [case](super::cases), and casts its own Down
+//!    ballot after a *window* (a series of pings) without an answer.
+//! 2. The ballot of another voter opens a case here too, because each voter votes only by its own
+//!    pings.
+//! 3. A quorum of Down ballots makes a [verdict](super::verdicts), which marks the server as down.
+//!
+//! A ballot is about one *generation* (incarnation) of a server, and expires after three windows.
+//! Its field `electorate` is a hash of the sender's list of voters.
 
 use std::collections::BTreeSet;
 
@@ -51,6 +59,7 @@ impl Membership {
         }
     }
 
+    /// Returns a ballot of this node with a new sequence number, without recording or sending it.
     pub(super) fn next_ballot(&mut self, cx: &Ctx, server: usize, down: bool) -> Ballot {
         self.ballot_seq = self.ballot_seq.wrapping_add(1);
         Ballot {
@@ -90,6 +99,7 @@ impl Membership {
             return;
         }
         if ballot.about.generation < known_generation {
+            // The voter accuses an outdated generation, so it may have missed a verdict.
             return self.send_verdict(cx, voter, server);
         }
 
@@ -111,7 +121,8 @@ impl Membership {
         ballots.filter(|(voter, _)| *voter != server).collect()
     }
 
-    /// Returns the voters that report that a server answers them, although it does not answer here.
+    /// Returns the voters that report that `server` answers them, although it does not answer this
+    /// node. Such a report is a ballot with `down: false`.
     pub(crate) fn heard_by(&self, cx: &Ctx, server: usize, now: Time) -> Vec<usize> {
         if !self.cases.get(&server).is_some_and(Case::is_silent) {
             return Vec::new();
@@ -122,8 +133,8 @@ impl Membership {
             .collect()
     }
 
-    /// Returns whether a server does not answer here, but so many other voters hear it that it has
-    /// a quorum with them. They pass on its facts, and this node's.
+    /// Returns whether `server` does not answer this node, but so many other voters hear it that it
+    /// has a quorum with them. Those voters pass on which items each of the two holds.
     pub(crate) fn is_heard_indirectly(&self, cx: &Ctx, server: usize, now: Time) -> bool {
         let witnesses = self.heard_by(cx, server, now).len();
         witnesses > 0 && quorum::has_contact(witnesses, cx.config.quorum)
@@ -173,7 +184,8 @@ impl Membership {
         hash == cx.voters_hash || self.former_voter_sets.get(hash).is_some()
     }
 
-    /// Returns true while a case may soon become a verdict. The placement waits for it.
+    /// Returns true while any open case has a Down ballot, and so may soon become a verdict. The
+    /// placement of items waits for such a case.
     pub(crate) fn others_near_verdict(&self, cx: &Ctx, now: Time) -> bool {
         self.cases.keys().any(|server| !self.down_ballots(cx, *server, now).is_empty())
     }

@@ -10,6 +10,11 @@
 //!      ├── in contact with quorum - 1 others ─────────────┘
 //!      └── else: abstain, keep probing with backoff
 //! ```
+//!
+//! A missed probe, a suspicion or ballot of another server, or a closed port calls `open_case`.
+//! From then on, the timer `NodeTimer::Case` calls `advance_case` once for each *round*: one ping
+//! to the subject, along with its contact pings. A server that is no voter runs cases too, but only
+//! asks the voters to examine the subject (a *suspicion*).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +40,8 @@ pub(crate) const OPPOSING_BALLOT_WINDOWS: u32 = 3;
 /// until these have had a window.
 const MAX_NEVER_SEEN_CASES: usize = 64;
 
-/// The budget of pings in a large cluster, in cases.
+/// In a large cluster, all cases together send only as many pings as this many cases would. See
+/// `case_stretch`.
 const CASES_AT_FULL_RATE: usize = 2;
 
 /// An open case about one server.
@@ -48,6 +54,7 @@ pub(crate) struct Case {
     next_contact: usize,
     /// Windows that ended without an answer.
     silent_windows: u32,
+    /// True if the other voters need not be asked (again) to examine the subject.
     suspicion_sent: bool,
     /// When this node last sent its Down ballot; none if it has none.
     pub(super) ballot_sent_at: Option<Time>,
@@ -117,8 +124,9 @@ impl Case {
         }
     }
 
-    /// Returns the number of other servers that answered recently. Packet loss lengthens the
-    /// window, so answers from its start do not prove contact at its end.
+    /// Returns the number of other servers that answered recently: in the second half of the
+    /// current window, or within three times the configured `window` if that is longer. Packet loss
+    /// lengthens the current window, so answers from its start do not prove contact at its end.
     fn recent_contacts(&self, window: Duration, now: Time) -> usize {
         let since = now - (now.since(self.window.start) / 2).max(window * 3);
         self.window.contacts.values().filter(|sent| **sent >= since).count()
@@ -165,9 +173,11 @@ impl Membership {
         self.advance_case(cx, server);
     }
 
-    /// Opens cases about servers that were never seen since this node started.
+    /// Opens cases about servers that were never seen since this node started. The timer
+    /// `NodeTimer::NeverSeen` calls it once those servers have had the time to start.
     pub(crate) fn open_never_seen_cases(&mut self, cx: &mut Ctx) {
-        // A server that takes items without a quorum has waited for this moment.
+        // Items that this server may take without a quorum have waited for the others to start.
+        // That wait is over now.
         cx.changes.step_all_items = true;
 
         let mut unseen: Vec<_> =
@@ -200,6 +210,7 @@ impl Membership {
         if !self.has_quorum && cx.addr_of(server).ip().is_unspecified() {
             return false;
         }
+        // In a large cluster, a node without a vote examines only the voters.
         cx.is_voter() || !cx.is_large_cluster() || cx.config.voters.contains(&server)
     }
 
@@ -212,7 +223,8 @@ impl Membership {
         if case.ballot_sent_at.is_some() {
             self.withdraw_ballot(cx, server);
         } else if cx.is_voter() {
-            // This tells the voters that get no answer that only their own path is broken.
+            // This node has no ballot to withdraw. It still tells the accusers that the subject
+            // answers here, which shows them that only their own path is broken.
             let ballot = self.next_ballot(cx, server, false);
             for (accuser, _) in self.down_ballots(cx, server, cx.now) {
                 cx.send(accuser, &Message::Ballot(ballot));
@@ -251,8 +263,8 @@ impl Membership {
         cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.startup_grace() + extra);
     }
 
-    /// Discards all ballots, because the voters have changed. A voter that still suspects the
-    /// server repeats it.
+    /// Discards all ballots, because the voters have changed. A voter that still suspects a server
+    /// sends its ballot again.
     pub(crate) fn discard_ballots(&mut self, cx: &Ctx) {
         self.ballots.clear();
         for case in self.cases.values_mut() {
@@ -285,10 +297,11 @@ impl Membership {
         case.suspicion_sent |= sends_suspicion;
         let repeats_ballot = case.ballot_sent_at.is_some_and(|cast| cx.now.since(cast) >= window / 2);
 
-        // The pauses grow while the subject stays silent without a verdict.
+        // The pause doubles with each window that ends without an answer or a verdict, up to a
+        // whole window.
         let mut pause = (interval * 2u32.pow(case.silent_windows.min(6))).min(window).max(min_pause);
         if case.ballot_sent_at.is_some() {
-            // A ballot is repeated every half window.
+            // A ballot has to be repeated every half window, so the next round must not be later.
             pause = pause.min(window / 2);
         }
         cx.timers.set(NodeTimer::Case(server), cx.now + pause);
@@ -319,9 +332,9 @@ impl Membership {
         pings_needed(worst_loss, timing.case_pings) + extra_pings
     }
 
-    /// Returns by how much the pings of each case are slowed down, so that all cases share one
-    /// budget. Late answers open many at once. Only a voter that keeps up has no limit, because
-    /// verdicts wait for it.
+    /// Returns the factor by which the pings of each case are slowed down, so that all cases of a
+    /// large cluster share one budget: late answers open many cases at once. A voter without a
+    /// recent stall is exempt, because verdicts wait for its ballots.
     fn case_stretch(&self, cx: &Ctx) -> u32 {
         if !cx.is_large_cluster() || (cx.is_voter() && !self.has_recent_stall(cx.now)) {
             return 1;
@@ -375,8 +388,9 @@ impl Membership {
         }
     }
 
-    /// Handles a suspicion: another server needs to be examined, or a later generation of this one
-    /// is known.
+    /// Handles a `Message::Hint`, which has two meanings. If it is about another server, it asks
+    /// this node to examine that server. If it is about this server, it says that the sender knows
+    /// a later generation (incarnation) of this server than the present one.
     pub(crate) fn on_suspicion(&mut self, cx: &mut Ctx, about: MemberId) {
         if about.id == cx.config.my().short.0 {
             // This node needs a later generation than the known one to be heard, unless it has just
@@ -410,9 +424,9 @@ impl Membership {
         self.ballots.forget(server);
     }
 
-    /// Returns the number of contact pings that accompany each ping to the subject. Within one
-    /// window, they add up to two for each other voter that a quorum needs, and show the loss in
-    /// that window.
+    /// Returns the number of contact pings that accompany each ping to the subject, so that one
+    /// window has at least `2 * (quorum - 1)` of them. Their answers also measure the packet loss
+    /// in that window.
     pub(crate) fn contact_pings_per_round(&self, cx: &Ctx) -> u32 {
         let wanted = u32::try_from(2 * cx.config.quorum.saturating_sub(1)).unwrap_or(u32::MAX);
         wanted.div_ceil(cx.config.timing.case_pings).max(1)

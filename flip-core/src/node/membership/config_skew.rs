@@ -4,6 +4,17 @@
 //!
 //! Each ping and pong carries a digest of its sender's config. So the pong that proves a holder
 //! alive also shows which config it runs.
+//!
+//! A config has two hashes: `voters_hash` covers the list of servers and voters, and `content_hash`
+//! everything that must be equal on all servers. The *digest* folds both into 32 bits. Skew is
+//! tracked at two levels:
+//!
+//! - `note_config` takes each digest at once, because decisions about items depend on it.
+//! - `on_config_hashes` gets both hashes from the periodic comparison of states, and warns the
+//!   operator only of a difference that lasts.
+//!
+//! "a7e94e9" is the commit of an early release, which computes another `content_hash` for some
+//! configs. This node accepts both hashes, and answers such a server in its format.
 
 use std::collections::BTreeSet;
 
@@ -56,8 +67,8 @@ impl Membership {
         }
     }
 
-    /// Returns a ping or a pong for a server, with this nonce and this node's current generation,
-    /// facts and config.
+    /// Returns a ping or a pong for a server. Besides the nonce, it carries this node's generation,
+    /// the version of its list of held items (its facts), and the digest of its config.
     pub(crate) fn build_ping(&self, cx: &Ctx, to: usize, nonce: u32) -> Ping {
         let config = fold_config_digest(cx.voters_hash, self.content_hash_for(cx, to));
         Ping { nonce, generation: cx.generation, facts: cx.facts_seq, config }
@@ -67,7 +78,8 @@ impl Membership {
         self.skewed_servers.contains(&server)
     }
 
-    /// Returns whether all servers are known to run this node's config.
+    /// Returns whether no server is known to run another config. Servers whose config is unknown do
+    /// not count.
     pub(crate) fn all_have_this_config(&self) -> bool {
         self.skewed_servers.is_empty()
     }
@@ -84,12 +96,12 @@ impl Membership {
         self.skewed_servers.remove(&server);
     }
 
-    /// Prepares for a change of the config that all servers make. Returns false if every server has
-    /// to be told about it.
+    /// Prepares for a change of the config that all servers make. Returns true if only the servers
+    /// from `finish_shared_change` need to be told about the change, and false if all do.
     ///
     /// In a large cluster, a datagram from every server to every other one would cost too much. So
-    /// the config of a server that ran this node's becomes unknown instead of different, and a node
-    /// that needs to know it asks.
+    /// a server that ran this node's old config counts as "config unknown" instead of "config
+    /// differs", and `probe_config` asks that server when the answer matters.
     pub(crate) fn expect_shared_change(&mut self, cx: &Ctx) -> bool {
         if !cx.is_large_cluster() {
             return false;
@@ -103,10 +115,12 @@ impl Membership {
         true
     }
 
-    /// Returns the servers that are told of a shared change once it is made. Among them are those
-    /// with which this node has caught up, because they may wait for that.
+    /// Returns the servers to tell that this node has made a shared change. Besides those that are
+    /// always told, these are the servers that made the change earlier: they may be waiting for
+    /// this node to catch up.
     pub(crate) fn finish_shared_change(&mut self, cx: &Ctx) -> Vec<usize> {
-        // Their digests are from before the change, and they have probably moved on too.
+        // The digests of these servers are from before the change, which they have probably made
+        // too.
         for server in self.skewed_servers.clone() {
             if !self.is_always_told(cx, server) {
                 self.records.get_mut(server).config.digest = None;

@@ -1,4 +1,12 @@
-//! Decides whether this node sees a quorum: enough voters are up and answer it.
+//! Decides whether this node *sees a quorum*: so many voters are up and answer it that it may take
+//! items. The node calls `update_quorum` at the end of each input. All of these must hold:
+//!
+//! 1. Enough other voters answer. They are called *contacts*.
+//! 2. This node has heard a voter, has no other voter to hear, or has waited long enough after its
+//!    start.
+//! 3. If a single voter is a quorum and no other voter answers, the *witness* does. That is an
+//!    optional address outside the cluster, which shows that this node's network works.
+//! 4. While the set of voters changes, a majority of the former voters answers too.
 
 use crate::base::event::Event;
 use crate::base::time::Time;
@@ -24,7 +32,8 @@ impl Membership {
         self.records.get_mut(server).last_heard.take_if(|at| *at < now);
     }
 
-    /// Returns whether servers that are up may not have been heard yet.
+    /// Returns whether this node started so recently that it may not yet have heard all servers
+    /// that are up.
     pub(crate) fn is_in_startup_grace(&self, cx: &Ctx) -> bool {
         cx.now.since(cx.started) < cx.startup_grace()
     }
@@ -48,6 +57,7 @@ impl Membership {
 
     /// Starts a new session if this node has seen no quorum for a while. A machine that resumes
     /// from an old snapshot reuses old counters, and the others refuse its datagrams as replays.
+    /// The *session* is the random number under which this process counts its datagrams.
     pub(crate) fn renew_session(&mut self, cx: &mut Ctx) {
         if self.isolated_since.is_some_and(|since| cx.now.since(since) >= limits::CHALLENGE_TTL) {
             self.isolated_since = Some(cx.now);
@@ -62,11 +72,12 @@ impl Membership {
         self.evaluate_duplicate_reports(cx);
         let is_connected = self.check_connectivity(cx, contacts);
 
-        // With `quorum: 1`, this node needs no other voter. But after a start it asks the other one
-        // first, which may hold the item, know that this server is drained, or know another daemon
-        // with its id.
+        // With `quorum: 1`, this node needs no other voter. But after a start it first waits for
+        // one, because that voter may hold the items, know that this server is drained, or know
+        // another daemon with this server's id.
         let is_discovery_done =
             contacts > 0 || cx.config.voters.len() < 2 || self.is_discovery_done(cx, cx.now);
+        // A voter counts itself towards the quorum.
         let has_contact = if cx.is_voter() {
             quorum::has_contact(contacts, cx.config.quorum)
         } else {
@@ -78,7 +89,8 @@ impl Membership {
             cx.voting.former_missing(|server| server == cx.config.me || self.is_up_and_responsive(server));
         let has_quorum = is_discovery_done && is_connected && has_contact && former_missing == 0;
 
-        // With `quorum: 1`, this node always sees a quorum, so its contacts decide.
+        // With `quorum: 1`, this node sees a quorum even when it is alone. So it also counts as
+        // isolated if it hears no other voter.
         let hears_no_voter = contacts == 0 && cx.config.voters.len() > 1;
         self.note_isolation(cx, !has_quorum || hears_no_voter);
 

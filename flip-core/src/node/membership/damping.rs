@@ -1,9 +1,17 @@
-//! Flap damping: a server that was recently declared down gets items only after it has been up for
-//! a while, twice as long for each further verdict. `start_delay` demands the same after each
-//! start.
+//! Flap damping: keeps items away from a server that fails again and again.
 //!
-//! A server that returns needs to know this too, so the members that notice its return send it the
-//! verdicts.
+//! A *flap* is a verdict of the last ten minutes that declared the server down. A server that is up
+//! again gets items only after its *hold-down*, where `mature` and `start_delay` are timings of the
+//! config:
+//!
+//! ```text
+//!  no flap:  start_delay
+//!  n flaps:  max(start_delay, min(mature * 2^(n - 1), MAX_HOLD_DOWN_PERIOD))
+//! ```
+//!
+//! Every node computes the placement of items by itself, so all must arrive at the same hold-down.
+//! They therefore exchange the flaps and since when each server is up. A server that returns gets
+//! its own flaps from the members that notice its return.
 
 use std::time::Duration;
 
@@ -61,9 +69,9 @@ impl Membership {
         cx.changes.needs_placement |= record.flap_count(cx.now) != before;
     }
 
-    /// Merges the time since which another server has seen this generation alive. Without that, a
-    /// node that has just started would give no items to servers that were declared down earlier,
-    /// while all others do.
+    /// Merges the time since which another server has seen this generation of `server` alive.
+    /// Without that, a node that has just started would begin the hold-down of `server` anew, while
+    /// all other nodes already give it items.
     pub(crate) fn merge_up_since(&mut self, cx: &mut Ctx, server: usize, generation: u64, since: Time) {
         let has_hold_down =
             self.records.get(server).flap_count(cx.now) > 0 || !cx.config.timing.start_delay.is_zero();
@@ -73,9 +81,9 @@ impl Membership {
         }
     }
 
-    /// Returns since when the others count this generation of this node as up, as far as it can
-    /// know. If it counted from its start, it would take items back too early, while the others
-    /// still hold them.
+    /// Estimates since when the other servers count this node as up: not before it first saw a
+    /// quorum. If this node counted from its own start, its hold-down would end earlier here than
+    /// elsewhere, and it would take items back while the others still hold them.
     pub(crate) fn own_up_since(&self, cx: &Ctx, now: Time) -> Time {
         self.view.get(cx.config.me).since.max(self.first_quorum_at.unwrap_or(now))
     }

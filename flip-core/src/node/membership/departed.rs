@@ -1,9 +1,16 @@
-//! Greetings to servers that are not up. Those that left in order are seldom greeted: one that
-//! returns greets the members itself.
+//! Chooses which absent servers get a *greeting*, a ping that finds out whether a server is back.
+//! `discover_peers` calls `draw_servers_to_greet` for each round.
 //!
-//! Only a founder that returns without its state dir may know none of them, and has to be greeted
-//! within its quarantine (rule R4). Founders come first in the config. So a few members keep
-//! greeting the first few servers, and the traffic does not grow with the size of the cluster.
+//! A server that is down or was never seen is due in every round. A server that has *left* (stopped
+//! in order) is seldom greeted, because it greets the members itself when it returns.
+//!
+//! The exception is a *founder*, one of the servers that started the cluster. If it returns without
+//! its state dir, it may know none of the present members. It has to be greeted within its
+//! *quarantine*, the time after its start in which it grants no leases (rule R4). Founders come
+//! first in the config. So a few members, the *greeters*, keep greeting the first few servers, and
+//! the traffic does not grow with the size of the cluster.
+//!
+//! This file also decides when a server has been away for so long that `forget_after` removes it.
 
 use std::time::Duration;
 
@@ -64,15 +71,16 @@ impl Membership {
         due
     }
 
-    /// Returns whether this node is one of the first few members that it hears, which greet for
-    /// all.
+    /// Returns whether this node is a greeter: fewer than `GREETERS` servers before it in the
+    /// config are up and answer.
     pub(crate) fn is_greeter(&self, cx: &Ctx) -> bool {
         let earlier = (0..cx.config.me).filter(|server| self.is_up_and_responsive(*server));
         earlier.take(GREETERS).count() < GREETERS
     }
 
-    /// Pings a server that is not up. A founder may answer only with as many bytes as it got, so a
-    /// hello pads its datagram to the length of a request for the catalog.
+    /// Pings a server that is not up. A founder that has lost its state may answer only with as
+    /// many bytes as it got. So an empty hello pads the datagram to the length of the founder's
+    /// request for the catalog (the cluster's config).
     pub(super) fn greet(&mut self, cx: &mut Ctx, server: usize) {
         self.ping(cx, server, PingPurpose::Probe);
         if server < FOUNDERS && cx.channel.sessions.is_live(server) {

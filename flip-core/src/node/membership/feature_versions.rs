@@ -1,5 +1,11 @@
-//! The feature versions of the other servers. During a rolling upgrade, flip makes no automatic
-//! catalog change that the oldest member cannot read.
+//! Tracks the *feature version* of each other server: a number that says which messages and config
+//! entries its release understands. Other parts ask here before they use a newer feature, so that a
+//! rolling upgrade works. For example, flip makes no automatic change to the catalog (the
+//! replicated config) that the oldest member cannot read.
+//!
+//! Each ping carries a request for the version (`Message::Level`), until the server has answered.
+//! The oldest releases never answer that request, so an unknown version can mean "not yet" or "too
+//! old". `answers_below_version` tells the two apart.
 
 use std::time::Duration;
 
@@ -25,8 +31,8 @@ impl ServerRecord {
 }
 
 impl Membership {
-    /// Sends a server this node's feature version and requests its own, unless it has answered
-    /// already. An answer implies that it has received this node's.
+    /// Sends this node's feature version to a server and asks for that server's, unless it is known
+    /// already. An answer implies that the server has received this node's version.
     pub(crate) fn request_feature_version(&mut self, cx: &mut Ctx, to: usize) {
         let record = self.records.get_mut(to);
         if record.feature_version.is_none() {
@@ -35,10 +41,13 @@ impl Membership {
         }
     }
 
+    /// Records the feature version of a server, and answers if the server asks for this node's.
     pub(crate) fn on_feature_version(&mut self, cx: &mut Ctx, server: usize, received: FeatureVersion) {
         let was_steady = self.places_steadily(cx, server);
         let previous = self.records.get_mut(server).feature_version.replace(received.level);
         let stays_steady = was_steady && self.places_steadily(cx, server);
+        // The version decides which placement algorithm the cluster uses. Nothing changes if the
+        // server was rightly assumed to support the steady one.
         cx.changes.needs_placement |= previous != Some(received.level) && !stays_steady;
 
         if received.want {

@@ -1,5 +1,8 @@
-//! New generations (SWIM's incarnation numbers): this node starts one when it was declared down,
-//! and makes a server start one whose generation is outdated.
+//! Starts new generations. A *generation* is SWIM's incarnation number. Once a generation of a
+//! server was declared down or has left, the others ignore it for good. So:
+//!
+//! - If this node learns that it was declared down, it goes on under a higher generation.
+//! - If another server sends under an outdated generation, this node tells it to do the same.
 
 use rand::RngExt;
 
@@ -18,8 +21,9 @@ impl Membership {
     /// `declared_down` down.
     pub(crate) fn start_generation(&mut self, cx: &mut Ctx, declared_down: u64) {
         let old = cx.generation;
-        // If the disk was lost, there may have been later generations that others still remember.
-        // This one needs a number of its own.
+        // `declared_down > old` means that the others remember generations that this server has
+        // forgotten, as after the loss of its disk. They may remember still later ones, so a random
+        // step avoids using a number twice.
         let step = if declared_down > old { cx.rng.random_range(1..=MAX_GENERATION_JUMP) } else { 1 };
         cx.generation = declared_down.saturating_add(step);
         debug_assert!(cx.generation >= old, "a generation must never go back");
@@ -30,9 +34,9 @@ impl Membership {
         cx.event(Event::DeclaredDown { old, new: cx.generation });
         self.swim.change_identity(self.peer(cx, me), cx.now);
 
-        // A quorum has not heard this node for a window, so it may have been stopped for that long,
-        // whatever its clocks show. Ballots from before may have been withdrawn. A voter that still
-        // suspects a server repeats it.
+        // A quorum has not heard this node for a while, so this process may have been stopped for
+        // that long, whatever its clocks show. The ballots that it has collected may have been
+        // withdrawn meanwhile. A voter that still suspects a server repeats its ballot.
         self.ballots.clear();
 
         // The others forget the feature version of the former generation, so it is exchanged again.
@@ -41,11 +45,13 @@ impl Membership {
         }
     }
 
-    /// Tells a server that sends as `generation` that a later generation is known, so that it
-    /// chooses a higher one; otherwise it would be ignored. Its session is live, so the later
+    /// Tells a server that sends as `generation` that a later generation of it is known. The server
+    /// then chooses a higher number, without which it would stay ignored.
+    ///
+    /// The message is no replay, because its sender has answered a challenge. So the later
     /// generation belonged to a duplicate daemon, or the server lost its disk while its clock was
-    /// behind. If the known generation has left, the next number is sent, so that a process with
-    /// the same number also moves on.
+    /// behind. If the known generation has left, this node sends that number plus one, so that a
+    /// process with exactly the known number moves on too.
     pub(crate) fn send_later_generation(&mut self, cx: &mut Ctx, server: usize, generation: u64) {
         let mut about = self.member_id(cx, server);
         let has_left = self.view.get(server).left == about.generation;

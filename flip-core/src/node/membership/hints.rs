@@ -1,4 +1,6 @@
-//! Tells the operator how to recover a lost quorum.
+//! Builds the hint that tells the operator how to recover a lost quorum: bring the unreachable
+//! voters back, or remove them by force. The same text explains why a change of the voters is
+//! refused.
 
 use serde_json::Map;
 
@@ -16,6 +18,7 @@ impl Membership {
         let mut gone = self.unreachable_voters(cx);
         let total = cx.config.voters.len();
         let up = total - gone.len();
+        // `quorum` may be set below a majority, but a change of the voters always needs a majority.
         let required = cx.config.quorum.max(quorum::majority(total));
         // A voter whose messages are refused is running, so it must not be removed.
         gone.retain(|voter| !cx.channel.refused.has_recent_from(*voter, cx.now));

@@ -9,8 +9,9 @@ use crate::node::membership::Membership;
 use crate::rules::loss::PingPurpose;
 
 impl Membership {
-    /// Pings the holder of an item, unless a recent ping was sent at `since` or later. The next
-    /// step of the item follows after a pause.
+    /// Pings the holder of the item `at`, and schedules the item's next step, which looks for the
+    /// answer. Many items may wait for one holder, so the ping is left out if another one was sent
+    /// recently, and not before `since`.
     pub(crate) fn ping_holder(&mut self, cx: &mut Ctx, at: ItemRef, holder: usize, since: Time) {
         let pause = cx.item_retry_interval();
         let pinged_at = self.records.get(holder).holder_pinged_at;
@@ -26,14 +27,16 @@ impl Membership {
         self.records.get(server).last_proven_alive
     }
 
-    /// Returns whether a server has answered since the last stall of this node. Its messages that
-    /// waited in the socket during the stall may be outdated by newer ones behind them.
+    /// Returns whether a server has answered a ping that was sent since this node's event loop last
+    /// stalled. Until then, this node may be reading messages that waited in the socket during the
+    /// stall, with newer ones still behind them.
     pub(crate) fn answers_since_stall(&self, server: usize) -> bool {
         let Some(stall) = self.last_stall else { return true };
         self.last_proven_alive(server).is_some_and(|proven| proven >= stall)
     }
 
-    /// Pings a successor that has not answered since the last stall.
+    /// Pings the server that is to take an item over, because it has not answered since the last
+    /// stall.
     pub(crate) fn ping_successor(&mut self, cx: &mut Ctx, at: ItemRef, successor: usize) {
         self.ping_holder(cx, at, successor, self.last_stall.unwrap_or(Time::ZERO));
     }

@@ -1,6 +1,12 @@
-//! Graceful leave. A node that stops first releases its items, then repeats a leave message until
-//! every member that is up has acknowledged it. The others mark it as left at once, without failure
+//! Graceful leave: lets the other servers mark this node as left at once, without failure
 //! detection.
+//!
+//! 1. A node that stops gets a `LeaveState`, and the item layer releases its items.
+//! 2. `start_leave` sends the leave message to every member that is up.
+//! 3. `retransmit_leave` repeats the message until all have acknowledged it, or the attempts are
+//!    used up. Then it tells the driver that the node has stopped.
+//!
+//! `accept_leave` is the receiving side.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,19 +25,21 @@ use crate::wire::message::{Leave, Message};
 /// The departure of this node, which was asked to leave or has to.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct LeaveState {
-    /// When it began.
+    /// When the departure began.
     pub(crate) since: Time,
     /// When this node last let a server join since then.
     pub(crate) admitted_at: Option<Time>,
     /// Members that have not acknowledged the leave message; none until the items are released.
     pub(crate) unacknowledged: Option<BTreeSet<usize>>,
     pub(crate) attempts: u32,
-    /// True while the edit that removes this server waits for its majority, or the others need
-    /// its vote. After the leave message, they would not ask or answer it any more.
+    /// True while the leave message has to wait: the edit that removes this server has no majority
+    /// yet, or the others still need this server's vote. After the leave message, they would
+    /// neither ask nor answer this server.
     pub(crate) awaits_edit: bool,
     /// The address of another daemon with this id. If there is one, this node sends no leave
     /// message.
     pub(crate) duplicate_at: Option<SocketAddr>,
+    /// True once the driver was told that the node has stopped.
     pub(crate) done: bool,
 }
 
@@ -108,7 +116,8 @@ impl Membership {
         for server in &waiting {
             cx.send(*server, &Message::Leave(Leave { generation: cx.generation }));
         }
-        // Every fourth attempt also goes by stream.
+        // Every fourth attempt also goes by TCP, in the protocol for non-members: a server that
+        // stays silent may have removed this one, and then refuses its datagrams.
         if attempts % 4 == 3 {
             self.report_release(cx, &waiting);
         }

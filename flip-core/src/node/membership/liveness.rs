@@ -1,5 +1,9 @@
-//! Evidence that other servers are alive, from their own messages or from gossip, and what follows
-//! when one comes up.
+//! Records in the view (this node's table of server states) that other servers are alive, and
+//! resets what is known of a server when it comes up.
+//!
+//! `node::parts::dispatch` calls this with the evidence: a server's own message, or the gossip of
+//! the SWIM layer. The evidence always names a *generation*, SWIM's incarnation number. A
+//! generation that was declared down or has left never counts as alive again.
 
 use crate::base::coverage::reached;
 use crate::base::event::{CaseCause, Event};
@@ -12,9 +16,10 @@ use crate::rules::view::{AliveOutcome, Liveness};
 use crate::wire::message::{MemberSnapshot, Message};
 
 impl Membership {
-    /// Returns whether a server may be able to send, but not to receive. It was declared down
-    /// because it did not answer, and has answered nothing since. If it counted as up, it would be
-    /// declared down and learn that by stream, again and again.
+    /// Returns whether a server may be able to send, but not to receive. That is so if it was
+    /// declared down and now sends under a new generation, but has answered no challenge since the
+    /// verdict. The caller then waits for a pong. Otherwise the server would count as up, be
+    /// declared down, learn that by TCP and start a new generation, again and again.
     pub(crate) fn may_be_send_only(&self, cx: &Ctx, server: usize, generation: u64) -> bool {
         let record = self.view.get(server);
         record.life == Liveness::Down
@@ -73,7 +78,8 @@ impl Membership {
         cx.event(Event::MemberUp { server, generation });
     }
 
-    /// Sends a server the verdicts on it that count for its flap damping.
+    /// Sends a server the recent verdicts that declared it down, from which it computes how long it
+    /// must stay without items (flap damping).
     pub(crate) fn send_flaps(&mut self, cx: &mut Ctx, server: usize) {
         let flaps = self.flaps_of(server, cx.now);
         if !flaps.is_empty() {

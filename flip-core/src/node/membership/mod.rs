@@ -4,6 +4,19 @@
 //! pong opens a *case* about that server, and Down ballots from a quorum of voters are a *verdict*
 //! that it is down ([`cases`]). A *generation* is SWIM's incarnation number: it grows when a server
 //! restarts or was declared down.
+//!
+//! All files of this module add methods to one struct, `Membership`. `node::parts` calls them with
+//! the messages and timers of the node. They share these terms:
+//!
+//! - A server is named by its position (`usize`) in `cx.config.servers`.
+//! - The *view* holds the state of each server: unknown, up, down or left. A server is *gone* if it
+//!   is down or has left.
+//! - A *voter* is a server whose ballots count. The *quorum* is the number of ballots that a
+//!   verdict needs.
+//! - A *window* is the time for which a case pings its subject: three quarters of `ping_timeout`.
+//! - A *stall* is a time in which this node's own event loop did not run.
+//! - A *large cluster* has more than 16 servers.
+//! - A *retired* server is no longer named by the config, but this node still talks to it.
 
 mod ballots;
 pub(crate) mod cases;
@@ -73,6 +86,7 @@ pub(crate) struct Membership {
     ballots: BallotBox,
     pub(crate) pings: PingTracker,
     pub(crate) cases: BTreeMap<usize, Case>,
+    /// The sequence number of this node's newest ballot, about any server.
     ballot_seq: u32,
     records: ServerRecords,
     /// The servers that run another config. Cached, because every item step reads it.
@@ -81,7 +95,9 @@ pub(crate) struct Membership {
     load_expected_until: Time,
     pub(crate) witness: WitnessPings,
     probe_schedule: ProbeSchedule,
+    /// The pause after the next round of discovery pings, which go to servers that are not up.
     discovery_interval: Duration,
+    /// `schedule_discovery` brings the next round forward, but not before this time.
     earliest_discovery: Time,
     /// When the last stall of this node was noticed. Pongs from before do not prove contact.
     last_stall: Option<Time>,
@@ -92,12 +108,12 @@ pub(crate) struct Membership {
     pub(crate) ever_had_quorum: bool,
     /// When this node first saw a quorum.
     pub(crate) first_quorum_at: Option<Time>,
-    /// Since when it has seen one without a break.
+    /// Since when this node has seen a quorum without a break.
     quorum_since: Option<Time>,
     pub(crate) leaving: Option<LeaveState>,
     pub(crate) removal: RemovalDetector,
     pub(crate) seeds: SeedDiscovery,
-    /// By the member that sent the report.
+    /// Reports that an older daemon has this server's id, by the member that sent the report.
     duplicate_reports: BTreeMap<usize, DuplicateReport>,
     pub(crate) former_voter_sets: FormerVoterSets,
     reassigned: ReassignedShortIds,
@@ -210,7 +226,9 @@ impl Membership {
     pub(crate) fn join_new_servers(&mut self, cx: &mut Ctx, old: &Config, to: &IndexMap) {
         let before = named_hashes(old);
         let after = named_hashes(&cx.config);
-        // A removed voter is in the voter set, but not in the config with which a server starts.
+        // The hashes leave out retired servers, so they may be equal although this node has just
+        // got its first peer: a removed voter is still in the voter set, but is not in the config
+        // with which a server starts.
         let has_first_peer = old.servers.len() < 2 && cx.config.servers.len() > 1;
         if before == after && old.timing == cx.config.timing && !has_first_peer && !to.changes_short_ids() {
             return;

@@ -9,6 +9,8 @@
 //! A ping proves to its receiver that the sender is alive, and the pong proves the same in the
 //! other direction. So one ping in each interval is enough for both. A peer that takes no turns (an
 //! older release) pings in every interval, and is pinged in every second one.
+//!
+//! This file only computes times. `probing` sends the pings and sets the timers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +18,8 @@ use std::time::Duration;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 
-/// Shortest and longest delay of a peer's ping after which this node pings instead.
+/// The bounds for how late a peer's ping may be before this node pings instead, without the round
+/// trip.
 const MARGIN_BOUNDS: (Duration, Duration) = (Duration::from_micros(1500), Duration::from_millis(10));
 
 /// The turns of one node with all others.
@@ -43,8 +46,8 @@ pub(crate) struct ProbeTiming {
     pub(crate) interval: Duration,
     /// Time between a ping and its pong.
     pub(crate) round_trip: Duration,
-    /// True if this node comes before the peer in the list of servers. If both ping at once, its
-    /// next ping comes first.
+    /// True if this node comes before the peer in the list of servers. This breaks the tie if both
+    /// ping at once: this node then sends the next ping.
     pub(crate) goes_first: bool,
 }
 
@@ -86,8 +89,9 @@ impl ProbeSchedule {
         peer.oldest_unchecked.take_if(|asked| *asked <= sent).is_some()
     }
 
-    /// Records that a peer pings this node. `proven` is the time of the newest ping of this node
-    /// that the peer answered. Returns when it is this node's turn.
+    /// Records that a peer pings this node. `proven` is the send time of the newest ping of this
+    /// node that the peer has answered. Returns when this node pings next; none if the peer has
+    /// never answered, which leaves the scheduled ping as it is.
     pub(crate) fn on_ping_received(
         &mut self,
         server: usize,
@@ -104,10 +108,13 @@ impl ProbeSchedule {
         let grace = if goes_first { Duration::ZERO } else { timing.margin() / 2 };
         let due = now + interval + grace - self.stagger_offset(server, interval, now);
         if awaits_pong {
-            // If each ping was answered by another ping at once, that would never end.
+            // A ping of this node is under way, so none is sent at once: two nodes that answered
+            // each ping with another ping would never stop.
             return Some(due);
         }
 
+        // A peer that pings twice within half an interval may not be getting the pongs. This node
+        // checks that at once, unless the peer has answered within that time.
         let is_early = previous_ping.is_some_and(|previous| now.since(previous) < interval / 2);
         if is_early && now.since(proven) > interval / 2 {
             return Some(now);
@@ -133,6 +140,9 @@ impl ProbeSchedule {
 
         // The peer whose turn was longest ago comes next.
         let next = interval - farthest;
+        // `nearest` is the gap since the previous turn with any other peer, and `next` the gap
+        // until the following one. This turn moves earlier only if the first gap is more than twice
+        // the second, and only by a small step.
         (nearest.saturating_sub(next * 2) / 4).min(interval / 16)
     }
 

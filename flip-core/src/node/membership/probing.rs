@@ -1,6 +1,10 @@
-//! Sends pings and handles the pongs. Discovery pings go to servers that are not up. Probes go to
-//! those that are, in turns ([`probe_schedule`](super::probe_schedule)); an unanswered probe opens
-//! a [case](super::cases), which decides whether the server is down.
+//! Sends pings and handles the pongs. Besides the pings of a case, there are two kinds:
+//!
+//! - *Probes* go to servers that are up. In a small cluster, each pair of servers takes turns
+//!   ([`probe_schedule`](super::probe_schedule)), and in a larger one the SWIM layer probes. An
+//!   unanswered probe opens a [case](super::cases), which decides whether the server is down.
+//! - *Discovery pings*, also called greetings, go to servers that are not up. The timer
+//!   `NodeTimer::Greet` calls `discover_peers` for each round of them.
 
 use std::time::Duration;
 
@@ -35,7 +39,7 @@ pub(super) fn mass_join_delay(servers: usize) -> Duration {
 impl Membership {
     /// Sends a ping to a server.
     pub(crate) fn ping(&mut self, cx: &mut Ctx, to: usize, purpose: PingPurpose) {
-        // The subject of a case is tried on all paths.
+        // A suspected server is tried on all network paths that lead to it, not only on the best.
         if self.cases.contains_key(&to) && !cx.channel.paths.is_empty() {
             let addr = cx.addr_of(to);
             cx.channel.paths.suspect(addr, cx.now);
@@ -132,6 +136,8 @@ impl Membership {
             return;
         }
 
+        // Silence may also mean that the others have removed this server, so each round asks about
+        // that too. The round at the very start does not, because nobody could be heard yet.
         if self.removal.is_isolated() && cx.now > cx.started && !self.is_only_starved(cx) {
             self.query_removal(cx);
         } else if self.startup_until(cx, cx.now).is_none() && (!self.view.all_up() || self.is_removed()) {
@@ -152,7 +158,8 @@ impl Membership {
             self.greet(cx, *server);
         }
 
-        // A server that only others hear may be back at its configured address.
+        // The other addresses are also tried for a server that is up but does not answer this node:
+        // it may be back at its configured address.
         missing.extend(
             self.cases.keys().filter(|server| self.view.is_up(**server) && self.is_unreachable(**server)),
         );
@@ -179,8 +186,8 @@ impl Membership {
         cx.timers.set(NodeTimer::Greet, cx.now.max(self.earliest_discovery));
     }
 
-    /// Returns for how long a pong counts. In a large cluster a late one does too, because the
-    /// cases that it leaves open would make all answers later still.
+    /// Returns how long after its ping a pong is accepted. A large cluster accepts later pongs,
+    /// because each ignored pong leaves a case open, whose pings would delay all answers even more.
     pub(crate) fn pong_timeout(&self, cx: &Ctx) -> Duration {
         let timing = &cx.config.timing;
         if cx.is_large_cluster() { timing.window() * self.overload_factor(cx) } else { timing.open_after() }
@@ -202,7 +209,8 @@ impl Membership {
             cx.changes.step_servers.push(server);
         }
 
-        // The server may have lost its vote since it got a contact ping.
+        // A contact ping shows that this node reaches the voters while it suspects `subject`. The
+        // answer counts only if its sender is still a voter.
         if let PingPurpose::Contact(subject) = ping.purpose
             && cx.config.voters.contains(&server)
             && let Some(case) = self.cases.get_mut(&subject)

@@ -1,5 +1,8 @@
 //! Per-server bookkeeping (last contact, flaps, config digest), in addition to the liveness in the
 //! [`view`](crate::rules::view).
+//!
+//! This file only holds the data. The other files of `membership` read and write the fields. A
+//! *verdict* is a quorum's decision that a server is down, and a *flap* is a recent verdict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -12,6 +15,7 @@ use crate::config::index_map::IndexMap;
 #[derive(Debug, Default)]
 pub(crate) struct ServerRecords(BTreeMap<usize, ServerRecord>);
 
+/// This node's notes about one other server, which "it" means in the fields.
 #[derive(Debug, Default)]
 pub(crate) struct ServerRecord {
     /// When it was last heard.
@@ -24,14 +28,14 @@ pub(crate) struct ServerRecord {
     pub(super) holder_pinged_at: Option<Time>,
     /// Its feature version, once it has sent it.
     pub(super) feature_version: Option<u16>,
-    /// Since when every ping to it has asked for that.
+    /// Since when every ping to it has asked for its feature version.
     pub(super) version_asked_since: Option<Time>,
     /// The recent verdicts on it, by generation.
     pub(super) flaps: BTreeMap<u64, Time>,
     /// The newest verdict on it, while voters have not acknowledged that.
     pub(super) verdict_broadcast: Option<VerdictBroadcast>,
     pub(super) config: PeerConfigState,
-    /// The voter set of its last status.
+    /// The set of voters that it has last reported using.
     pub(super) voter_set: Option<SetId>,
 }
 
@@ -51,8 +55,8 @@ pub(super) struct PeerConfigState {
     pub(super) digest: Option<u32>,
     /// The `voters_hash` and the `content_hash` that it advertised last.
     pub(super) hashes: Option<(u32, u64)>,
-    /// The same, if they differed from this node's since it last changed its config. The server is
-    /// reported when it advertises the same difference again.
+    /// A copy of `hashes` if they differed from this node's; cleared when this node changes its
+    /// config. The server is reported when it advertises the same difference again.
     pub(super) suspected_skew: Option<(u32, u64)>,
     /// True if it was reported to the operator because of its config.
     pub(super) is_reported: bool,

@@ -1,4 +1,5 @@
-//! Sends user messages to the members that are up.
+//! Sends *user messages*: data that a system (a handler of items, such as `ip`) on this node has
+//! for the same system on other servers. Nothing is repeated or acknowledged.
 //! [`channel::relay`](crate::node::channel::relay) receives them.
 
 use crate::base::limits;
@@ -7,7 +8,8 @@ use crate::node::membership::Membership;
 use crate::wire::message::{Message, UserMessage};
 
 impl Membership {
-    /// Sends a message from a system of this node to other servers (`Input::Say`).
+    /// Sends a user message (`Input::Say`) to the server `to`, or to all others if that is none.
+    /// Servers that are not up get nothing, and a message that is too long is dropped.
     pub(crate) fn relay(&mut self, cx: &mut Ctx, to: Option<usize>, topic: u8, data: Vec<u8>) {
         if data.len() > limits::MAX_USER_MESSAGE_LEN {
             return;

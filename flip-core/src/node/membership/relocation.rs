@@ -1,5 +1,8 @@
 //! Decides whether a daemon that shows up at a new address is a server that has moved. It may also
 //! be a duplicate of one that still runs at the known address.
+//!
+//! The session handshake asks `may_have_moved` before it follows a server to a new address. A
+//! member that gets a request to join under a known id asks `may_be_up`.
 
 use std::net::SocketAddr;
 
@@ -8,8 +11,12 @@ use crate::node::membership::Membership;
 use crate::rules::view::Liveness;
 
 impl Membership {
-    /// Returns none if no daemon can be up at the known address of a server. Otherwise, returns
-    /// whether that may change soon.
+    /// Returns whether a daemon may be up at the known address of a server:
+    ///
+    /// - `None`: no, the address is vacant.
+    /// - `Some(true)`: perhaps, but that may change soon, so it is worth asking again. The server
+    ///   has fallen silent, or this node has not heard it yet.
+    /// - `Some(false)`: yes. The server was heard recently, or is this node.
     pub(crate) fn may_be_up(&self, cx: &Ctx, server: usize) -> Option<bool> {
         if server == cx.config.me {
             return Some(false);
@@ -30,11 +37,11 @@ impl Membership {
     }
 
     /// Returns whether a daemon that has authenticated as `server` from the new address `at` is
-    /// that server after a move, and not a duplicate. That requires that no daemon can be up at the
-    /// old address.
+    /// that server after a move, and not a duplicate. As a rule, the old address must be vacant.
     ///
-    /// The original may still run on the other side of a partition. So without a quorum, the
-    /// unheard voters must be too few to form one, unless `at` is a known address of the server.
+    /// The original may still run on the other side of a partition. So if this node has no quorum,
+    /// the original and the unheard voters together must be too few to form one. That check is left
+    /// out if `at` is an address at which the server is expected (`Ctx::may_be_at`).
     pub(crate) fn may_have_moved(&self, cx: &Ctx, server: usize, at: SocketAddr) -> bool {
         // Without any address for it, there is no other place where it could be.
         if cx.addr_of(server).ip().is_unspecified() {

@@ -1,7 +1,9 @@
-//! Finds out whether this server was removed from the cluster. It may have been down, stopped or
-//! cut off when it was removed. The others then refuse its messages, so it seems to be cut off, and
-//! its items would stay on two hosts for ever. So a node without a quorum asks the voters by
-//! stream, like a server that wants to join ([`crate::wire::join`]).
+//! Finds out whether this server was removed from the cluster while it was down, stopped or cut
+//! off. The others then refuse its datagrams, so it would take itself for cut off, and its items
+//! would stay on two hosts for ever.
+//!
+//! So a node without a quorum asks the voters by TCP, in the protocol for servers that want to join
+//! ([`crate::wire::join`]):
 //!
 //! ```text
 //!           sees no quorum, and a voter with a quorum does not know it
@@ -11,15 +13,17 @@
 //! ```
 //!
 //! Several servers that were removed at once (`--force`) may be a quorum by their outdated config.
-//! So a node with a quorum asks the silent voters, too. One that does not know it must prove that
-//! by the catalog edit that removed it, because the voter's own config may be wrong.
+//! So a node with a quorum also asks the voters that are silent. Their word is not enough then,
+//! because a voter's own config may be wrong. The voter must show the *proof*: the edit in its
+//! *catalog* (the replicated config) that removed this server.
 //!
-//! A removed server keeps running: it may have been started before the others have the config that
-//! names it. With `forget_after`, one that has joined asks the server with the proof to let it in
-//! again. So does one whose join the others have lost, which nobody has removed.
+//! A removed server keeps running, because it may have been started before the others got the
+//! config that names it. The same queries carry three more requests (see `next_request`):
 //!
-//! The others may also know this server but still send to its old address. Then it asks them to
-//! change its address in the config.
+//! - Tell the others that this server has released items, so that they announce those again.
+//! - Let this server join again, if `forget_after` has removed it for being away too long, or if
+//!   the others have lost its join. The request has its *entry*, its part of `servers` as JSON.
+//! - Change this server's address in the config, if the others know it but send to an old address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -59,24 +63,27 @@ pub(crate) struct RemovalDetector {
     pub(crate) address_changed: bool,
     /// A server that has shown the edit that removed this one.
     proven_by: Option<ServerHash>,
-    /// The entry with which this server asks that one to let it in again.
+    /// The entry with which this server asks `proven_by` to let it in again.
     pub(crate) rejoin_entry: Option<String>,
-    /// When it may turn to another one.
+    /// Until when this server waits for `proven_by` to do so, before it may turn to another server.
     rejoin_until: Time,
 }
 
 /// The state of the queries to one server.
 #[derive(Default)]
 struct RemovalQuery {
+    /// A random id that the answers repeat. It tells which server an answer is from.
     attempt: [u8; 16],
+    /// The server's last challenge, which each query returns to show that it is no replay.
     challenge: [u8; 16],
     /// True if the last query reported that items were released.
     release_reported: bool,
-    /// True if the server knows this one. The next query asks for the new address.
+    /// True if the asked server has confirmed that it knows this server. If this server has moved,
+    /// the next query then asks to change its address.
     is_known: bool,
     /// True if the next query asks for the edit that removed this server.
     wants_proof: bool,
-    /// The entry with which the next query asks to join, because the server has never had it.
+    /// This server's entry, if the asked server has never had it. The next query then asks to join.
     lost_entry: Option<String>,
     /// When this node asked last while it saw a quorum.
     last_sent: Option<Time>,
@@ -105,7 +112,9 @@ impl RemovalDetector {
         self.isolated
     }
 
-    /// Returns the next request to `peer`, about which there is the `query`.
+    /// Returns the next request to `peer`. A query carries one request, so the first that applies
+    /// wins: report released items, join again, fetch the proof, change the address, or else just
+    /// ask whether `peer` knows this server.
     fn next_request(
         &self,
         cx: &Ctx,
@@ -156,8 +165,9 @@ fn is_recent(at: Option<Time>, now: Time) -> bool {
     at.is_some_and(|at| now.since(at) < limits::MEMBERSHIP_RESPONSE_TTL)
 }
 
-/// Returns the entry with which a server asks for a new address. The others ignore all other keys
-/// of a server that they know. If they have removed it meanwhile, the invalid key keeps it out.
+/// Returns the entry with which a server asks for a new address. Its value for `votes` is invalid
+/// on purpose. The others read only the address of a server that they know. If they have removed
+/// the server meanwhile, the invalid value keeps this request from adding it again.
 fn address_change_entry(here: SocketAddr) -> String {
     json!({ "ip": here.ip(), "port": here.port(), VOTES: "as before" }).to_string()
 }
@@ -169,15 +179,17 @@ impl Membership {
             || (self.removal.isolated && self.removal.reported_unknown_at.is_some())
     }
 
-    /// Returns whether the removal is proven, or a voter still reports it. A voter that has fallen
-    /// silent may only have lost this server's join, and this one may be all that is left.
+    /// Returns whether the removal is proven, or a voter still reports it. An old report is not
+    /// enough: that voter may only have lost this server's join and died since, and this server may
+    /// be all that is left of the cluster.
     pub(crate) fn is_removal_confirmed(&self, now: Time) -> bool {
         let is_reported = self.removal.isolated && is_recent(self.removal.reported_unknown_at, now);
         self.removal.proven_by.is_some() || is_reported
     }
 
     /// Asks the silent voters whether they have removed this server, although it sees a quorum.
-    /// Those that have left are asked in turns, as often as a single one would be.
+    /// Each is asked at most once per `MEMBERSHIP_RESPONSE_TTL`. The voters that have left in order
+    /// share one query in that time, and take turns.
     pub(crate) fn query_silent_voters(&mut self, cx: &mut Ctx) {
         let not_up = cx.other_voters().filter(|voter| !self.view.is_up(*voter));
         let (left, mut silent): (Vec<_>, Vec<_>) = not_up.partition(|voter| self.has_left(*voter));
@@ -233,7 +245,8 @@ impl Membership {
     pub(crate) fn send_removal_query(&mut self, cx: &mut Ctx, peer: ServerHash) {
         let Some(server) = cx.server_with(peer) else {
             self.removal.release_unreported.remove(&peer);
-            // Only a member learns that the other one was removed.
+            // `peer` is gone from this node's config. Only a member gets such changes of the
+            // config, so a proof from `peer` that this server was removed is void.
             if self.removal.proven_by == Some(peer) {
                 self.removal.proven_by = None;
                 cx.changes.reachability_changed = true;
@@ -277,13 +290,16 @@ impl Membership {
         match response {
             JoinResponse::Challenge(challenge) => {
                 if query.challenge != challenge {
+                    // Only a new challenge is answered at once, so that the same one causes no
+                    // endless exchange.
                     query.challenge = challenge;
                     self.send_removal_query(cx, peer);
                 }
             }
             JoinResponse::Entered => {
                 if self.removal.address_changed {
-                    // The next query is a different request, so it needs a new attempt id.
+                    // The queries alternate between "do you know me?" and "change my address". A
+                    // different request needs a new attempt id.
                     query.attempt = self.removal.rng.random();
                     query.is_known = !query.is_known;
                 }
@@ -293,6 +309,7 @@ impl Membership {
                 if query.release_reported {
                     self.on_release_acknowledged(cx, peer);
                 }
+                // Only a server that sees a quorum speaks for the cluster.
                 if quorum {
                     self.on_reported_unknown(cx, peer);
                 }
@@ -344,7 +361,8 @@ impl Membership {
             self.send_removal_query(cx, peer);
         }
 
-        // A single voter may have a wrong config, so the recent answer of another one prevails.
+        // A single voter may have a wrong config, so its answer is ignored if another server has
+        // recently confirmed that it knows this server.
         let recently_known = is_recent(self.removal.reported_known_at, cx.now);
         if !recently_known && self.leaving.is_none() {
             let was_removed = self.is_removed();
@@ -365,8 +383,8 @@ impl Membership {
         self.report_removal(cx, was_removed);
     }
 
-    /// Asks a server that has never had this one's entry to let it in. That proves no removal: the
-    /// server may only be behind.
+    /// Asks the server `to`, which has never had this server's entry, to let this server in. The
+    /// missing entry proves no removal, because `to` may only be behind.
     pub(crate) fn repeat_join(&mut self, cx: &mut Ctx, to: ServerHash, entry: String) {
         let attempt = self.removal.rng.random();
         let query = RemovalQuery { attempt, lost_entry: Some(entry), ..RemovalQuery::default() };
@@ -374,7 +392,8 @@ impl Membership {
         self.send_removal_query(cx, to);
     }
 
-    /// Drops all evidence of a removal, because this server has a new catalog or a new founding.
+    /// Drops all evidence of a removal, because this server has got a new catalog or has
+    /// bootstrapped the cluster anew.
     pub(crate) fn forget_removal(&mut self, cx: &mut Ctx) {
         cx.changes.reachability_changed |= self.is_removed();
         self.removal.proven_by = None;
@@ -411,8 +430,9 @@ impl Membership {
         self.schedule_discovery(cx);
     }
 
-    /// Tells the other servers that a removed server has released an item. They ignore its facts,
-    /// and have to announce the item again, because neighbours still send to this host.
+    /// Tells the other servers that this server has released an item, if it was removed. They
+    /// ignore its usual reports about items, but have to announce the item again, because
+    /// neighbours on the network still send to this host.
     pub(crate) fn note_release(&mut self, cx: &mut Ctx) {
         if self.is_removed() {
             self.removal.release_unreported = cx.others().map(|server| cx.hash_of(server)).collect();

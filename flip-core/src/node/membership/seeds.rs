@@ -1,9 +1,12 @@
-//! Keeps in touch with the seeds for the whole life of a node.
+//! Keeps in touch with the *seeds*, the addresses or DNS names at which a server looks for its
+//! cluster, for the whole life of a node. The timer `NodeTimer::Seeds` does two things:
 //!
-//! Their names are resolved again, because members that have all restarted may be at new addresses.
-//! And a seed that is not up gets a beacon, so that it joins when it returns without its state, and
-//! does not bootstrap a second cluster. Only a few members do this, so its cost does not grow with
-//! the cluster.
+//! - It resolves the names again, because members that have all restarted may be at new addresses.
+//! - It sends a *beacon*, an empty datagram, to each seed that is not up. A seed that returns
+//!   without its state then joins, and does not bootstrap a second cluster (`lifecycle::listener`).
+//!
+//! While the cluster has its quorum, only a few members (the *greeters*) do this, so the cost does
+//! not grow with the cluster.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -39,7 +42,7 @@ struct SeedLookup {
     /// The last answer. A failed lookup does not change it.
     addresses: Vec<IpAddr>,
     has_failed: bool,
-    /// When the next one begins; none while one is under way.
+    /// When the next lookup begins; none while a lookup is under way.
     due: Option<Time>,
 }
 
@@ -95,7 +98,7 @@ impl SeedDiscovery {
         }
     }
 
-    /// Handles the result of any lookup.
+    /// Handles the result of a DNS lookup. Names that belong to no seed are ignored.
     pub(crate) fn on_lookup(&mut self, cx: &mut Ctx, name: &str, result: &Result<Vec<IpAddr>, String>) {
         let Some(lookup) = self.lookups.get_mut(name) else { return };
         lookup.due = Some(cx.now + LOOKUP_INTERVAL);
@@ -109,6 +112,7 @@ impl SeedDiscovery {
 }
 
 impl Membership {
+    /// Starts the lookups that are due, and sends the beacons.
     pub(crate) fn on_seed_timer(&mut self, cx: &mut Ctx) {
         let is_greeter = self.is_greeter(cx);
         let interval = if is_greeter { limits::SEED_BEACON_INTERVAL } else { LOOKUP_INTERVAL / 2 };

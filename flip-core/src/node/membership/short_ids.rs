@@ -1,9 +1,18 @@
-//! Changes of short ids. Of two servers with the same hash, the later one gets the first one's
-//! short id when that is removed.
+//! Keeps messages from being attributed to the wrong server while short ids change.
 //!
-//! Each node follows at its own moment. Meanwhile the seal tells who has sent a message, but the
-//! short ids in it may stand for other servers. If one is mistaken anyway, that server begins a new
-//! generation.
+//! On the wire, a server is named by its *short id*, 16 bits of a hash of its id. If two servers
+//! have the same hash, the later one in the config uses another number until the earlier one is
+//! removed:
+//!
+//! ```text
+//!  config with a and b:   a = 1234, b = 9f00   (b's hash is 1234 too)
+//!  after a is removed:              b = 1234
+//! ```
+//!
+//! Each node switches to the new config at its own moment. Meanwhile the encryption still tells who
+//! has sent a message, but "1234" inside the message may mean either server. The receiver drops
+//! such messages unless it knows that the sender runs the same config. If a verdict hits the wrong
+//! server anyway, that server only has to begin a new generation (incarnation).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -53,8 +62,9 @@ impl Membership {
         is_reassigned && !self.has_same_config(sender)
     }
 
-    /// Like [`Self::is_ambiguous`], for facts. Nobody would notice if those of two servers with
-    /// equal generations were mixed up, and each server can send its own.
+    /// Like [`Self::is_ambiguous`], but stricter, for *facts*: a server's statements about itself,
+    /// which `sender` passes on. If the facts of two servers with equal generations were mixed up,
+    /// nobody would notice. To drop them costs little, because each server can send its own facts.
     pub(crate) fn may_mix_up_facts(&self, cx: &Ctx, sender: usize, short: u16) -> bool {
         let servers = &cx.config.servers;
         let subject = servers.with_short(ShortId(short)).filter(|subject| *subject != sender);
@@ -63,8 +73,9 @@ impl Membership {
         self.is_ambiguous(cx, sender, short) || (has_collision && !self.has_same_config(sender))
     }
 
-    /// Returns whether a sender with another config means this node, by a short id that is not its
-    /// own here. A node that was declared down gets no config before it has accepted that verdict.
+    /// Returns whether `about` means this node, by a short id that this node has only in the other
+    /// config of `sender`. This node cannot wait for the configs to agree: once it was declared
+    /// down, it gets no config before it has accepted that verdict.
     pub(super) fn is_meant_by(&self, cx: &Ctx, sender: usize, about: MemberId) -> bool {
         about.generation == cx.generation
             && !self.has_same_config(sender)

@@ -4,6 +4,11 @@
 //! If many nodes on one host stall together, their pings must not keep the host busy. So the first
 //! stall triggers pings at once, and repeated stalls do so with exponential backoff. Other messages
 //! that arrive meanwhile still count as contact.
+//!
+//! The node calls `detect_stall` before it handles an input. The other methods tell the rest of the
+//! node how cautious to be after a stall, and how much a large cluster (more than 16 servers) slows
+//! down under overload. A *window* is the time for which a suspected server is pinged before a
+//! voter casts its *ballot*, the vote that the server is down.
 
 use std::time::Duration;
 
@@ -44,9 +49,8 @@ impl StallBackoff {
 }
 
 impl Membership {
-    /// Returns true if the loop was late by more than half a window, and then resets what this node
-    /// was waiting for. It cannot tell a dead peer from its own absence, so nothing heard before
-    /// counts.
+    /// Returns true if the loop was late by more than half a window. This node then cannot tell a
+    /// dead peer from its own absence, so it drops its open pings, ballots and suspicions.
     pub(crate) fn detect_stall(&mut self, cx: &mut Ctx) -> bool {
         let Some(due) = self.next_timeout(cx) else { return false };
         // Inputs that waited during the same stall do not count as another one.
@@ -108,8 +112,8 @@ impl Membership {
         self.overload_factor(cx) > 1 && self.has_just_lost_quorum(cx)
     }
 
-    /// Returns the shortest pause between two publications of facts, which cost a datagram for each
-    /// member.
+    /// Returns the shortest pause between two publications of this node's facts (which items it
+    /// holds). Each publication costs a datagram for each member.
     pub(crate) fn broadcast_interval(&self, cx: &Ctx) -> Duration {
         if !cx.is_large_cluster() {
             return Duration::ZERO;

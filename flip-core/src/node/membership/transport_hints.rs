@@ -1,5 +1,6 @@
-//! Hints about the network between this node and other servers: blocked protocols, packet loss,
-//! partial partitions and dead paths.
+//! Words the hints for the operator about the network between this node and other servers: blocked
+//! protocols, packet loss, partial partitions, and dead paths (one of several networks to a server
+//! has failed). It only reads what `transports`, the pings and `channel::paths` have found out.
 
 use crate::base::limits;
 use crate::base::time::Time;

@@ -1,14 +1,21 @@
-//! Finds out which protocols pass between this node and each server, and reports what is blocked. A
-//! firewall may let only one of them through, and a tunnel may lose full packets. Without a report,
-//! both look like other problems.
+//! Finds out whether UDP and TCP pass between this node and each server, and reports what is
+//! blocked. A firewall may let only one of them through, and a tunnel may lose full-size packets.
+//! Without a report, both look like other problems.
 //!
-//! TCP is judged by the exchanges that need it, and is tried again after a failure. UDP is judged
-//! by the datagrams that arrive. A server that is never heard may be down, have another address, or
-//! be behind a firewall. If its daemon accepts a TCP connection, datagrams go there by TCP too. If
-//! it answers them, a firewall blocks UDP; if not, it may also refuse this node.
+//! A *stream* is one TCP exchange, and a server is *heard* if its datagrams arrive. Two streams in
+//! a row with the same result give the diagnosis:
 //!
-//! Where UDP is blocked, servers use TCP after some seconds, and return to UDP when it has worked
-//! for a minute. With several networks TCP uses the first address; while that is down, long
+//! | server is | streams | diagnosis |
+//! | --- | --- | --- |
+//! | heard | fail | TCP is blocked |
+//! | heard | connect, then get stuck | full-size packets get lost |
+//! | not heard | pass | UDP is blocked, or the server refuses this node |
+//!
+//! In the last case, this node also sends its datagrams by TCP. If the server answers them, UDP is
+//! blocked, and the two return to UDP when it has worked for a minute.
+//!
+//! The results come from the streams that the node needs anyway, and from `probe_transports`, which
+//! a timer calls. With several networks, TCP uses the first address. While that is down, long
 //! messages are sent as UDP fragments.
 
 use std::net::SocketAddr;
@@ -29,7 +36,7 @@ impl Membership {
     pub(crate) fn on_stream_succeeded(&mut self, cx: &mut Ctx, server: usize, bytes: usize) {
         let is_heard = self.counts_as_heard(cx, server);
         let Some(state) = cx.channel.transports.get_mut(&server) else { return };
-        // Short exchanges pass even if full packets do not.
+        // Short exchanges pass even if full-size packets do not, so only a long one clears `Stuck`.
         if state.tcp.is_none_or(|(tcp, _)| tcp != StreamOutcome::Stuck) || bytes >= FULL_PACKET_LEN {
             state.record_success(is_heard);
             self.report_transports(cx, server);
@@ -50,7 +57,8 @@ impl Membership {
         let state = cx.channel.transports.entry(server).or_default();
         state.last_attempt.get_or_insert(cx.now);
         match fault {
-            // A stream without an answer is short, and passes even if full packets do not.
+            // `Closed` means that the server accepted the connection, so TCP passes. But such a
+            // stream is short, and does not clear `Stuck`.
             StreamFault::Closed if state.tcp.is_some_and(|(tcp, _)| tcp == StreamOutcome::Stuck) => {}
             StreamFault::Closed => state.record_success(is_heard),
             StreamFault::Stuck => state.record_result(StreamOutcome::Stuck, is_conclusive),
@@ -71,7 +79,8 @@ impl Membership {
         }
     }
 
-    /// Forgets the state of the path to a server that is up. Earlier results no longer apply.
+    /// Forgets the results of streams to a server that has just come up or was declared down. The
+    /// results are kept while TCP carries the server's datagrams.
     pub(crate) fn reset_transports(&mut self, cx: &mut Ctx, server: usize) {
         if cx.channel.paths.has_stream(cx.addr_of(server)) {
             return;
@@ -84,12 +93,13 @@ impl Membership {
     }
 
     /// Tries TCP to servers that are not heard. Returns the servers that are heard, but need
-    /// another try because streams to them failed.
+    /// another try because streams to them failed; none if this round is skipped.
     pub(crate) fn probe_transports(&mut self, cx: &mut Ctx) -> Option<Vec<usize>> {
         cx.timers.set(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
 
         let all_healthy = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.is_empty();
-        // In a large cluster, a server that hears nobody tries TCP itself.
+        // A large cluster skips the probes while servers start or this node is overloaded. A server
+        // that hears nobody has never had a quorum, so it still tries TCP from its side.
         let is_in_flux = cx.timers.has(&NodeTimer::NeverSeen) || self.has_recent_stall(cx.now);
         let may_wait = cx.is_large_cluster() && self.ever_had_quorum && is_in_flux;
         if all_healthy || may_wait || self.leaving.is_some() || self.is_removed() {

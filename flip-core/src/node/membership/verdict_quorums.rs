@@ -1,4 +1,6 @@
-//! The voters of earlier configs: a verdict that they agreed on stays valid.
+//! Remembers who voted under earlier configs. A *verdict*, the ballots by which a quorum of voters
+//! declared a server down, stays valid when the voters change. It names its voters by their
+//! `voters_hash`, so `is_valid_verdict` looks here for the voters to count its ballots against.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,5 +1,12 @@
-//! Verdicts (a quorum's decision that a server is down): when a node accepts them, and how they
-//! spread until every voter has acknowledged them.
+//! Accepts and spreads *verdicts*. A verdict is the list of ballots by which a quorum of voters
+//! declared one generation (incarnation) of a server down.
+//!
+//! 1. A verdict comes from this node's own count of ballots, or from another server.
+//! 2. `on_verdict` counts the ballots of a received verdict again, against the voters that this
+//!    node knows. Its exceptions cover verdicts from before a change of the voters.
+//! 3. `accept_verdict` marks the server as down. If it is this server, it begins a new generation.
+//! 4. `broadcast_verdict` gossips the verdict to a few non-voters. A voter also repeats it to the
+//!    other voters until they have acknowledged it.
 
 use std::time::Duration;
 
@@ -61,9 +68,10 @@ impl Membership {
         }
     }
 
-    /// Returns whether this node believes a member's verdict on `server` whose voters it has never
-    /// known. A spare takes a dead voter's seat at once, so most verdicts that a newcomer hears of
-    /// are of that kind, and the present voters do not repeat them.
+    /// Returns whether this node believes a verdict on `server` whose ballots it cannot check,
+    /// because it has never known those voters. A dead voter is replaced at once by a non-voter, so
+    /// most verdicts that a newcomer hears of are of that kind, and the present voters do not
+    /// repeat them.
     pub(crate) fn takes_verdict_on_trust(
         &self,
         cx: &Ctx,
@@ -81,16 +89,16 @@ impl Membership {
         self.records.get_mut(server).voter_set = set;
     }
 
-    /// Returns whether the last voter set that a member has shown is of another founding than this
-    /// node's.
+    /// Returns whether a member's voter set descends from another *founding* (bootstrap of the
+    /// cluster) than this node's.
     pub(crate) fn has_other_founding(&self, cx: &Ctx, server: usize) -> bool {
         let sets = cx.voting.set().zip(self.records.get(server).voter_set);
         sets.is_some_and(|(own, theirs)| own.founding.id != theirs.founding)
     }
 
-    /// Returns whether a member has this node's voter set. Its ballots count then, although the
-    /// hash in them differs if its config has other servers. A voter with a full disk does not hear
-    /// of new ones.
+    /// Returns whether a member has this node's voter set. Its ballots count then, even if the hash
+    /// in them differs because its config lists other servers. That happens to a voter with a full
+    /// disk, which does not learn of new servers.
     pub(super) fn has_agreed_on_same_voters(&self, cx: &Ctx, server: usize) -> bool {
         cx.voting.set().is_some_and(|set| self.records.get(server).voter_set == Some(set.id()))
     }

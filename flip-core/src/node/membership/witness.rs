@@ -1,5 +1,12 @@
-//! The witness: an address outside of the cluster whose answers show that this node's network
-//! works.
+//! Pings the *witness*: an optional address outside of the cluster, whose answers show that this
+//! node's own network works. It is used in two ways:
+//!
+//! - While this node suspects a server (has a *case* about it), it pings the witness too. It votes
+//!   the server down only if the witness has answered.
+//! - With `quorum: 1`, a node would see a quorum even when it is cut off. So while it hears no
+//!   other voter, it polls the witness, and has a quorum only as long as the witness answers.
+//!
+//! The last methods of this file say which servers this node can reach, with or without a witness.
 
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
@@ -12,6 +19,7 @@ use crate::node::membership::cases::Case;
 #[derive(Debug, Default)]
 pub(crate) struct WitnessPings {
     last_nonce: u16,
+    /// The nonce and the send time of the newest pings.
     in_flight: std::collections::VecDeque<(u16, Time)>,
     /// When the newest ping that it answered was sent.
     last_answered: Option<Time>,
@@ -56,8 +64,8 @@ impl Membership {
     }
 
     /// Returns whether this node's own network works, as far as it can tell: another voter is in
-    /// contact, or the witness answered recently. This matters with `quorum: 1`, which needs no
-    /// other voter.
+    /// contact, the witness answered recently, or no witness is needed. `contacts` is the number of
+    /// other voters that answer. This also starts and stops the polling of the witness.
     pub(crate) fn check_connectivity(&mut self, cx: &mut Ctx, contacts: usize) -> bool {
         if contacts > 0 {
             self.witness.last_voter_contact = Some(cx.now);
@@ -91,13 +99,14 @@ impl Membership {
     }
 
     /// Returns whether this node has seen a quorum since its start, or had enough time to find the
-    /// others. It finds nobody whose address it does not know.
+    /// other servers. Time alone is not enough while the address of a server is unknown.
     pub(crate) fn is_discovery_done(&self, cx: &Ctx, now: Time) -> bool {
         self.ever_had_quorum || (now.since(cx.started) >= cx.startup_grace() && cx.knows_all_addresses())
     }
 
-    /// Returns for each server whether it may hold items: by the verdicts of a quorum or, without
-    /// one, if it answers this node.
+    /// Returns for each server whether it may hold items. With `by_quorum`, only a verdict or a
+    /// leave message excludes a server. Without it, a server that does not answer this node is
+    /// excluded too.
     pub(crate) fn usable_servers(&self, cx: &Ctx, by_quorum: bool) -> Vec<bool> {
         let servers = 0..cx.config.servers.len();
         if by_quorum {

@@ -1,12 +1,15 @@
-//! The addresses of the other servers. The config gives the first address to try, but the one at
-//! which a server was found takes precedence: its host may have moved, or its daemon may still
-//! listen at the address from before a change of the config.
+//! Knows the address of each other server: every send asks `Ctx::addr_of`. The config gives the
+//! first address to try, but an *observed* address, at which the server was found, takes
+//! precedence. Its host may have moved, or its daemon may still listen at the address from before a
+//! change of the config.
 //!
-//! ```text
-//!  configured address ──► observed address    when a challenge sent there is answered from there,
-//!                                             no daemon with that id is up at the known address,
-//!                                             and the session that answered has become the live one
-//! ```
+//! The handshake switches to an observed address only if all of these hold:
+//!
+//! 1. A challenge that was sent there is answered from there.
+//! 2. No daemon with that id is up at the known address.
+//! 3. The session (process) that answered has become the server's *live* one, whose messages count.
+//!
+//! An address that the config lacks is taken from the first accepted datagram (`record_source`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,8 +37,9 @@ pub(crate) struct PeerAddresses {
 #[derive(Clone, Copy, Debug)]
 struct ObservedAddress {
     addr: SocketAddr,
-    /// True if the server had a live session at its previous address, so the config must be
-    /// updated. Otherwise the config may have been changed, and the server must be restarted.
+    /// True if this node saw the server move: it had a live session at its previous address. The
+    /// config is then corrected automatically. Otherwise the operator gets a hint, because the
+    /// config may be right and the daemon may need a restart.
     moved: bool,
     /// True once [`Ctx::take_address_change`] has returned it.
     reported: bool,
@@ -106,7 +110,8 @@ impl Ctx {
         (server != self.config.me).then_some(server)
     }
 
-    /// Returns whether a server is known to have this address, or a member may have it.
+    /// Returns whether a server may be expected at `addr`: the config lists that address for it,
+    /// the address is that of a seed (where any member may be), or the server has no known address.
     pub(crate) fn may_be_at(&self, server: usize, addr: SocketAddr) -> bool {
         self.config.servers[server].has_address(addr)
             || self.channel.addresses.seed_addresses.contains(&addr)
@@ -121,9 +126,9 @@ impl Ctx {
         unresolved.all(|server| server == self.config.me || !self.addr_of(server).ip().is_unspecified())
     }
 
-    /// Switches to the address at which the live session of a server was found. Any earlier, the
-    /// previous session could stay live: it would be heard, and answered at an address that is not
-    /// its own.
+    /// Switches to the address at which a session was found, once that session is the live one. If
+    /// this node switched earlier, the previous session could stay live: its messages would be
+    /// accepted, but the answers would go to the new address.
     pub(super) fn follow_live_session(&mut self, server: usize) {
         if let Some(relocation) = self.channel.sessions.finish_relocation(server) {
             self.record_address(server, relocation.addr, relocation.was_live);

@@ -1,9 +1,15 @@
-//! The checks of incoming datagrams, from the socket to a message. The cheapest ones come first:
+//! Checks and decrypts an incoming datagram or TCP frame. `node::parts::receive` calls `Ctx::admit`
+//! for each. The cheapest checks come first, so that a flood costs little:
 //!
-//! length → version → MAC → sender → replay window → budget → decrypt → own id → session → parse
+//! 1. The length, the wire version, the MAC of the header, and that the sender is in the config.
+//! 2. The replay window: the packet's counter was not seen before.
+//! 3. The *budget*, a rate limit on decryption for each sender.
+//! 4. The decryption.
+//! 5. The sender is not this server itself.
 //!
-//! A datagram whose session has not proven itself goes to the [handshake](super::handshake). The
-//! refused ones are counted in [`refusals`](super::refusals).
+//! The result says whether the sender's *session* (its process) has proven that it is no replay. If
+//! not, the caller passes the datagram to the [handshake](super::handshake). Refused datagrams are
+//! counted in [`refusals`](super::refusals).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,8 +44,9 @@ impl Ctx {
         }
     }
 
-    /// Opens a packet as that of another server that may have its short id, after the first one was
-    /// refused.
+    /// Tries the other servers that may have sent a packet, after it failed for the most likely
+    /// one. The header names the sender by a 16-bit short id, which may stand for another server in
+    /// the sender's config. Each server has its own key, so only the right one opens the packet.
     fn try_other_senders(
         &mut self,
         from: Option<SocketAddr>,
@@ -56,6 +63,7 @@ impl Ctx {
             }
         }
 
+        // If the first candidate was only a guess too, the sender is simply unknown.
         let is_named = self.short_of(header.server) == sender_of(head);
         Err(if is_named { first_refusal } else { Refusal::Sender })
     }

@@ -42,7 +42,8 @@ pub(crate) struct Ctx {
     pub(crate) now: Time,
     /// When this node started.
     pub(crate) started: Time,
-    /// The current config, with leftovers of earlier ones that are still needed.
+    /// The current config. It also has the servers and items of earlier configs that are still
+    /// needed, marked as `retired`.
     pub(crate) config: Arc<Config>,
     /// All items of the config with consecutive indexes, so that tables about them are vectors.
     pub(crate) item_index: ItemIndex,
@@ -52,9 +53,11 @@ pub(crate) struct Ctx {
     pub(crate) is_federation: bool,
     /// True if no other server can exist, so that there is nobody to wait for after the start.
     pub(crate) is_standalone: bool,
-    /// The generation of this node.
+    /// The generation of this node: its incarnation number, which grows at each start and whenever
+    /// the others have declared it down.
     pub(crate) generation: u64,
-    /// The config's `voters_hash`.
+    /// A hash of the servers, the voters and the quorum. Ballots name it, so that they are counted
+    /// against the same voters everywhere.
     pub(crate) voters_hash: u32,
     /// Servers that get a vote as soon as they have stored the catalog, ascending. They grant
     /// leases before that, so that no holder loses one when they begin to count.
@@ -63,7 +66,7 @@ pub(crate) struct Ctx {
     pub(crate) voting: ActiveVoters,
     /// The config's `content_hash`, which covers everything that must be equal on all servers.
     pub(crate) content_hash: u64,
-    /// The same as release a7e94e9 computes it.
+    /// `content_hash` as the early release with the commit a7e94e9 computes it.
     pub(crate) content_hash_of_a7e94e9: u64,
     /// When this node began to work with its config.
     pub(crate) config_changed_at: Time,
@@ -72,7 +75,7 @@ pub(crate) struct Ctx {
     pub(crate) outputs: VecDeque<NodeOutput>,
     pub(crate) channel: Channel,
     pub(crate) changes: PendingChanges,
-    /// Sequence number of the newest facts that this node published.
+    /// Sequence number of the newest facts (the list of held items) that this node published.
     pub(crate) facts_seq: u32,
     /// Recorded for the operator. No rule reads it.
     pub(crate) history: OperatorHistory,
@@ -212,6 +215,7 @@ impl Ctx {
         self.config.item_at(at).policy.isolated
     }
 
+    /// Returns whether the kernel takes the item down by itself when its lease ends.
     pub(crate) fn released_by_kernel(&self, at: ItemRef) -> bool {
         self.config.systems[at.system].release == ReleaseMechanism::Kernel
     }
@@ -232,7 +236,8 @@ impl Ctx {
         self.config.is_unplaceable(at.system, self.config.item_at(at))
     }
 
-    /// Returns the servers that grant leases: the voters, and newcomers that will be.
+    /// Returns the servers that grant leases: the voters, and newcomers that will be. If the
+    /// servers have agreed on a voter set, that set decides. Otherwise ("legacy") the config does.
     pub(crate) fn lease_granters(&self) -> Vec<usize> {
         if !self.voting.is_legacy() {
             return self.voting.granters.keys().copied().collect();

@@ -1,6 +1,7 @@
-//! Long messages: the state of a node, and pages of the catalog. They are sent by stream, and also
-//! in fragments by datagram if the stream fails or brings no response soon. One working transport
-//! is enough.
+//! Sends and receives *long messages*, which do not fit into a datagram: the state of a node, and
+//! pages of the catalog. One working transport is enough for them. `send_long_request` tries a
+//! stream (TCP) first. If the stream fails or brings no response soon, the message is also sent as
+//! UDP fragments. A response takes the transport on which its request came.
 //!
 //! ```text
 //!  sender ── first fragment, repeated until answered ─▶ receiver
@@ -29,7 +30,8 @@ use crate::node::channel::outbox::encode;
 use crate::wire::fragments::{Fragment, FragmentRequest};
 use crate::wire::message::{Message, decode_all};
 
-/// Connection numbers from here on stand for requests that came in fragments.
+/// A request that came in fragments has no TCP connection to answer on. It gets the connection
+/// number `FRAGMENTED_CONN_BASE + message id`, from which `send_long_response` recovers the id.
 pub(crate) const FRAGMENTED_CONN_BASE: u64 = 1 << 63;
 
 /// Number of complete messages that are remembered, so that none is delivered twice.
@@ -41,10 +43,11 @@ const LONG_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The long messages in transit.
 #[derive(Debug, Default)]
 pub(crate) struct LongMessages {
-    /// The newest request of each kind to each server.
+    /// The newest request of each kind to each server, by server and `Message::kind`.
     pub(crate) requests: BTreeMap<(usize, u8), LongRequest>,
     pub(crate) outgoing: Vec<OutgoingFragments>,
     pub(crate) incoming: Vec<ReassemblyBuffer>,
+    /// The sender and the id of the messages that were delivered last.
     pub(crate) completed: VecDeque<(usize, u32)>,
 }
 
@@ -98,7 +101,7 @@ pub(crate) struct ReassemblyBuffer {
     pub(crate) id: u32,
     in_reply_to: u32,
     pub(crate) len: usize,
-    /// Its beginning, without gaps.
+    /// The beginning of the message, as far as it has arrived without gaps.
     pub(crate) data: Vec<u8>,
     /// Fragments that arrived after a gap, by position.
     out_of_order: BTreeMap<usize, Vec<u8>>,
@@ -114,6 +117,7 @@ impl ReassemblyBuffer {
     /// Adds a fragment. Returns true if it contained something new.
     pub(crate) fn insert(&mut self, at: usize, data: Vec<u8>) -> bool {
         if at > self.data.len() {
+            // There is room for one requested range, even if it comes in the smallest fragments.
             let capacity =
                 limits::FRAGMENTS_PER_BURST * limits::MAX_FRAGMENT_LEN / limits::SMALL_FRAGMENT_LEN;
             if self.out_of_order.len() >= capacity {
@@ -217,8 +221,9 @@ impl Ctx {
         }
     }
 
-    /// Handles the end of a stream without a response: the requests to this server are sent in
-    /// fragments. `closed` is true if the server had no response to give. Then they are given up.
+    /// Handles the end of a stream without a response: the open requests to this server are sent in
+    /// fragments now. With `closed`, they are given up instead, because the server has closed the
+    /// connection and so had no response to give.
     pub(crate) fn on_stream_unanswered(&mut self, server: usize, closed: bool) {
         self.channel.long_messages.requests.retain(|(to, _), request| {
             if *to != server || !matches!(request.transport, LongTransport::Stream(_)) {
@@ -252,8 +257,8 @@ impl Ctx {
         id
     }
 
-    /// Sends the fragments between two positions of a message, but not more than
-    /// `limits::FRAGMENTS_PER_BURST`.
+    /// Sends the fragments that begin in the byte range `from..to` of a message, but not more than
+    /// `limits::FRAGMENTS_PER_BURST`. So `0..1` sends just the first fragment.
     pub(crate) fn send_fragments(&mut self, outgoing: &OutgoingFragments, from: usize, to: usize) {
         let len = u32::try_from(outgoing.body.len()).unwrap_or(u32::MAX);
         let rest = outgoing.body.get(from..).unwrap_or_default();
@@ -342,6 +347,8 @@ impl Ctx {
     fn repeat_first_fragments(&mut self) {
         for mut transfer in std::mem::take(&mut self.channel.long_messages.outgoing) {
             if transfer.due <= self.now {
+                // Once the receiver has answered, it does the repeating. If such a transfer is due,
+                // the receiver has stopped asking.
                 if transfer.acknowledged || transfer.tries >= limits::MAX_FRAGMENT_ATTEMPTS {
                     continue;
                 }

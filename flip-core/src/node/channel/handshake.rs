@@ -1,10 +1,19 @@
-//! The handshake by which a session proves itself, and which tells a server that has moved from a
-//! second daemon with its id.
+//! The handshake by which a *session* (one process of a server) proves that its datagrams are no
+//! replays. It also tells a server that has moved from a second daemon with the same id.
+//! `node::parts::receive` calls it, and `sessions` holds the state.
+//!
+//! ```text
+//!  A ── any datagram, with Hello { challenge: a } ──▶ B   B ignores the content
+//!  A ◀── Hello { challenge: b, proof: a } ─────────── B   B's session is live at A
+//!  A ── Hello { proof: b }, and the content again ──▶ B   A's session is live at B
+//! ```
+//!
+//! A challenge is a random number, and a proof is its echo. Zeros stand for "none".
 //!
 //! Until its session has proven itself, a datagram gets no answer but a challenge, which is not
-//! longer than the datagram. It goes to the known address of the sender or to the datagram's source
-//! address, and opens only there. So an attacker who copies a server's datagrams cannot make it
-//! look like two daemons, or like one that has moved.
+//! longer than the datagram. The challenge goes to the known address of the sender or to the
+//! datagram's source address, and can be decrypted only there. So an attacker who copies a server's
+//! datagrams cannot make it look like two daemons, or like a server that has moved.
 
 use std::net::SocketAddr;
 
@@ -63,9 +72,9 @@ impl Ctx {
         let server = header.server;
         let known_addr = self.addr_of(server);
 
-        // A NAT rule may have rewritten the source address. In that case the daemon at the known
-        // address answers. Only one of the two addresses gets a challenge at a time, so that nobody
-        // receives more than they sent.
+        // An unexpected source address has two explanations: a daemon runs there, or a NAT rule has
+        // rewritten the address of the known daemon. Without a sign of the first, the two addresses
+        // are challenged in turns. Never both at once, so that nobody receives more than they sent.
         let challenges_source = if from == known_addr {
             false
         } else if hello.is_some_and(|hello| hello.proof != [0; 8]) || self.may_be_at(server, from) {
@@ -81,7 +90,8 @@ impl Ctx {
         false
     }
 
-    /// Asks the daemon at the known address of a server to prove its session, and proves this one.
+    /// Asks the daemon at `addr` to prove its session. If its `hello` has a challenge, the same
+    /// message proves this node's session.
     fn challenge_at(&mut self, addr: SocketAddr, header: &PacketHeader, hello: Option<Hello>) {
         let server = header.server;
         if !self.channel.sessions.admit_challenge(server, self.now) {
@@ -108,11 +118,15 @@ impl Ctx {
         self.reply_now(at, &Message::Hello(hello), header);
     }
 
-    /// Examines a daemon that uses the id of a server beside the known one, or at another address.
-    /// Only a daemon with this id at that address can open the challenge, and the answer must come
-    /// from there. If the known address is `vacant`, the server has moved. Otherwise, the challenge
-    /// contains no proof, so that the daemon does not count this node as a contact. Returns true if
-    /// the server has to be pinged.
+    /// Examines a daemon that uses a server's id, but is at another address or is not the known
+    /// daemon. Returns true if the known daemon has to be pinged.
+    ///
+    /// 1. The daemon gets a challenge at `at`, and must answer from there. The challenge carries
+    ///    this node's proof only if the known address is `vacant`. So a duplicate does not count
+    ///    this node as a contact.
+    /// 2. After its answer, the server has moved if the known address is `vacant`. The ordinary
+    ///    handshake follows at the new address.
+    /// 3. Otherwise the daemon is a duplicate, provided that the known daemon still runs.
     fn verify_other_address(
         &mut self,
         at: SocketAddr,
@@ -148,7 +162,7 @@ impl Ctx {
             return false;
         }
 
-        // The answer of the first daemon shows whether this one is the second.
+        // It is still open whether the known daemon runs. Its answer to a ping will show that.
         self.channel.sessions.is_live(server)
     }
 
@@ -156,7 +170,8 @@ impl Ctx {
     /// proven that it is alive.
     pub(crate) fn report_second_daemon(&mut self, session: u64, at: SocketAddr, header: &PacketHeader) {
         let server = header.server;
-        // The first one may have become live with this very datagram.
+        // The first daemon's session may have become live with this very datagram, so its address
+        // may not be recorded yet.
         self.follow_live_session(server);
 
         let second = PacketHeader { session, ..*header };
@@ -167,7 +182,8 @@ impl Ctx {
             return;
         }
 
-        // Zero tells a daemon that it is the first one, so the second one never gets that.
+        // `known_ms: 0` tells a daemon that it is the first of the two, so the second daemon gets
+        // at least 1.
         let known_ms = u32::try_from(known_for.as_millis()).unwrap_or(u32::MAX).max(1);
         let to_second = DuplicateNotice { session, known_ms, other: self.addr_of(server) };
         self.reply_now(at, &Message::Duplicate(to_second), header);
@@ -191,7 +207,9 @@ impl Ctx {
     }
 }
 
-/// Binds a challenge to the address that it is sent to. The function is its own inverse.
+/// XORs a number with a hash of an address. This node applies it to a challenge with the
+/// destination, and to the echo with its source. So the original number comes back only if the two
+/// addresses are equal.
 fn bind_to_address(number: [u8; 8], at: SocketAddr) -> [u8; 8] {
     let hash = blake3::hash(at.to_string().as_bytes());
     std::array::from_fn(|n| number[n] ^ hash.as_bytes()[n])

@@ -1,5 +1,6 @@
-//! Recent moves of items and recent lease refusals, recorded for `flip why` and the status. No
-//! decision depends on them.
+//! Records recent events for `flip why` and the status: moves of items, leases that a voter has
+//! refused, and servers whose digest (a hash of their view of the cluster) differs from this
+//! node's. No decision depends on them.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -19,7 +20,7 @@ const PRUNING_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct OperatorHistory {
     pub(crate) moves: VecDeque<PastMove>,
-    /// How many of them there are, by item and server.
+    /// The number of entries in `moves`, by item and server.
     move_counts: BTreeMap<(ItemId, ServerHash), u32>,
     /// Refused leases by item and voter, and until when another claim would be refused.
     pub(crate) refused_leases: BTreeMap<(ItemId, ServerHash), Time>,

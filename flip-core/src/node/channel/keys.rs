@@ -1,5 +1,9 @@
-//! The key ring of the cluster: with which key each message is sealed, and how a change reaches all
-//! servers.
+//! Chooses the key with which each message is *sealed* (encrypted and authenticated), and tracks
+//! which keys the other servers have.
+//!
+//! The *ring* is the cluster's set of up to three keys. All of them open messages, and the *active*
+//! key seals them. The ring's version grows with each change, and 0 means that it was never
+//! changed. `gossip::keys` runs the `flip key` commands that change it:
 //!
 //! ```text
 //!  add:           ring + key ───────────────▶ sent to all live servers ─▶ all have it: done
@@ -7,16 +11,17 @@
 //! ```
 //!
 //! A node piggybacks its key ids on everything it sends to a member that is not known to have the
-//! same ring. The one with the newer ring responds with it. So a server that was away learns about
-//! changes from any member with which it shares a key.
+//! same ring. Whichever of the two has the newer ring responds with it. So a server that was away
+//! learns about changes from any member with which it shares a key.
 //!
 //! Until a server has announced that it has the active key, messages to it are sealed with the key
 //! that it used last. For a server that never sent anything, the key varies: if each side of a
-//! split cluster has changed to a new key, only an older one is known to both.
+//! split cluster has changed to a new key, only an older key is known to both.
 //!
-//! The library changes no ring. Each of its processes seals with its own secret, and may accept a
-//! second one. Only a state dir with another secret makes a ring of two, which stays on its node as
-//! version 0.
+//! Programs that embed flip as a library never change the ring. Each of their processes seals with
+//! its configured secret, and may accept a second one. If such a process finds another secret in
+//! its state dir, it has a ring with both. That ring keeps version 0, so it is never sent to
+//! others.
 
 use std::collections::BTreeMap;
 
@@ -89,13 +94,16 @@ impl Ctx {
             return used;
         }
 
-        // This is mostly the active key: a server that was away for a while has it in its config
-        // file.
+        // Nothing is known of the server, so this guesses. Each other key gets one of four turns,
+        // and the active key gets the rest: a server that was away for a while has that key in its
+        // config file.
         let turn = usize::try_from(random % 4).unwrap_or_default();
         ring.ids().filter(|id| *id != active).nth(turn).unwrap_or(active)
     }
 
-    /// Returns the key for a frame to a server that may not know this one.
+    /// Returns the key for a frame to a server that may not know this one. That is the active key,
+    /// except in a ring of version 0: it may hold two secrets of the library, of which either may
+    /// be the cluster's, so one is picked at random.
     pub(crate) fn key_for_stranger(&self, random: [u8; 24]) -> &ClusterKey {
         let ring = self.channel.seals.ring();
         match ring.stamp().version {
@@ -104,7 +112,9 @@ impl Ctx {
         }
     }
 
-    /// Drops the secret from the state dir once the cluster is known to have gone on without it.
+    /// Drops the former secret that a process of the library has found in its state dir. That is
+    /// safe once this node has a quorum, and all servers that it has heard use the configured
+    /// secret. Until then, the timer repeats the check.
     pub(crate) fn drop_former_secret(&mut self, has_quorum: bool) {
         let ring = self.channel.seals.ring();
         if ring.stamp().version > 0 || ring.keys().len() == 1 {

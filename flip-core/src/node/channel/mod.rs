@@ -1,5 +1,15 @@
 //! The channel to the other servers: sessions, keys, datagrams and streams. Every part of a node
 //! sends, so the channel is a field of the context ([`Ctx`](ctx::Ctx)).
+//!
+//! A message takes this way, in methods of `Ctx` that are spread over the files of this module:
+//!
+//! ```text
+//!  out:  outbox (collect) ─► keys (encrypt) ─► addresses, paths (route) ─► driver
+//!  in:   driver ─► admission (check, decrypt) ─► sessions, handshake (no replay?) ─► the node
+//! ```
+//!
+//! To *seal* is to encrypt and authenticate. A *stream* is one TCP exchange. A *session* is one
+//! process of a server, named by a random number.
 
 pub(crate) mod addresses;
 pub(crate) mod admission;
@@ -70,8 +80,8 @@ impl Channel {
         }
     }
 
-    /// Switches to another config. Long messages are requested again. A server that `is_heard`
-    /// keeps its current address.
+    /// Switches to another config, in which the servers may have other positions. Long messages in
+    /// transit are dropped. A server that `is_heard` keeps its current address.
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,

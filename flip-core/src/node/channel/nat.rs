@@ -1,6 +1,12 @@
-//! Detects NAT rules and port forwards between servers, and names them in hints. They rewrite
-//! datagrams, which then come from another port than the configured one, or were sealed for another
-//! address than the one at which this server listens.
+//! Detects NAT rules and port forwards between servers, and names them in hints for the operator.
+//! There are two symptoms:
+//!
+//! - A rewritten *source*: datagrams are accepted, but come from another address than the known
+//!   one. `record_source` notes that.
+//! - A rewritten *destination*: datagrams are refused, because each is *sealed* (authenticated) for
+//!   the address to which it was sent. That address is not in the datagram, so
+//!   `diagnose_seal_mismatch` guesses it: first the addresses of all servers, then every port of
+//!   this server's IP address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -76,7 +82,9 @@ impl NatDetector {
 }
 
 impl Ctx {
-    /// Records the address from which a live session sends.
+    /// Records the source address of an accepted datagram. It becomes the server's address if none
+    /// was known, or if the server has moved to its configured address. Any other unexpected source
+    /// counts as rewritten.
     pub(crate) fn record_source(&mut self, server: usize, from: SocketAddr) {
         self.follow_live_session(server);
 
@@ -111,6 +119,7 @@ impl Ctx {
         }
 
         if !filter.has_key_of(head) {
+            // The second byte of a header is the id of its key.
             let is_file_key = head[1] == key_id(&self.config.key);
             search.mismatch = if is_file_key { SealMismatch::FileKey } else { SealMismatch::OtherKey };
             return;

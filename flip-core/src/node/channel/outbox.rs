@@ -1,4 +1,14 @@
-//! Outgoing datagrams. Messages for the same server share a datagram if they fit.
+//! Collects outgoing messages, and turns them into datagrams.
+//!
+//! 1. `Ctx::send` appends a message to the *body* (the plain text of a datagram) for its receiver,
+//!    so that messages for the same server share a datagram if they fit.
+//! 2. `Ctx::flush` runs at the end of each input, and *seals* (encrypts) each body.
+//! 3. `Ctx::send_datagram` hands the result to the driver, once for each network path in use
+//!    (`paths`).
+//!
+//! A receiver ignores a *session* (a process) until that has answered a challenge. So until the
+//! handshake with a server is done, each body begins with a hello, and the last body is kept to be
+//! sent again.
 
 use std::net::SocketAddr;
 
@@ -119,6 +129,8 @@ impl Ctx {
 
     /// Queues the message of this kind that `append` adds to a body.
     fn send_encoded(&mut self, to: usize, kind: u8, append: impl FnOnce(&mut Vec<u8>)) {
+        // A new body for a server without a live session begins with a hello, to start the
+        // handshake.
         if !self.channel.sessions.is_live(to) && !self.channel.outbox.has(to) {
             // If the server does not know this session either, it ignores all messages but the
             // hello.
@@ -141,8 +153,9 @@ impl Ctx {
         }
     }
 
-    /// Returns a hello that proves this session to `to`. It asks for the same proof unless the
-    /// server's session is live.
+    /// Returns a hello for `to`. `proof` is the echo of that server's challenge, or zeros. The
+    /// hello has a challenge of this node too, unless the server's session has proven itself
+    /// already.
     pub(crate) fn hello(&mut self, to: usize, proof: [u8; 8]) -> Hello {
         let random = self.rng.next_u64();
         let challenge = if self.channel.sessions.is_live(to) {
@@ -221,7 +234,8 @@ impl Ctx {
         self.channel.paths.open_stream(self.addr_of(server), self.now)
     }
 
-    /// Sends a path report to each server with several paths, unless it `has_left`.
+    /// Sends a path report to each server with several paths, unless it `has_left`. A *path report*
+    /// tells a server on which paths its datagrams arrive.
     pub(crate) fn send_path_reports(&mut self, has_left: impl Fn(usize) -> bool) {
         if self.channel.paths.is_empty() {
             return;

@@ -14,6 +14,10 @@
 //! it, nobody would notice that a path carries datagrams in one direction only.
 //!
 //! A server's primary (first) address identifies it: datagrams are sealed for it on every path.
+//!
+//! `Ctx::send_datagram` asks `PathTable::route` where a datagram goes. The paths of a server are in
+//! the order of preference: its UDP addresses as configured, then TCP if UDP is blocked. A server
+//! with a single path has no entry in the table.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -42,6 +46,7 @@ pub(crate) struct PathTable {
 #[derive(Debug, Default)]
 struct PeerPaths {
     paths: Vec<NetworkPath>,
+    /// The index of the path that carries the traffic while all is well.
     best: usize,
     /// Since when the server is suspected.
     suspected_since: Option<Time>,
@@ -131,8 +136,8 @@ impl PathTable {
         self.servers.is_empty()
     }
 
-    /// Returns the primary address of the server that sent from an address, and the path if it has
-    /// several.
+    /// Maps the source address of a datagram to the primary address of its server. Also returns the
+    /// index of the path, if that server has several.
     pub(crate) fn origin(&self, from: SocketAddr) -> (SocketAddr, Option<usize>) {
         match self.by_secondary_address.get(&from) {
             Some((primary, index)) => (*primary, Some(*index)),
@@ -164,8 +169,8 @@ impl PathTable {
         self.servers.get(&server).is_some_and(|peer| peer.stream_index().is_some())
     }
 
-    /// Returns what is blocked if TCP has to take the place of UDP to a server, or from there. If
-    /// nothing ever arrived, the server may also be refusing this one.
+    /// Returns the diagnosis if TCP has to take the place of UDP, in either direction; otherwise
+    /// none. If nothing ever arrived from the server, it may also be refusing this node.
     pub(crate) fn blocked(&self, server: SocketAddr, now: Time) -> Option<Transport> {
         let peer = self.servers.get(&server).filter(|peer| peer.stream_index().is_some())?;
         let comes_by_udp = peer.paths.iter().any(|path| !path.target.by_stream && path.is_alive(now));
@@ -227,9 +232,12 @@ impl PathTable {
             peer.await_report_until = now + 2 * PATH_REPORT_INTERVAL;
         }
 
+        // Traffic moves to this path if it is an earlier one that works again, or if it has ended a
+        // suspicion. A duplicate never moves it, because another path was faster.
         let is_better = index < peer.best && peer.paths[index].is_stable(now) && peer.reaches_peer(index);
         let is_preferred = is_better || suspected_since.is_some();
         if index != peer.best && !is_duplicate && is_preferred {
+            // The path that is given up has to prove itself anew before traffic returns to it.
             peer.paths[peer.best].stable_since = None;
             peer.best = index;
         }
@@ -312,9 +320,9 @@ impl PeerPaths {
         by_udp.map(|path| path.target.address).eq(addresses.iter().copied())
     }
 
-    /// Gives up TCP if UDP has worked for a while, or if the server does without TCP. If UDP has
-    /// never failed, it is enough that it works now: a server that starts or is overloaded is
-    /// silent too.
+    /// Removes the TCP path if the server no longer uses it, or if UDP has worked for a minute. If
+    /// TCP was never the best path, it is enough that UDP works now: the TCP path may have been
+    /// opened only because the server was starting or overloaded.
     fn close_unneeded_stream(&mut self, now: Time) {
         // A server reports as long as it needs TCP. Its last report may be wrong by now.
         let has_stopped_reporting = now.since(self.reported_at) >= PATH_IDLE_TIMEOUT;

@@ -17,7 +17,8 @@ pub(super) fn pass_rate_limit(last: &mut Option<Time>, pause: Duration, now: Tim
 /// A token bucket that limits the work on datagrams.
 #[derive(Debug, Default)]
 pub(super) struct TokenBucket {
-    /// When it will be full again; in the past if it is full.
+    /// When the bucket will be full again; in the past if it is full. Each token that is taken
+    /// moves this time forward by `1 s / rate`, so no count of tokens is needed.
     full_at: Time,
 }
 

@@ -1,5 +1,6 @@
-//! Counts the refused datagrams, reports them at a limited rate, and remembers those of known
-//! servers for hints.
+//! Counts the datagrams that `admission` and the handshake refuse, and reports them as events at a
+//! limited rate. It also remembers which known servers they came from. The operator's hints use
+//! that: a server whose datagrams are refused is not down, but has another key or address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -55,7 +56,8 @@ impl RefusedDatagrams {
         self.undecryptable.contains_key(&server) || self.seen_at_other_address.contains_key(&server)
     }
 
-    /// Returns whether such datagrams came recently. They show that the server is running.
+    /// Returns whether refused datagrams came recently from a server or in its name. They show that
+    /// the server is running.
     pub(crate) fn has_recent_from(&self, server: usize, now: Time) -> bool {
         let undecryptable = self.undecryptable.get(&server).map(|undecryptable| undecryptable.last_at);
         let elsewhere = self.seen_at_other_address.get(&server).map(|(_, last, _)| *last);
@@ -103,8 +105,9 @@ impl Ctx {
     /// Counts a refused datagram. Reports it unless another one was reported for the same reason a
     /// moment ago.
     pub(crate) fn refuse(&mut self, from: SocketAddr, why: Refusal) {
-        // The config has another server at the address of this one, as when it is renamed. This
-        // node then receives its own datagrams to that server: there is no second daemon.
+        // The config may list another server at this server's address, as when this server is
+        // renamed. This node then receives its own datagrams to that server, and there is no second
+        // daemon.
         if why == Refusal::OwnId && from == self.local_addr() {
             return;
         }

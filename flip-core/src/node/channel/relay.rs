@@ -1,5 +1,6 @@
-//! User messages, between the systems of different nodes. They are sealed like all others, sent
-//! once, and not stored.
+//! Receives *user messages*: data that a system (a handler of items, such as `ip`) on another
+//! server has for the same system on this one. They are encrypted like all messages, sent once, and
+//! not stored. `membership::relay` sends them.
 
 use crate::base::event::Refusal;
 use crate::base::limits;

@@ -1,18 +1,22 @@
-//! The sessions of the other servers: which are alive, and how many datagrams of each are
-//! decrypted.
+//! Tracks which process of each other server may speak, and limits how many of its datagrams are
+//! decrypted. `admission` and `handshake` use this table.
 //!
-//! ```text
-//!             Hello with our challenge (sealed under the sender's key)
-//!  unknown ─────────────────────────────────────────────────────────▶ live ──▶ former
-//!     │ anything else: counts for nothing, answered by a challenge      ▲  another │
-//!     └─────────────────────────────────────────────────────────────────┘  proved  │
-//!                              proves itself again: two daemons live ◀─────────────┘
-//! ```
+//! A *session* is the random number of one process, and is in the header of each datagram. A
+//! datagram that decrypts proves only that a holder of the key made it at some time. So a session
+//! must also *prove itself*: it echoes a *challenge*, a fresh random number of this process, in a
+//! hello. A replay from before a restart of this process therefore counts for nothing.
 //!
-//! A session is the random number of one process. A datagram that opens proves only that a holder
-//! of the key sealed it at some time. The echo of a random number of this process proves that it
-//! was sealed after that number was drawn. So a replay from before a restart of the receiver
-//! changes nothing, not even this table.
+//! A session has one of these roles:
+//!
+//! - *unproven*: its datagrams are ignored, and answered with a challenge.
+//! - *live*: it was the last to prove itself. Only its datagrams count.
+//! - *former*: it was live until another session proved itself, normally after a restart. If it
+//!   proves itself again, two daemons run under one id, and it becomes the live session again.
+//! - *duplicate*: it belongs to the second of two such daemons, and is refused while the first is
+//!   alive.
+//!
+//! A *budget* is a token bucket for decryption. Each server has three, so that datagrams from
+//! elsewhere or from other sessions cannot use up the budget of its live session.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -51,8 +55,8 @@ struct PeerSessions {
     challenge: SessionChallenge,
     /// When a session that had not proven itself was last answered.
     last_challenged: Option<Time>,
-    /// The same two for senders at other addresses than the config's. Their proof makes no session
-    /// live.
+    /// This field and the next are `challenge` and `last_challenged` for senders at other addresses
+    /// than the known one. An answer to this challenge makes no session live.
     other_address_challenge: SessionChallenge,
     other_address_challenged: Option<Time>,
     /// True if the next sender at another address is challenged at the address in the config
@@ -134,8 +138,8 @@ pub(crate) struct ProvenSession {
 }
 
 impl ProvenSession {
-    /// Returns whether the process was still running at that time. A datagram that arrives a moment
-    /// later may have been in flight, unless it is an answer.
+    /// Returns whether the process was still running at `time`: it has answered something that was
+    /// sent then or later, or was heard so much later that the datagram cannot have been in flight.
     fn was_running_at(&self, time: Time) -> bool {
         self.last_answered >= time || self.last_heard >= time + MAX_DATAGRAM_LIFETIME
     }
@@ -188,8 +192,8 @@ impl Sessions {
     }
 
     /// Takes a token from the budget of a datagram's source. `expected` is true if it came from the
-    /// address in the config. Nobody else can use up the budget of a live session at that address:
-    /// that takes a header of the session that was not seen before.
+    /// server's known address. An attacker cannot use up the budget of a live session: that would
+    /// take authentic headers with counters that were not seen before.
     pub(crate) fn charge(&mut self, header: &PacketHeader, expected: bool, now: Time) -> Result<(), Refusal> {
         let peer = self.peer_mut(header.server);
         let is_live = peer.live.as_ref().is_some_and(|live| live.id == header.session);
@@ -248,9 +252,9 @@ impl Sessions {
         }
     }
 
-    /// Returns whether this session is the second of two that are alive. The first one must have
-    /// been heard recently, and have run when the second one became known. If a server was
-    /// restarted at another address, only one is alive.
+    /// Returns whether the session in `header` is the second of two that are alive. The live
+    /// session must have been heard recently, and must still have run when the second one became
+    /// known. Otherwise the server was merely restarted at another address.
     pub(crate) fn is_duplicate_session(&self, header: &PacketHeader, now: Time) -> bool {
         let Some(PeerSessions { live: Some(live), duplicate: Some((second, since)), .. }) =
             self.get(header.server)
@@ -364,7 +368,8 @@ impl Sessions {
         let relocation = Relocation { session: header.session, addr, was_live: peer.live.is_some() };
         let replaced = peer.relocation.replace(Box::new(relocation));
         if replaced.is_some_and(|replaced| replaced.session != header.session) {
-            // That session must not become live without its address.
+            // The replaced session may hold the open challenge. It must not become live with it,
+            // because its address is forgotten now.
             peer.challenge = SessionChallenge::default();
         }
     }

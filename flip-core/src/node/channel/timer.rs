@@ -1,4 +1,8 @@
-//! The timers with which the parts of a node ask to be woken.
+//! The timers with which the parts of a node ask to be woken. A part sets one in `cx.timers`, and
+//! `NodeParts::on_timer` hands it back to that part when it is due.
+//!
+//! The glossary in `docs/internals/protocol.md` explains the terms, such as case, verdict and
+//! facts.
 
 use crate::base::id::ItemRef;
 use crate::config::index_map::IndexMap;
@@ -9,7 +13,7 @@ pub(crate) enum NodeTimer {
     /// The next step of the case (the suspicion) about this server: a ping, a ballot or the end of
     /// a window.
     Case(usize),
-    /// Check whether this server answered the ping of a turn.
+    /// Check whether this server answered its routine ping.
     ProbeTimeout(usize),
     /// Ping the witness again, while no other voter is in contact.
     Witness,
@@ -84,7 +88,7 @@ pub(crate) enum NodeTimer {
     OverdueRenewals,
     /// Even out the homes of programs' items.
     Balance,
-    /// Look whether a system still has to wait for another version.
+    /// Look whether a system still has to wait for another version of itself to release its items.
     Versions,
     /// The next step of the agreement on the voters.
     Voters,

@@ -31,12 +31,14 @@ pub(crate) enum StreamOutcome {
     Passes,
     /// A connection was made, but the exchange did not finish.
     Stuck,
+    /// No connection was possible.
     Fails,
 }
 
 impl TransportState {
-    /// Records the result of a stream. `fresh` is false if the stream may have begun while the
-    /// network was away: then earlier results do not count together with it.
+    /// Records the result of a stream (one TCP exchange), and counts equal results in a row.
+    /// `fresh` is false if the stream may have failed because of an outage or a stall. The count
+    /// then starts again at 1.
     pub(crate) fn record_result(&mut self, tcp: StreamOutcome, fresh: bool) {
         let count = match self.tcp {
             Some((last, count)) if last == tcp && fresh => count.saturating_add(1),
@@ -45,7 +47,8 @@ impl TransportState {
         self.tcp = Some((tcp, count));
     }
 
-    /// Records that a stream passed. That counts against UDP only if no datagram arrives meanwhile.
+    /// Records that a stream passed. If the server's datagrams arrive too (`is_heard`), all is well
+    /// and the results are cleared. Otherwise the success is kept as evidence that UDP is blocked.
     pub(crate) fn record_success(&mut self, is_heard: bool) {
         if is_heard {
             self.tcp = None;

@@ -1,4 +1,15 @@
-//! The voter set as all parts of a node see it: by positions in the running config.
+//! Translates the agreed *voter set* into positions in the running config, so that all parts of a
+//! node can ask `cx.voting` who votes. `node::voters` runs the agreement, and `apply_to` is called
+//! for each new set or config.
+//!
+//! A voter of a set is a name together with a *disk*, the random id of a state dir. A server that
+//! has lost its state has forgotten which leases it granted. So it still counts for failure
+//! detection and for edits of the config, but is no *granter* of leases until a set names its new
+//! disk.
+//!
+//! After a change, the *former* set counts too, until the new one is *settled*: the leases of the
+//! former set are over. Without any set, a node is *unfounded* (it waits for the first set) or
+//! *legacy* (the config lists the voters, because a member runs an older release: rule R9).
 
 use std::collections::BTreeMap;
 
@@ -19,9 +30,10 @@ pub(crate) struct ActiveVoters {
     /// The servers that are asked for leases, each with the disk that has to answer.
     pub(crate) granters: BTreeMap<usize, DiskId>,
     pub(crate) current: Seats,
-    /// Those of the former set, until the current one is settled.
+    /// The voters of the former set, until the current one is settled.
     pub(crate) former: Option<Seats>,
-    /// True if this server has accepted a first set, which may have been chosen.
+    /// True if this server has accepted a proposal in Paxos. Without a set, that is a proposal for
+    /// the first set, which may have been chosen already.
     pub(crate) is_founding: bool,
 }
 
@@ -84,15 +96,17 @@ impl ActiveVoters {
             add_retired(config, voter);
         }
 
-        // A server that has changed its disk answers only for the new one.
+        // The current voters come first. So if the two sets name different disks for a server, the
+        // new disk wins.
         self.granters.clear();
         for voter in set.all_voters() {
             if let (Some(server), Some(disk)) = (config.servers.with_id(&voter.name), voter.disk) {
                 self.granters.entry(server).or_insert(disk);
             }
         }
-        // Another server compares the disk that a claim names with its own (V3). This server's
-        // claims to itself name none, so it must not ask itself.
+        // Another server checks by itself that a claim names its disk (V3). This server's claims to
+        // itself name no disk, so it must not be among its own granters if the set names another
+        // disk for it.
         self.granters.retain(|server, disk| *server != config.me || Some(*disk) == self.disk);
 
         self.current = Seats::new(&set.voters, config, &self.granters);
@@ -104,7 +118,9 @@ impl ActiveVoters {
         }
     }
 
-    /// Returns the hash that ballots name: that of the `wanted` config, if it has the same voters.
+    /// Returns the hash by which ballots name their voters. `wanted` is the config before
+    /// `apply_to`. If it lists the voters of the set, this is its own hash. Otherwise the names of
+    /// the set's voters are mixed in.
     pub(crate) fn voters_hash(&self, wanted: &Config) -> u32 {
         let set = match self.set() {
             Some(set) if wanted.voters != self.current.servers => set,
@@ -168,7 +184,8 @@ fn add_retired(config: &mut Config, voter: &Voter) {
 }
 
 impl Ctx {
-    /// Queues a message of the agreement, like [`Ctx::send`].
+    /// Queues a message of the agreement on the voters, like [`Ctx::send`]. The receiver may be any
+    /// server.
     pub(crate) fn send_to_voter(&mut self, to: usize, message: &VoterMessage) {
         for (kind, content) in message.encode() {
             self.send_content(to, kind, &content);

@@ -1,15 +1,24 @@
-//! Finds the cluster again: a member greets the addresses at which it has no peer, and acts on the
-//! replies.
+//! Finds a cluster that has gone on without this member, or a second cluster with the same name and
+//! key (a split brain), and merges the two.
 //!
-//! ```text
-//!  seeds, silent servers,              ┌─ a later set ─────────► adopt it ─┐
-//!  unknown senders ──► greeting ──► reply ─ a rival that prevails ─► yield ─┴─► join it, if need be
-//!                                      ├─ a rival that yields ──► draw higher tokens
-//!                                      └─ nobody with a quorum ─► [recovery]
-//! ```
+//! Members of different clusters refuse each other's datagrams. So once a second, `advance` sends a
+//! *greeting* by TCP to addresses at which no peer answers: seeds (the addresses at which a server
+//! looks for its cluster), silent servers, and *strangers*, which have greeted this node with other
+//! voters. The sender of a datagram that is not in the config is greeted too.
 //!
-//! While the cluster has its quorum, only three members greet, so the cost does not grow with its
-//! size.
+//! The reply shows the other side's *voter set*: the numbered list of voters, which descends from a
+//! *founding* (a bootstrap of the cluster). `compare_clusters` acts on the *encounter*:
+//!
+//! - `Harmless`: nothing is to be done.
+//! - `Outdated`: the other set has followed this node's set, so this node adopts it.
+//! - `Yields`: the other cluster wins, so this node adopts its set.
+//! - `Prevails`: this cluster wins. Its holders draw fencing tokens above those of the other one.
+//!
+//! If this server then lacks the other cluster's *catalog* (its replicated config), or is not
+//! listed in it, it joins again. If no quorum is found anywhere, `recovery` may bootstrap anew.
+//!
+//! While the cluster has its quorum, only three members (the *greeters*) greet, so the cost does
+//! not grow with its size. Numbers such as V17 are the rules in `rules::voters`.
 
 mod recovery;
 
@@ -41,11 +50,12 @@ const FIRST_ROUND_DELAY: Duration = Duration::from_millis(400);
 const MAX_GREETINGS: usize = 16;
 /// For how long an address is greeted at which another cluster may be.
 const STRANGER_TTL: Duration = Duration::from_secs(4);
-/// For how long two clusters must compare alike. Right after a heal, a side may be about to get its
-/// quorum.
+/// For how long the comparison with another cluster must have the same outcome before it counts.
+/// Right after a partition heals, a side may be about to get its quorum.
 const CONFIRMATION_PERIOD: Duration = Duration::from_millis(900);
-/// How long a member hears no majority before it believes that it was forgotten. One that has just
-/// joined is unknown to some, too.
+/// How long a member must hear no majority before it believes that the others have removed it. A
+/// reply that does not know it is not enough, because a member that has just joined is unknown to
+/// some, too.
 const REJOIN_DELAY: Duration = Duration::from_secs(2);
 /// An upper bound for the length of a greeting.
 const MAX_GREETING_LEN: usize = 256;
@@ -67,7 +77,7 @@ pub(crate) struct Discovery {
     strangers: BTreeMap<SocketAddr, Time>,
     /// By founding and outcome, the encounters that wait for their confirmation.
     encounters: BTreeMap<(u64, Encounter), Period>,
-    /// Bytes that unknown senders have sent since one of them was greeted, and when that was.
+    /// The bytes that unknown senders have sent since one of them was last greeted.
     unknown_sender_credit: usize,
     unknown_sender_greeted_at: Option<Time>,
     /// When this node last heard a majority of its voters, or started.
@@ -99,8 +109,8 @@ impl Discovery {
         }
     }
 
-    /// Does what is due. A cluster at rest sets no timer for that, because the timer of the pings
-    /// wakes the node anyway.
+    /// Sends a round of greetings if one is due, and continues a rejoin or a forced recovery. A
+    /// cluster at rest sets no timer for this, because `NodeTimer::Greet` calls it anyway.
     pub(crate) fn advance(&mut self, parts: &mut ClusterParts<'_>) {
         let now = parts.base.cx.now;
         parts.replica.poll_rejoin(&mut parts.base.cx);
@@ -151,8 +161,9 @@ impl Discovery {
         if members.is_greeter(cx) {
             addresses.extend(members.absent_seeds(cx).into_iter().sample(&mut self.rng, MAX_GREETINGS));
 
-            // Servers that were removed by force may be a quorum among themselves. They must hear
-            // of that before they grant a lease.
+            // Servers that were removed by force may be a quorum among themselves. They must learn
+            // of their removal before they grant a lease. So right after its start, while it grants
+            // nothing yet, a node greets many silent servers at once.
             let count = if parts.voters.is_listening(parts.base) { MAX_GREETINGS } else { 1 };
             let silent =
                 cx.others().filter(|server| !members.view.is_up(*server) && !members.has_left(*server));
@@ -166,7 +177,8 @@ impl Discovery {
             addresses.push(cx.addr_of(voter));
         }
 
-        // All voters may lack the catalog too.
+        // `is_replaced` means that this node has yielded, and needs the winning cluster's catalog.
+        // All voters may lack that catalog too, so some other peer is asked as well.
         if parts.replica.is_replaced()
             && let Some(peer) = members.up_others(cx).into_iter().choose(&mut self.rng)
         {
@@ -234,6 +246,7 @@ impl Discovery {
         let data = reply.seal(key, &cx.config.cluster_id, self.rng.random());
         parts.base.cx.emit(NodeOutput::StreamReply { conn, data });
 
+        // A greeting may be a replay, so this node acts only on the reply to a greeting of its own.
         if may_matter {
             let is_new = self.note_stranger(&mut parts.base.cx, greeting.addr);
             if is_new {
@@ -296,7 +309,8 @@ impl Discovery {
 
         let encounter = match voters.set() {
             Some(set) => Side { set, has_majority: voters.knows_majority(base) }.meet(theirs),
-            // This node's own founders have failed to choose a set.
+            // This node has no set although its listening period after the start is over: its
+            // initial voters have failed to choose one. So it follows any cluster with a majority.
             None if theirs.has_majority && !voters.is_listening(base) => Encounter::Yields,
             None => Encounter::Harmless,
         };
@@ -309,7 +323,8 @@ impl Discovery {
             }
         };
 
-        // The other cluster may yield, or be cut off again, before this one is certain.
+        // Against another founding, this node raises its tokens without waiting for the
+        // confirmation: the other cluster may yield, or be cut off again, before that.
         let is_other_founding = voters.set().is_some_and(|set| set.founding != theirs.set.founding);
         if encounter == Encounter::Prevails && (is_certain || is_other_founding) {
             if voters.note_rival(theirs.set) {
@@ -344,13 +359,13 @@ impl Discovery {
             return;
         }
 
-        // A majority of other voters says nothing about those of this member.
+        // The reported majority counts only if it is one of the same voters as this node's.
         if member.has_majority && own.voters == theirs.voters {
             voters.note_reported_majority(base);
         }
 
-        // A member that knows this server may have a majority only once this server has the
-        // catalog.
+        // A member that knows this server is asked even without a majority, because it may get its
+        // majority only once this server has the catalog.
         let needs_catalog = replica.is_replaced() && (member.has_majority || member.knows_sender);
         let is_forgotten = member.has_majority
             && !member.knows_sender
@@ -361,8 +376,8 @@ impl Discovery {
     }
 }
 
-/// Returns whether this node looks for other clusters: not while it leaves, or has no voter set
-/// since its upgrade (V17).
+/// Returns whether this node looks for other clusters. It does not while it leaves, or while it
+/// takes its voters from the config because of an older release (V17).
 fn may_merge(parts: &ClusterParts<'_>) -> bool {
     parts.base.members.leaving.is_none() && !parts.voters.is_legacy()
 }

@@ -1,5 +1,6 @@
-//! The library's ways out of a lost quorum (rule V19). One member founds the cluster anew, once it
-//! has reason to take the missing voters for gone:
+//! Recovers a lost quorum without an operator, for programs that embed flip as a library (rule V19
+//! in `rules::voters`). One member *founds* (bootstraps) the cluster anew with itself as the only
+//! voter, once it has reason to take the missing voters for gone:
 //!
 //! | cause | evidence | who must agree |
 //! | --- | --- | --- |
@@ -8,6 +9,17 @@
 //! | a closed port | the others had left their seats to one voter, whose host says that it does not run | all seeds and peers |
 //!
 //! If the evidence is wrong, there are two clusters until they meet (V18).
+//!
+//! `advance` runs in each round of greetings, the TCP queries of the parent module:
+//!
+//! 1. It opens an `Outage` when too few voters answer.
+//! 2. `find_cause` looks for the evidence in the table.
+//! 3. `poll` names the addresses to greet, until all replies say that their senders agree.
+//! 4. The member with the newest catalog (the replicated config) goes ahead, so that as few edits
+//!    as possible are lost.
+//!
+//! A *seed* is an address at which a server looks for its cluster. A *witness* here is another
+//! member that has already found the evidence.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -39,7 +51,8 @@ const FORCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct QuorumRecovery {
     /// None while the voters can agree.
     outage: Option<Outage>,
-    /// The calls of `force_quorum`, each with the time after which the quorum is taken to be sound.
+    /// The waiting calls of `force_quorum`: the request id, and a deadline. A call that finds no
+    /// lost quorum until its deadline succeeds without doing anything.
     forced: Vec<(u64, Time)>,
 }
 
@@ -68,7 +81,9 @@ struct Reply {
 #[derive(Clone, Copy)]
 struct RepliedMember {
     disk: DiskId,
+    /// The highest Lamport stamp in its catalog. A higher one means a newer catalog.
     catalog_count: u64,
+    /// True if that member takes the missing voters for gone too.
     agrees: bool,
 }
 
@@ -101,7 +116,8 @@ impl QuorumRecovery {
     }
 
     pub(super) fn on_force_quorum(&mut self, parts: &mut ClusterParts<'_>, request: u64) {
-        // The voters may have fallen silent only a moment ago.
+        // The voters may have fallen silent only a moment ago, so the call waits for this node to
+        // notice.
         let cx = &parts.base.cx;
         self.forced.push((request, cx.now + 2 * cx.startup_grace()));
         self.answer_forced(parts);
@@ -208,8 +224,8 @@ impl Outage {
         }
     }
 
-    /// Records whether DNS lists too few of the voters. An answer without this member shows
-    /// nothing.
+    /// Records whether DNS lists too few of the voters for a quorum. A DNS answer that lacks even
+    /// this member is not trusted.
     fn watch_dns(&mut self, parts: &ClusterParts<'_>) {
         let cx = &parts.base.cx;
         let seeds = &parts.base.members.seeds;
@@ -242,7 +258,8 @@ impl Outage {
     fn find_cause(&self, parts: &ClusterParts<'_>, recover_after: Option<Duration>) -> Option<RecoveryCause> {
         let cx = &parts.base.cx;
         if let Some((since, delay)) = self.unlisted_since.zip(recover_after) {
-            // A program without a quorum may be restarted before it has waited that long itself.
+            // A program without a quorum may be restarted before it has waited for `recover_after`
+            // itself. So the word of a member that has waited that long counts too.
             let has_witness = self
                 .replies
                 .values()
@@ -252,6 +269,7 @@ impl Outage {
             }
         }
 
+        // A closed port is evidence only in a set with a single voter.
         let [voter] = &parts.voters.set()?.voters[..] else { return None };
         let closed = self.closed_ports.get(&address_of(cx, voter))?;
         (cx.now.since(closed.first) >= CLOSED_PORT_TIMEOUT).then_some(RecoveryCause::PortClosed)
@@ -268,7 +286,7 @@ impl Outage {
     }
 
     /// Counts the agreements. Of all members that agree, the one with the newest catalog goes
-    /// ahead.
+    /// ahead, and the higher address breaks a tie.
     fn poll(&self, parts: &ClusterParts<'_>, cause: RecoveryCause) -> Poll {
         let LowerLayers { cx, members, .. } = &*parts.base;
         let mut asked = members.seeds.other_addresses(cx);
@@ -286,7 +304,8 @@ impl Outage {
                 awaited.push(addr);
                 continue;
             };
-            // A server that is no member waits for any cluster.
+            // A server that is no member yet will join whichever cluster results, so it is not
+            // asked to agree.
             let Some(member) = reply.member else { continue };
 
             if !member.agrees {
@@ -298,7 +317,8 @@ impl Outage {
             }
         }
 
-        // One member does not outvote another one.
+        // A closed port needs a second member that agrees. Otherwise this member alone would
+        // overrule the only voter, one against one.
         if awaited.is_empty() && (has_second_member || cause != RecoveryCause::PortClosed) {
             return Poll::Agreed;
         }

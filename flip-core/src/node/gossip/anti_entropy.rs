@@ -1,5 +1,14 @@
-//! Anti-entropy: servers compare digests of what they know, and exchange their whole state if that
-//! reveals a lost update.
+//! Anti-entropy: repairs updates that got lost.
+//!
+//! 1. At each `digest_interval`, a node sends a *digest* to a random member. It has hashes of the
+//!    node's view of the members, of all *facts* (who holds which items), of the *flags* (drained
+//!    servers and unreleased items, `marks` on the wire), and of its config.
+//! 2. The receiver compares the digest with its own, in `on_digest`.
+//! 3. If they differ, it sends its whole state in `request_state`, and gets the other's in return.
+//!    Both merge what is newer.
+//!
+//! A node also exchanges the state with the first server that it finds up. Another config is only
+//! reported here, not repaired.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -148,8 +157,10 @@ impl Gossip {
         let patience = if cx.is_large_cluster() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
         let keeps_differing = self.sync.has_differed_for(differs, patience, cx.now);
 
-        // No digest covers flaps. A server that has missed this node's would leave items to it
-        // during its hold-down.
+        // No digest covers *flaps*, the recent verdicts that keep items away from a server for a
+        // while (its hold-down). A server that has missed this node's flaps would leave items to
+        // this node, which does not take them yet. So the state is sent even if the digests are
+        // equal.
         let is_held_down =
             members.is_full_mesh(cx) && cx.now < members.hold_down_end(cx, cx.config.me, cx.now);
         if keeps_differing || is_held_down {
@@ -179,8 +190,9 @@ impl Gossip {
         }
     }
 
-    /// Repeats an unanswered request for the state once after the start. It may have overtaken the
-    /// proof of this session, and only the state says which servers have left before.
+    /// Repeats an unanswered request for the state, once after the start. The request may have
+    /// arrived before the handshake was done, and been ignored. It is urgent, because only the
+    /// state says which of the unseen servers have left before this node started.
     pub(crate) fn repeat_first_state_request(&mut self, cx: &mut Ctx, members: &Membership) {
         let Some(server) = self.sync.state_requested_from else { return };
         let is_overdue =
@@ -236,7 +248,8 @@ impl Gossip {
         self.send_script_versions(cx, to);
     }
 
-    /// Retries failed or doubtful paths to other servers, and reports changes.
+    /// Retries failed or doubtful paths to other servers, and reports changes. The retry is an
+    /// exchange of the whole state, which is why it is in this file.
     pub(crate) fn run_path_timer(&mut self, cx: &mut Ctx, members: &mut Membership) {
         let Some(doubtful) = members.probe_transports(cx) else { return };
         for server in doubtful {

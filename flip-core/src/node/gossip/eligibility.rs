@@ -1,6 +1,8 @@
-//! Decides which servers must release all their items (drained, inactive or leaving ones), and
-//! which holder keeps an item while servers run different configs and so disagree about its
-//! placement.
+//! Answers two questions of the item layer:
+//!
+//! - Which servers must release all their items? Those that an operator has *drained*, those that a
+//!   script has declared *inactive*, and those that are leaving.
+//! - Who keeps an item while servers run different configs, and so disagree about where it belongs?
 
 use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;
@@ -14,9 +16,9 @@ impl Gossip {
             || self.is_departing(cx, members, server)
     }
 
-    /// Returns whether a holder may keep an item that belongs to this server by this node's config.
-    /// By another config, the item may belong to the holder. A removed server keeps its items until
-    /// it reports that it is leaving.
+    /// Returns whether `holder` may keep an item that this node's config assigns to this server. It
+    /// may if it runs another config, by which the item may belong to it. A holder that this node's
+    /// config no longer names keeps its items until it reports that it is leaving.
     pub(crate) fn may_keep(&self, cx: &Ctx, members: &Membership, holder: usize) -> bool {
         if cx.config.servers.get(holder).is_none_or(|server| server.retired) {
             return !self.is_departing(cx, members, holder);
@@ -24,9 +26,9 @@ impl Gossip {
         members.has_other_config(holder) && !self.must_release_all(cx, members, holder)
     }
 
-    /// Returns whether this node runs the config of the first server that may have items, in the
-    /// order of short ids. If two configs give an item to different servers, that side may take it
-    /// sooner.
+    /// Returns whether this node's config wins if two configs give an item to different servers.
+    /// The winning side may take the item sooner. The config that wins is that of the server with
+    /// the lowest short id, among the servers that may have items.
     pub(crate) fn wins_config_tiebreak(&self, cx: &Ctx, members: &Membership) -> bool {
         let eligible = cx
             .others()

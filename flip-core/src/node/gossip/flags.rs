@@ -1,6 +1,15 @@
-//! Flags of servers: drained by an operator, or unclean because an item could not be released
-//! there. All servers store the same flags. The highest version of each wins, and digests repair
-//! losses.
+//! Stores and spreads the two kinds of *flags* (`marks` on the wire):
+//!
+//! - *Drained*, of a server: an operator keeps items away from it.
+//! - *Unclean*, of an item on a server: the item could not be released there, so no other server
+//!   may take it.
+//!
+//! All servers keep all flags on their disks, and any server may change any flag. Each change
+//! raises the flag's version, and the highest version wins. So a cleared flag stays in the store,
+//! where it overrides older copies. A change is sent to all servers three times, and the periodic
+//! comparison of digests repairs what is still lost.
+//!
+//! A flag names its server by the *short id*, 16 bits of a hash, which may change with the config.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +30,8 @@ use crate::wire::stored::StoredFlags;
 pub(crate) struct FlagStore {
     /// The flags by the server's short id and, for unclean, the item.
     by_subject: BTreeMap<(u16, Option<u64>), FlagValue>,
-    /// Items that are unclean on any server, because placement looks up each item.
+    /// The items that are unclean on any server. This is an index of `by_subject`, because the
+    /// placement looks up every item.
     unclean: BTreeSet<u64>,
     /// Number of times that the flags are still to be sent again.
     retransmits_left: u32,
@@ -85,8 +95,9 @@ impl FlagStore {
             }
         }
 
-        // Servers with the previous config still send these. A higher version keeps them off the
-        // server that has the short id now.
+        // These flags belong to removed servers whose short ids now stand for other servers. Nodes
+        // with the previous config still send them, so the new owner's flag gets a higher version,
+        // which overrides them.
         for (subject, version) in of_dropped_servers {
             let own = self.by_subject.entry(subject).or_default();
             own.version = version.saturating_add(1).max(own.version);
@@ -194,7 +205,8 @@ impl Gossip {
 
     /// Handles the flags of another server.
     pub(crate) fn on_flags(&mut self, cx: &mut Ctx, members: &Membership, from: usize, mut flags: Vec<Flag>) {
-        // Digests bring the others when the configs are equal.
+        // A short id may mean another server in the sender's config. Such flags are dropped, and
+        // the comparison of digests brings them again once the configs are equal.
         flags.retain(|flag| !members.is_ambiguous(cx, from, flag.server));
         self.merge_flags(cx, &flags);
     }
@@ -224,6 +236,7 @@ impl Gossip {
                 Some(at) => {
                     cx.event(Event::Unclean { server, item: at, unclean: flag.set });
                     if server == cx.config.me && !flag.set {
+                        // The item layer has to learn that the item counts as released here.
                         cx.changes.confirmed.push(at);
                     }
                 }

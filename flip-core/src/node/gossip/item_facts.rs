@@ -1,5 +1,9 @@
-//! Item facts: each server publishes which items it holds and which it is unfit for. This module
-//! merges the facts of other servers, and answers questions about them.
+//! Merges the *facts* of other servers, and answers questions about them. Facts are a server's own
+//! report of which items it holds and which it is unfit for. They belong to one *generation*
+//! (incarnation) of the server, and arrive whole or as a *delta* to the previous version.
+//!
+//! `publication` and the exchange of whole states call the merge. Its effects on the items are
+//! queued in `cx.changes`.
 
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
@@ -24,6 +28,7 @@ impl Gossip {
     pub(crate) fn other_holders(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Vec<usize> {
         let system = &cx.config.systems[at.system];
         let id = system.items[at.item].id;
+        // Only the items of a `Shard` system are limited to one holder.
         if system.kind != SystemKind::Shard {
             return Vec::new();
         }
@@ -91,9 +96,11 @@ impl Gossip {
 
         let published = self.facts.of(server);
         let is_new_generation = old_generation != published.generation;
+        // The facts of a former generation were void. So a new generation may change the server's
+        // fitness even if its list of unfit items is the same as before.
         let may_differ = cx.has_health_checks || !published.unfit.is_empty();
         let unfit_changed = old_unfit != published.unfit || (may_differ && is_new_generation);
-        // The facts of its former generation did not count, so all its items are news.
+        // For the same reason, all items that a new generation holds are news.
         let has_adopted = is_new_generation && !published.held.is_empty();
 
         cx.changes.needs_placement |= was_departing != facts.departing
@@ -127,8 +134,8 @@ impl Gossip {
             cx.changes.needs_placement |=
                 *before == Some(ItemState::Failing) || *after == Some(ItemState::Failing);
 
-            // A server that was about to take the item may have announced it meanwhile, even if its
-            // facts about that were overtaken by newer ones.
+            // `Acquiring` counts as held: the server may have become active and announced the item,
+            // even if the facts that said so were overtaken by newer ones.
             let was_held =
                 matches!(before, Some(ItemState::Acquiring | ItemState::Active | ItemState::Releasing));
             let is_held_now = matches!(after, Some(ItemState::Active | ItemState::Releasing));

@@ -1,6 +1,12 @@
 //! Key rotation: runs the `flip key` commands and spreads the changed key ring to all servers. The
 //! ring is the set of cluster keys, one of which is active.
 //! [`channel::keys`](crate::node::channel::keys) has the protocol.
+//!
+//! 1. `on_key_command` computes the next ring.
+//! 2. For `use` and `remove`, all servers that are up must first confirm the present ring, so that
+//!    none lacks the key that stays in use. `add` needs no such wait.
+//! 3. This node adopts the next ring, and sends it until all servers that are up have confirmed it.
+//! 4. The operator gets the answer, or an error after `KEY_CHANGE_TIMEOUT`.
 
 use crate::base::limits;
 use crate::config::ClusterKey;
@@ -13,8 +19,8 @@ use crate::wire::message::{KeyIds, Message, NewRing};
 use crate::wire::ring::{KeyRing, RingError, key_id};
 
 impl Gossip {
-    /// Handles a server's list of its keys. Sends it this node's ring if its own is older, or this
-    /// node's list if it asks for one.
+    /// Handles the list of key ids by which a server confirms its ring. If that ring is older, the
+    /// server gets this node's ring. Otherwise it gets this node's list, if it asks for that.
     pub(crate) fn on_keys(&mut self, cx: &mut Ctx, members: &Membership, server: usize, keys: KeyIds) {
         if keys.ids.len() > limits::MAX_RING_KEYS {
             return;

@@ -1,12 +1,11 @@
-//! Finds out whether the newest facts of a live server are missing here. Each ping and pong carries
-//! their sequence number. An item that no server seems to hold may be on a server whose facts are
-//! missing.
+//! Tracks whether this node lacks the newest *facts* of a live server: that server's report of
+//! which items it holds. Each ping and pong carries the sequence number of its sender's facts.
 //!
-//! ```text
-//!  a live server's newest facts are missing ─▶ for a moment: they are on their way
-//!                                           ─▶ for longer, or none of its generation are here:
-//!                                              nothing is taken that it may hold
-//! ```
+//! This matters because an item that no server seems to hold may be on a server whose facts are
+//! missing. Facts that have been missing only for a moment are taken to be on their way. They are
+//! *stale* if they stay missing, or if this node has none from the server's present generation
+//! (incarnation). This node then takes no item that the server may hold. `publication` fetches the
+//! missing facts.
 
 use std::collections::BTreeMap;
 
@@ -59,6 +58,7 @@ impl Gossip {
     /// Handles the sequence number of a server's newest facts. Returns true if they are missing
     /// here.
     pub(crate) fn note_facts_version(&mut self, server: usize, generation: u64, seq: u32, now: Time) -> bool {
+        // The sequence number 0 means that the server has published nothing yet.
         let is_missing = seq > 0 && self.facts.is_newer(server, generation, seq);
         if is_missing {
             self.missing.note_advertised(server, generation, seq, now);

@@ -1,4 +1,12 @@
-//! Knowledge that all servers share: facts about items, flags, script facts and the key ring.
+//! Spreads the knowledge that all servers share. All files of this module add methods to `Gossip`.
+//!
+//! - *Facts* are a server's own reports of which items it holds and which it is unfit for.
+//!   `publication` sends them, `item_facts` merges them, and `missing` notices gaps.
+//! - *Flags* say that a server is drained, or that an item could not be released there (`flags`).
+//! - *Script facts* are key-value pairs that a server's scripts publish (`script_facts`).
+//! - The *key ring* holds the cluster's encryption keys (`keys`).
+//!
+//! A change of facts or flags is sent to all servers at once. `anti_entropy` repairs what got lost.
 
 mod anti_entropy;
 pub(crate) mod eligibility;
@@ -33,7 +41,7 @@ pub(crate) struct Gossip {
     pub(crate) missing: MissingFacts,
     /// Counts the changes of script facts, and of other servers' facts about items.
     pub(crate) revision: u64,
-    /// Counts those of script facts alone.
+    /// Counts the changes of script facts alone.
     pub(crate) script_revision: u64,
     /// Connection draining for items that have moved: the server that still serves old connections,
     /// their number, and the deadline at which the rest are closed.
@@ -76,8 +84,9 @@ impl Gossip {
 
         scripts.reindex(to);
         for server in to.displaced_servers().filter(|server| *server != config.me) {
-            // They may be those of the server that has taken its short id, which others knew
-            // earlier.
+            // Another server has taken this server's short id (its 16-bit name on the wire). Nodes
+            // that knew of that earlier may have sent the other server's facts under this id, so
+            // the facts stored here cannot be trusted.
             facts.forget(server);
             scripts.forget(server);
         }

@@ -1,4 +1,6 @@
-//! Sends this node's facts about its items, and fetches those of other servers that were lost.
+//! Sends this node's *facts*, its report of which items it holds, and fetches those of other
+//! servers that were lost. The item layer calls `publish_own_facts` after a change. Each version
+//! has a sequence number, `seq`, and a *delta* has only the changes since the previous version.
 //!
 //! ```text
 //!  publisher                          receiver
@@ -22,7 +24,8 @@ use crate::rules::facts::MemberFacts;
 use crate::wire::items::{FactsDelta, ItemMessage};
 use crate::wire::message::{FactsMessage, FullState, Message, Ping};
 
-/// The pauses before the repetitions of new facts, the last one first.
+/// The pauses before the repetitions of new facts. The index is the number of repetitions that
+/// remain afterwards, so the pause of 30 ms comes first.
 const REPEAT_DELAYS: [Duration; 2] = [Duration::from_millis(120), Duration::from_millis(30)];
 /// The shortest pause between two requests for a server's facts, if a ping shows that they are
 /// missing.
@@ -38,6 +41,8 @@ impl Gossip {
         let me = cx.config.me;
         let mut facts =
             MemberFacts { generation: cx.generation, departing: members.leaving.is_some(), ..items };
+        // There are no deltas if more than the states of items has changed. The whole facts are
+        // sent then.
         let deltas = self.facts.deltas(me, &facts, cx.now);
         facts.seq = deltas.last().map_or(self.facts.of(me).seq + 1, |last| last.seq);
 
@@ -57,13 +62,15 @@ impl Gossip {
             }
         }
 
-        // In a large cluster, one repetition after the last change shows every loss.
+        // In a large cluster, one repetition is enough: its sequence number shows a receiver every
+        // loss before it.
         self.sync.facts_retransmits_left = if cx.is_large_cluster() { 1 } else { REPEAT_DELAYS.len() };
         self.schedule_repetition(cx, members);
     }
 
     /// Refutes facts about this node that it has never published, as SWIM refutes a suspicion: it
-    /// publishes its own with a higher number. They can be those of a server that had its short id.
+    /// publishes its real facts under a higher number. The false facts can be those of a server
+    /// that had this server's short id (its 16-bit name on the wire).
     pub(crate) fn refute_facts(&mut self, cx: &mut Ctx, members: &Membership, rumour: &FactsMessage) {
         let own = self.facts.of(cx.config.me);
         if rumour.generation != cx.generation || rumour.seq <= own.seq {
@@ -100,7 +107,8 @@ impl Gossip {
         cx.timers.set(NodeTimer::Facts, cx.now + pause);
     }
 
-    /// Sends this node's facts to one server, if it has published any. A long list is left out.
+    /// Sends this node's facts to one server, if it has published any. If the list of items does
+    /// not fit into a datagram, only the version is sent, and the receiver fetches the list.
     pub(crate) fn send_facts(&mut self, cx: &mut Ctx, to: usize) {
         if self.facts.of(cx.config.me).seq > 0 {
             cx.send(to, &Message::Facts(self.facts.to_wire(cx.config.me, cx.now, false)));
@@ -157,7 +165,8 @@ impl Gossip {
         }
         self.request_facts(cx, server);
 
-        // Datagrams of that length may get lost on this path.
+        // If the facts stay missing, this path may drop datagrams of their length. The exchange of
+        // the whole state can use TCP instead.
         let patience = limits::STREAM_FALLBACK_DELAY * members.overload_factor(cx);
         if self.facts_missing_for(server, cx.now).is_some_and(|span| span >= patience) {
             self.request_state(cx, members, server);
@@ -187,6 +196,7 @@ impl Gossip {
         cx.timers.set_earlier(NodeTimer::MissingFacts, cx.now + backoff);
     }
 
+    /// Returns the earliest time for the next request for a server's facts.
     fn next_request(&self, server: usize, pause: Duration) -> Time {
         self.sync.facts_requested_at.get(&server).map_or(Time::ZERO, |last| *last + pause)
     }

@@ -1,10 +1,15 @@
-//! Script facts: facts that the scripts of a server publish for other scripts, and the named
-//! reasons for which the server is inactive.
+//! Stores and spreads *script facts*: key-value pairs that the scripts of a server publish for the
+//! scripts of other servers. They travel together with the named reasons for which a script has
+//! declared its server *inactive*, so that it gets no items.
 //!
 //! A server always sends all of its script facts, with a sequence number; the newest ones of its
 //! current generation count. It sends them to all servers at once and repeats that twice. Each
 //! digest comes with a list of the versions that its sender knows, so any server that has newer
 //! ones repairs a loss.
+//!
+//! A *generation* is one incarnation of a server, and a *digest* the hash that servers compare
+//! periodically. On the wire, the facts are a `Message::Told`, and the list of versions is a
+//! `Message::Heard`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -186,7 +191,7 @@ impl Gossip {
             return Ok("unchanged".to_owned());
         }
 
-        // The facts of the daemon itself are dropped in favour of those of scripts.
+        // `PROBLEMS_FACT` comes from the daemon itself, and gives way if a script needs the room.
         if !published.is_within_limits() && !is_daemon_fact {
             published.facts.remove(PROBLEMS_FACT);
         }
@@ -311,8 +316,9 @@ impl Gossip {
         versions
     }
 
-    /// Handles the list of versions that `from` knows. Sends it what it lacks, and asks for what
-    /// this node lacks.
+    /// Compares the versions that `from` knows with this node's. Sends `from` the script facts that
+    /// it lacks. If this node lacks some, it sends its own list of versions, which `from` answers
+    /// in the same way.
     pub(crate) fn on_script_versions(&mut self, cx: &mut Ctx, from: usize, versions: &[ScriptFactVersion]) {
         let mut their_versions = BTreeMap::new();
         let mut lacks_facts = false;
@@ -340,8 +346,8 @@ impl Gossip {
         }
 
         if lacks_facts {
-            // The answer to a selection is about the same servers. Another random one would rarely
-            // name what is missing, and would be answered in turn.
+            // The answer to a selection lists the same servers. A new random selection would rarely
+            // name the missing facts, and would cause yet another answer.
             let own_versions = if is_complete {
                 self.script_versions(cx)
             } else {

@@ -1,5 +1,16 @@
-//! Decides which set this node proposes: the first one (rules V9, V17), a step towards the goal
-//! (V12), or a founding on the operator's word (V10).
+//! Decides which voter set this node proposes. `consensus` asks `next_set`, and has the result
+//! chosen by Paxos. The first of these that applies is proposed:
+//!
+//! 1. Without a set, the first set of a new *founding* (bootstrap), with the config's voters (rules
+//!    V9 and V17 in `rules::voters`).
+//! 2. The same voters with new *disks* (ids of state dirs), if some have lost their state.
+//! 3. A *hand-over*, in which other servers get the seats of voters that stop or are down (V13).
+//! 4. One step towards the *goal*, the voters that the catalog (the replicated config) asks for
+//!    (V12).
+//! 5. The same voters under a higher number, if the set has used up its fencing tokens.
+//!
+//! `found_by_force` bypasses Paxos on the operator's word (V10). `finish_edits` answers the
+//! operator's commands that wait for a change of the voters.
 
 use super::VoterAgreement;
 use super::departures::{is_staying, presence};
@@ -33,15 +44,19 @@ impl VoterAgreement {
 
         let next = set.successor(self.next_voters(base, replica, set)?);
 
-        // A sole voter that stays has nobody to wait for.
+        // As a rule, leases need a majority of both sets until the new set is settled (V4). That is
+        // needless if a sole voter stays, or if the new set only adds the disks of initial voters
+        // that were absent.
         let is_sole_voter = set.voters.len() == 1 && set.voters == next.voters;
         let needs_joint_quorum = !is_sole_voter && !set.is_completed_by(&next.voters);
         let former = if needs_joint_quorum { next.former } else { None };
 
         let mut number = next.number.max(base.leases.token_counter.next_set_number());
         if !self.sees_majority(base) {
-            // Most voters have new disks. On the disks that they had in between, they may have been
-            // a cluster of their own (A7).
+            // The set is being chosen without a majority of its disks, so most voters have new ones
+            // (V8). On the disks that they had in between, they may have been a cluster of their
+            // own (assumption A7), numbered from the wall clock. The new set's tokens must exceed
+            // that cluster's.
             number = number.max(wall_clock_seconds(&base.cx));
         }
         Some(VoterSet { number, former, ..next })
@@ -54,8 +69,8 @@ impl VoterAgreement {
         replica: &ReplicaManager,
         set: &VoterSet,
     ) -> Option<Vec<Voter>> {
-        // A seat without its disk is of no use, so the new disk need not be able to grant leases
-        // yet.
+        // A seat whose disk is lost is of no use anyway. So the new disk gets the seat even if it
+        // cannot grant leases yet.
         let with_disks = with_new_disks(&set.voters, |name| {
             self.voter_if(base, replica, name, VoterStatus::has_stored_state)
         });
@@ -84,7 +99,8 @@ impl VoterAgreement {
         let ready_and_staying = |name: &str| if is_staying(base, name) { ready(name) } else { None };
 
         if let Some(next) = goal.hand_over(&set.voters, |name| presence(base, name), ready) {
-            // A voter that stops undoes nothing, and with a full disk it may never get this goal.
+            // A voter that is leaving need not share this goal: it will not propose to undo the
+            // change, and with a full disk it may never get the goal.
             let is_supported =
                 self.has_support_with(base, replica, |name| presence(base, name) == Presence::Leaving);
             return is_supported.then_some(next);
@@ -118,7 +134,8 @@ impl VoterAgreement {
         awaited
     }
 
-    /// Returns the first set of a new founding, with the voters of the config.
+    /// Returns the first set of a new founding, with the voters of the config. `replaced` is the
+    /// founding that the new one supersedes.
     fn first_set(&self, cx: &mut Ctx, replaced: Option<ClusterFounding>) -> VoterSet {
         self.founding_of(cx, &cx.config.voters.clone(), replaced)
     }
@@ -133,6 +150,8 @@ impl VoterAgreement {
         let now = wall_clock_seconds(cx);
         let founding = ClusterFounding::new(cx.random_number(), now, replaced);
         let voters = servers.iter().map(|server| self.as_voter(cx, *server)).collect();
+        // Fencing tokens begin with the set's number. The wall clock puts them above the tokens of
+        // earlier foundings, even of those that this node does not know.
         let number = self.set().map_or(now, |set| now.max(set.number + 1));
         VoterSet { founding, number, voters, former: None }
     }
@@ -186,7 +205,8 @@ impl VoterAgreement {
         }
 
         if replica.take_forced_change() {
-            // The voters may have fallen silent only a moment ago.
+            // The voters may have fallen silent only a moment ago, so the permission lasts until
+            // this node has had the time to notice.
             self.forced_until = now + limits::PROPOSAL_TTL;
         }
 
@@ -226,12 +246,16 @@ impl VoterAgreement {
         let is_up =
             |name: &str| config.servers.with_id(name).is_some_and(|server| base.members.view.is_up(server));
 
+        // `is_reached` says that the set is settled, and has no voter that the goal excludes.
         let is_reached = set.is_settled() && set.all_voters().all(|voter| goal.allows(&voter.name));
-        // Nobody has to keep a former voter running that is down already.
+        // `is_done` says that the operator need not wait any longer: no excluded voter is still
+        // needed, and no server that should get a vote is up without one. A former voter that is
+        // down already does not count as needed.
         let mut unwanted = set.all_voters().filter(|voter| !goal.allows(&voter.name));
         let needs_unwanted = unwanted.any(|voter| is_up(&voter.name) || set.voters.contains(voter));
         let is_done = !needs_unwanted && !goal.candidates(&set.voters).any(is_up);
 
+        // Only the first voter that is up writes the copy, so that it is written once.
         let first_up = set.voters.iter().find(|voter| is_up(&voter.name));
         let is_first = first_up.is_some_and(|voter| voter.name == config.my().id);
 

@@ -1,5 +1,18 @@
-//! Runs Paxos ([`crate::rules::voters::paxos`]) among the voters, or among the founders: who
-//! proposes when, and who may answer.
+//! Has the next voter set chosen, by single-decree Paxos ([`crate::rules::voters::paxos`]). This
+//! file decides who proposes when, and who may answer.
+//!
+//! Each set is chosen in an *instance* of its own. The acceptors are the voters of the present set,
+//! or for the first set the config's voters (the *founders*). Each acceptor may also propose, and
+//! `VoterAgreement::advance` calls `propose` to take the next step:
+//!
+//! 1. Wait until there is a set to propose, a quorum is up, and it is this node's turn.
+//! 2. Send `Prepare` until a quorum has promised.
+//! 3. Send `Accept` until a quorum has accepted.
+//! 4. Switch to the chosen set, and send it to all servers.
+//!
+//! An acceptor answers both requests with its whole state, a `Vote`, once that state is on its
+//! disk. A set gets a successor only when it is *settled*: the leases of the set before it are
+//! over.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +36,7 @@ const PROPOSER_DELAY: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct ProposalAttempt {
     proposer: Option<(Instance, Proposer)>,
-    /// The highest number that this node has seen, with its own session.
+    /// The highest round that this node has seen, together with this node's own session.
     highest: ProposalNumber,
     /// Since when there is something to propose, or when the last attempt failed.
     waiting_since: Option<Time>,
@@ -72,7 +85,7 @@ impl VoterAgreement {
         vote: impl FnOnce(&mut Acceptor),
     ) {
         if self.set().is_some_and(|set| instance == Instance::After(set.id())) {
-            // Only a settled set has a successor.
+            // Only a settled set gets a successor, so this request shows that the set is settled.
             self.mark_settled();
         }
         if self.instance(&base.cx) != Some(instance) {
@@ -83,7 +96,7 @@ impl VoterAgreement {
         }
 
         if from != base.cx.config.me {
-            // Another proposer is at work.
+            // Another proposer is at work, so this node puts off its own attempt.
             self.attempt.waiting_since = self.attempt.waiting_since.max(Some(base.cx.now + POLL_INTERVAL));
         }
         self.update(|state| vote(&mut state.acceptor));
@@ -131,13 +144,16 @@ impl VoterAgreement {
         attempt.highest.round = attempt.highest.round.max(vote.promised.round);
         let may_continue = proposer.on_vote(&base.cx.config.servers[from].id, disk, vote);
         if !may_continue {
+            // A higher proposal has won. The random pause keeps two proposers from outbidding each
+            // other for ever.
             attempt.proposer = None;
             attempt.waiting_since = Some(base.cx.now + PROPOSER_DELAY.mul_f64(base.cx.rng.random()));
         }
     }
 
-    /// Starts or continues an attempt to have the next set chosen. Returns false if there is
-    /// nothing to propose, or no quorum to ask.
+    /// Starts or continues an attempt to have the next set chosen. Returns true if it has to be
+    /// called again soon: an attempt is under way or waits for its turn, or statuses of other
+    /// servers are still missing.
     pub(super) fn propose(&mut self, base: &mut LowerLayers, replica: &ReplicaManager) -> bool {
         let instance = self.instance(&base.cx);
         // The attempt in an instance that is over is given up.
@@ -150,7 +166,8 @@ impl VoterAgreement {
         let awaits_statuses = self.poll_statuses(base, replica, needed);
 
         let own_set = self.next_set(base, replica);
-        // A set that this server has accepted may have been chosen, so it is seen through.
+        // A set that this server has accepted may have been chosen without anybody knowing. So the
+        // instance is completed even if this node has nothing to propose itself.
         let has_work = own_set.is_some() || self.state.acceptor.accepted.is_some();
         if !has_work || !self.is_quorum(&base.cx, |name| self.live_disk(base, name)) {
             self.attempt.proposer = None;
@@ -172,8 +189,9 @@ impl VoterAgreement {
                 return true;
             }
             if !proposer.propose(own_set) {
-                // No quorum has accepted this server's set, and its promises keep it from being
-                // chosen.
+                // Neither this node nor the quorum has a set to propose. So the set that this
+                // server once accepted was not chosen, and the new promises keep it from being
+                // chosen under its old number. It is proposed again, to complete the instance.
                 proposer.propose(self.state.acceptor.accepted.clone().map(|proposal| proposal.set));
             }
             self.attempt.send_at = base.cx.now;

@@ -1,5 +1,6 @@
-//! Gives a spare the seat of a voter that stops or dies (rule V13), and with `forget_after` removes
-//! members that stay away (V14).
+//! Handles members that stop or die. A voter's *seat* in the voter set goes to a *spare*, a member
+//! that may get a vote. That is a *hand-over* (rule V13 in `rules::voters`). With the setting
+//! `forget_after`, members that stay away for that long are removed from the config (V14).
 //!
 //! ```text
 //!  voter ── stops, or is declared down ──▶ a spare has its seat ── settled ──▶ non-voter
@@ -8,6 +9,12 @@
 //!
 //! No message or catalog entry announces a hand-over: each proposer goes by its view, which a
 //! restart clears. So members that all stop at once come back to a set that names only them.
+//!
+//! This file has three parts. `presence` classifies each member for the proposals in `changes`.
+//! `check_departures` finds out which spares are ready, and removes members. `delays_stop` keeps a
+//! stopping server running until its seat is handed over. A new set is *settled* when the leases of
+//! the former set are over, and a voter's *quarantine* is the time after its start in which it
+//! grants no leases.
 
 use std::time::Duration;
 
@@ -28,7 +35,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a voter stays at least, to learn who stops at the same moment.
 const STOP_DELAY: Duration = Duration::from_millis(500);
 
-/// Returns how long a server that leaves may stay for its vote: one change under way, and its own.
+/// Returns how long a server that leaves may stay for its vote. Each change of the voters takes
+/// about one quarantine, and there may be two: one that is under way, and this server's own.
 pub(crate) fn handover_timeout(config: &Config) -> Duration {
     2 * quarantine_duration(config.lease) + HANDOVER_TIMEOUT
 }
@@ -98,8 +106,10 @@ impl VoterAgreement {
         }
     }
 
-    /// Returns the servers whose status a hand-over needs: the voters if this server leaves and has
-    /// had a seat, and the spares that are not known to be ready if it has one.
+    /// Returns the servers whose status a hand-over needs:
+    ///
+    /// - the voters, if this server is leaving and has had a seat
+    /// - the spares that are not known to be ready, if this server has a seat
     fn servers_to_ask(
         &self,
         base: &LowerLayers,
@@ -135,7 +145,8 @@ impl VoterAgreement {
         is_vacant && goal.unseated(&set.voters).any(|name| is_staying(base, name))
     }
 
-    /// Replaces the subnets of the goal by the zones that members name.
+    /// Updates the failure domains over which the voters are spread. A spare that has published a
+    /// zone gets that as its domain, instead of its subnet.
     pub(super) fn update_zones(&mut self, base: &LowerLayers) {
         let LowerLayers { cx, members, gossip, .. } = base;
         let Some(goal) = &mut self.goal else { return };
@@ -157,19 +168,23 @@ impl VoterAgreement {
         }
 
         let Some(set) = self.set() else {
-            // The others may need it to choose their first set, or be about to get a seat from it.
+            // There is no set yet. The others may need this server to choose the first one, or may
+            // be about to give it a seat.
             let has_peers = !base.members.up_others(cx).is_empty() || base.members.is_in_startup_grace(cx);
             return !self.is_legacy() && has_peers && cx.config.servers.len() > 1;
         };
 
-        // A stop cannot be taken back, and may cost the others their quorum for good.
+        // To stay helps only if the voters can agree on a hand-over. A quorum that was lost only a
+        // moment ago is waited for: a stop cannot be taken back, and may cost the others their
+        // quorum for good.
         let can_agree = base.members.has_just_lost_quorum(cx) || self.may_have_joint_quorum(base, set);
         if !can_agree {
             return false;
         }
 
         if set.involves(&cx.config.my().id) {
-            // A server that has just been admitted needs as long to come up.
+            // This server waits `STOP_DELAY` to learn who else stops. The wait begins anew when it
+            // admits a server, which needs as long to come up.
             let may_get_news = cx.now.since(leaving.admitted_at.unwrap_or(leaving.since)) < STOP_DELAY;
             return may_get_news || !set.is_settled() || self.awaits_others(base, replica, set);
         }
@@ -184,8 +199,11 @@ impl VoterAgreement {
         })
     }
 
-    /// Returns whether a hand-over is possible once all servers that are up can grant leases, or
-    /// whether the voters that stay are a majority only then, as in a rolling restart.
+    /// Returns whether this stopping voter should wait for servers that are up, but cannot grant
+    /// leases yet. It should in two cases:
+    ///
+    /// - A hand-over becomes possible once they can.
+    /// - The voters that stay are a majority only with them, as in a rolling restart.
     fn awaits_others(&self, base: &LowerLayers, replica: &ReplicaManager, set: &VoterSet) -> bool {
         let soon_ready = |name: &str| self.prospective_voter(base, name);
         if let Some(goal) = &self.goal

@@ -1,5 +1,16 @@
-//! Changes this node's founding: it yields to another cluster (rule V18), or founds anew alone
-//! (V19).
+//! Moves this node from one founding to another. A *founding* is a bootstrap of the cluster,
+//! together with all voter sets that descend from it. `node::discovery` calls most of these
+//! methods.
+//!
+//! - If two clusters meet, one of them *yields*: its members adopt the other's set (`adopt_set`,
+//!   rule V18 in `rules::voters`). The holders of items then draw fencing tokens above those of
+//!   both clusters (`outdo_tokens_of`).
+//! - If the quorum is lost for good, a member founds anew with itself as the only voter
+//!   (`missing_voters`, `found_alone`, V19).
+//!
+//! A forced or recovered founding *replaces* the earlier one, and has the same `root`. Foundings
+//! with different roots are unrelated clusters. A *disk* is the random id of a server's state dir,
+//! and a voter counts only with the disk that its set names.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +26,7 @@ use crate::rules::lease::token::first_token_of;
 use crate::rules::voters::split_brain::Side;
 use crate::wire::voters::{VoterMessage, VoterSource};
 
-/// How long this node repeats another member's word that its set has a majority.
+/// How long this node believes another member's report that a set has a majority.
 const REPORTED_MAJORITY_TTL: Duration = Duration::from_secs(3);
 
 impl VoterAgreement {
@@ -28,8 +39,9 @@ impl VoterAgreement {
         base.cx.now < self.listens_until
     }
 
-    /// Returns whether this node's set has a majority, as far as it knows. Members that have just
-    /// yielded hear none of their new voters, and would otherwise win each other back.
+    /// Returns whether this node's set has a majority, by its own observation or by a recent
+    /// report. The report matters to members that have just yielded: they hear none of their new
+    /// voters yet, so the rest of their old cluster would win them back.
     pub(crate) fn knows_majority(&self, base: &LowerLayers) -> bool {
         self.sees_majority(base) || base.cx.now < self.majority_reported_until
     }
@@ -48,7 +60,8 @@ impl VoterAgreement {
         self.founding_postponed_until = base.cx.now + REPORTED_MAJORITY_TTL;
     }
 
-    /// Goes on with the set of a cluster that prevails, or that has moved on. `from` has shown it.
+    /// Switches to the set of another cluster that prevails, or to a later set of this cluster. The
+    /// server at `from` has shown that set.
     pub(crate) fn adopt_set(
         &mut self,
         base: &mut LowerLayers,
@@ -61,7 +74,8 @@ impl VoterAgreement {
             let is_same_founding = own.founding == set.founding;
             let is_unrelated = own.founding.root != set.founding.root;
             let may_have_holders = self.sees_majority(base) && base.leases.can_grant(base.cx.now);
-            // The leases of a set's successor need a majority of that set too (V4).
+            // It is no split brain if the other set directly follows this node's set: its leases
+            // need a majority of this node's set too (V4), so no item can have had two holders.
             let shares_quorum = set.former.as_ref() == Some(&own.voters) || own.is_completed_by(&set.voters);
             let is_successor = is_same_founding && shares_quorum;
             let is_split_brain = is_unrelated || (may_have_holders && !is_successor);
@@ -70,6 +84,9 @@ impl VoterAgreement {
                 base.cx.emit(Alert::SplitBrain { other: from, prevails: false });
                 self.outdo_tokens_of(base, replica, &own);
             }
+            // After a split brain, this node's catalog (the replicated config) belongs to the
+            // losing cluster, and has to be replaced. Otherwise, another founding means that the
+            // others have recovered the quorum without this node.
             if is_split_brain && !is_same_founding {
                 replica.note_replaced(Some(own.founding.id));
             } else if !is_same_founding {
@@ -78,7 +95,8 @@ impl VoterAgreement {
             replica.note_founding(set.founding.id);
 
             if is_same_founding && self.sees_majority(base) && set.number <= own.number {
-                // This server has voted in sets that the others never had.
+                // This node goes back to a number that it has passed already. So it has voted in
+                // sets that the others never had, and must not count as the same voter.
                 self.replace_disk(base);
             }
         } else {
@@ -91,15 +109,16 @@ impl VoterAgreement {
         }
     }
 
-    /// Starts a rejoin if this node's first set has only strangers. Its catalog is another
-    /// cluster's then.
+    /// Starts a rejoin if this node's config knows none of the voters of the first set that it
+    /// gets. This node's catalog then belongs to another cluster.
     pub(super) fn check_first_set(base: &LowerLayers, replica: &mut ReplicaManager, set: &VoterSet) {
         if set.all_voters().all(|voter| base.cx.config.servers.with_id(&voter.name).is_none()) {
             replica.note_replaced(None);
         }
     }
 
-    /// Records a cluster over which this one prevails. Returns false if it was the last one too.
+    /// Records a cluster over which this one prevails. Returns true if it is not the one that was
+    /// recorded last, so that the caller raises the alert once.
     pub(crate) fn note_rival(&mut self, set: &VoterSet) -> bool {
         self.last_rival.replace(set.founding.id) != Some(set.founding.id)
     }
@@ -116,6 +135,8 @@ impl VoterAgreement {
         }
     }
 
+    /// Handles another server's notice that tokens below `token` are no longer valid. A voter
+    /// passes a new limit on to all members.
     pub(super) fn on_min_token(&mut self, base: &mut LowerLayers, replica: &ReplicaManager, token: u64) {
         let is_new = base.leases.raise_min_token(&mut base.cx, token);
         self.is_due |= is_new;
@@ -139,8 +160,8 @@ impl VoterAgreement {
         }
     }
 
-    /// Returns the voters that do not answer from their disks, if the others cannot agree without
-    /// them.
+    /// Returns the voters that are silent or have lost their disks; none if the other voters can
+    /// agree without them.
     pub(crate) fn missing_voters(&self, base: &LowerLayers) -> Option<Vec<Voter>> {
         let Some(set) = self.set() else { return self.missing_founders(base) };
         if self.could_agree_with(base, |_| false) {
@@ -165,7 +186,8 @@ impl VoterAgreement {
         (!self.is_legacy() && total - silent.len() < majority(total)).then_some(silent)
     }
 
-    /// Returns whether the voters could agree if those answered too that `may_run` selects.
+    /// Returns whether the voters could agree if the silent ones for which `may_run` is true
+    /// answered too. With `|_| false`, it returns whether they can agree now.
     pub(crate) fn could_agree_with(&self, base: &LowerLayers, may_run: impl Fn(&Voter) -> bool) -> bool {
         let Some(set) = self.set() else {
             return self.missing_founders(base).is_none_or(|missing| missing.iter().any(may_run));
@@ -212,8 +234,9 @@ impl VoterAgreement {
         self.broadcast_set(base);
     }
 
-    /// Makes a sole voter go on under a number from the wall clock, shortly before its first lease.
-    /// Nobody could tell it that its disk is a snapshot, and which tokens it has used since.
+    /// Makes a restarted sole voter go on under a set number from the wall clock, shortly before it
+    /// grants its first lease. Its disk may have been restored from a snapshot, and no other voter
+    /// could tell it which tokens it has used since.
     pub(super) fn outdo_own_snapshot(&mut self, base: &mut LowerLayers) {
         if self.renumber_at.is_none_or(|at| base.cx.now < at) {
             return;
@@ -221,6 +244,8 @@ impl VoterAgreement {
         self.renumber_at = None;
 
         if self.set().is_some_and(|set| set.all_voters().all(|voter| voter.disk == Some(self.state.disk))) {
+            // This marks the tokens of the present set as used up, so `next_set` proposes a higher
+            // number.
             base.leases.token_counter.enter_set(super::changes::wall_clock_seconds(&base.cx));
         }
     }

@@ -1,5 +1,15 @@
-//! Spreads the voter set. Servers send each other their status: with each digest, and while a
-//! change is under way. A server that finds another one behind sends it the set.
+//! Spreads the voter set to all servers.
+//!
+//! 1. Servers send each other their *status*: a summary of their set, the id of their state dir
+//!    (their *disk*), and whether they can vote. It goes along with each periodic digest, and to
+//!    the voters whenever it changes (`announce`).
+//! 2. `on_status` compares the two sets. The server with the newer set sends it whole. The server
+//!    with the older set answers with its status, which has the same effect.
+//! 3. `on_set` adopts a set that is newer, or whose *founding* (bootstrap of the cluster) prevails.
+//!
+//! Statuses also show when a new set is *settled*: the leases of the former set are over, so that
+//! set is no longer needed. `Legacy` is a server that takes its voters from the config because of
+//! an older release, and `Unfounded` one that has no set yet.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -33,7 +43,8 @@ const MAX_POLLED_SERVERS: usize = 64;
 pub(super) struct PeerRecord {
     /// The last status in its present session.
     pub(super) status: Option<VoterStatus>,
-    /// Its last disk, and the highest revision that it has shown of it.
+    /// The server's last disk, and the highest revision of its stored state that it has reported
+    /// for that disk. A lower revision later shows that the disk was restored from a snapshot.
     pub(super) seen: Option<(DiskId, u64)>,
     /// The host from which its last status came.
     host: Option<PeerHost>,
@@ -67,7 +78,8 @@ impl PeerRecord {
 }
 
 impl VoterAgreement {
-    /// Returns the message in the content of one of the agreement's kinds, once it is complete.
+    /// Decodes a message of the agreement from the server `name`. A long message comes in parts,
+    /// and is returned with its last part.
     pub(crate) fn decode(&mut self, name: &str, kind: u8, content: &[u8]) -> Option<VoterMessage> {
         if kind == MESSAGE_KIND {
             return VoterMessage::decode(content);
@@ -82,8 +94,9 @@ impl VoterAgreement {
         }
     }
 
-    /// Returns whether a server has run on one host for as long as any promise to its name can
-    /// last.
+    /// Returns `SameHost` if a server has had the same disk and address for as long as any lease
+    /// under its name can last. Its process may then inherit the leases of an earlier process,
+    /// because no other host can still hold those items.
     pub(super) fn succession(&self, base: &LowerLayers, server: usize) -> Succession {
         if let Some(peer) = self.peers.get(&base.cx.config.servers[server].id)
             && peer.status.is_some()
@@ -117,8 +130,8 @@ impl VoterAgreement {
         let is_stored = stored.is_some_and(|stored| stored.source.summary() == self.state.source.summary());
         let is_disk_failing = self.writer.is_failing || replica.cannot_keep_up();
 
-        // Without the catalog, this node lacks edits that it has acknowledged, and the length of
-        // leases.
+        // This node cannot vote without a complete catalog (the replicated config): it would lack
+        // edits that it has acknowledged, and would not know how long leases are.
         let catalog = replica.catalog_digest();
         let has_catalog = catalog.is_some_and(|catalog| catalog.complete) && !replica.is_replaced();
         let goal = match &self.goal {
@@ -174,7 +187,8 @@ impl VoterAgreement {
             voters = vec![*voter];
         }
 
-        // Fields that change with each edit, or as time passes, wait for the next repetition.
+        // This copy only serves to detect a change. Fields that change with each edit, or as time
+        // passes, are blanked, so that they alone cause no announcement.
         let status = self.status(base, replica);
         let status = VoterStatus {
             revision: 0,
@@ -277,18 +291,23 @@ impl VoterAgreement {
         let is_behind = self.compare_source(base, from, &status);
         self.count_status(base, replica, from, &status);
         if want || is_behind || status.revision < known_revision {
-            // Only a status that is behind calls for another one, so this exchange ends.
+            // A revision that has gone back gets an answer too, whose `seen` tells the sender that
+            // its disk is a snapshot. The answer has `want: false`, so the exchange ends once
+            // neither side is behind.
             self.send_status(base, replica, from, false);
         }
     }
 
-    /// Sends the set to a server that is behind, or follows it. Returns true if this node has to
-    /// show its own status.
+    /// Compares this node's set with the one in a server's status. It sends its set to a server
+    /// that is behind, and follows a server that has fallen back to `Legacy`. Returns true if this
+    /// node is behind: it then sends its status, to get the newer set.
     fn compare_source(&mut self, base: &mut LowerLayers, from: usize, status: &VoterStatus) -> bool {
         match (&self.state.source, status.source) {
             (VoterSource::Unfounded, VoterSource::Legacy { abandoned }) => {
                 self.return_to_legacy(base, abandoned)
             }
+            // The other server has given up this founding, or a later one, because of an older
+            // release.
             (VoterSource::Member(own), VoterSource::Legacy { abandoned: Some(abandoned) })
                 if abandoned == own.founding || abandoned.replaces(&own.founding) =>
             {
@@ -341,6 +360,8 @@ impl VoterAgreement {
         has_quorum: bool,
     ) {
         match &self.state.source {
+            // The order of the arms matters: the same set, then the same founding, then another
+            // founding that loses, and last one that wins.
             VoterSource::Member(own) if own.id() == set.id() => {
                 debug_assert_eq!(own.voters, set.voters, "V2: one set for each number");
                 if set.is_settled() {
@@ -364,6 +385,7 @@ impl VoterAgreement {
                 let addr = base.cx.addr_of(from);
                 self.adopt_set(base, replica, addr, Side { set: &set, has_majority: has_quorum });
             }
+            // This node has given that founding up. Its status makes the sender do the same.
             VoterSource::Legacy { abandoned: Some(abandoned) }
                 if *abandoned == set.founding || abandoned.replaces(&set.founding) =>
             {

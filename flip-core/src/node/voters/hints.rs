@@ -1,4 +1,9 @@
 //! Tells the operator what to do if the voters cannot agree on a change, or grant no leases.
+//!
+//! It covers what the usual hint about a lost quorum (`membership::hints`) cannot see. A voter may
+//! be up and still not count, because it has lost its *disk* (its state dir), or is in its
+//! *quarantine*, the time after its start in which it grants no leases. And while a new voter set
+//! is not *settled*, a majority of the former voters is needed too.
 
 use serde_json::Map;
 
@@ -28,15 +33,16 @@ impl VoterAgreement {
         self.live_disk(base, &voter.name).is_some_and(|disk| Some(disk) != voter.disk)
     }
 
-    /// Returns the voters that run and cannot grant a lease now, if the others could not spare one
-    /// more.
+    /// Returns the voters that run but cannot grant a lease now. The list is empty if the ready
+    /// voters would still be a majority without one of them.
     pub(crate) fn unready_voters(&self, base: &LowerLayers, replica: &ReplicaManager) -> Vec<&str> {
         let Some(set) = self.set() else { return Vec::new() };
 
         let mut ready = 0;
         let mut unready = Vec::new();
         for voter in &set.voters {
-            // Only voters hear each other's status at once.
+            // Only voters hear each other's status at once. Any other server estimates from the
+            // uptime.
             let can_vote = if base.cx.is_voter() {
                 self.status_of(base, replica, &voter.name).map(|status| status.can_vote)
             } else {
@@ -120,7 +126,9 @@ impl UnusableVoters<'_> {
             return hint.with_removal_step(&removable, true);
         }
 
-        // They were removed already, so any forced change of a vote makes the others go on alone.
+        // The config no longer names the absent voters, so there is nothing to remove. Any forced
+        // edit of a vote makes the others go on without them, so the hint suggests a vote for this
+        // server.
         let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
         let vote = Edit::ChangeServer { id: config.my().id.clone(), change };
         hint.run(StepPrecondition::Gone(absent), Command::from_edits(vec![vote], true))

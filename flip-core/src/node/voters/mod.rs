@@ -1,14 +1,27 @@
-//! This node's part in the agreement on the voter set ([`crate::rules::voters`]).
+//! This node's part in the agreement on the *voter set*: the servers that grant leases. Sets are
+//! numbered, and the voters of each set choose the next one by Paxos. [`crate::rules::voters`] has
+//! the rules that the comments cite as V1 to V19.
 //!
-//! ```text
-//!               a majority of the founders chooses the first set, or a member shows one
-//!  Unfounded ───────────────────────────────────────────────────────────────▶ Member ◀─┐
-//!      │                                                                      │  ▲  └──┘
-//!      │ hears a member of an older release                the same           │  │  the voters
-//!      └────────────────────────────────────▶ Legacy ◀────────────────────────┘  │  choose the
-//!                                                └───────────────────────────────┘  next set
-//!                                       all members are upgraded, and found a set
-//! ```
+//! The node passes messages to `on_message`, and calls `advance` after each input that has set
+//! `is_due`. It takes its voters from one of three sources:
+//!
+//! - `Unfounded`: it has no set yet. It becomes a `Member` when the config's voters (the
+//!   *founders*) choose the first set, or when a member shows it a set.
+//! - `Member`: it has a set.
+//! - `Legacy`: a member runs an older release, so the config lists the voters (rule R9). Once all
+//!   members are upgraded, they choose a first set.
+//!
+//! The files of this module share these terms:
+//!
+//! - A *founding* is a bootstrap: a first set, and all sets that descend from it.
+//! - A *disk* is the random id of a state dir. A *seat* in a set names a server and its disk.
+//! - A *promise* is a voter's side of a lease. A voter forgets its promises when it restarts, so it
+//!   grants nothing during its *quarantine*, a little more than one lease after its start.
+//! - A new set is *settled* when the promises under the former set are over. Until then, a quorum
+//!   needs a majority of both sets.
+//! - The *goal* is the voters that the *catalog*, the replicated config, asks for.
+//! - A *status* is a server's report of its disk, set and goal.
+//! - A *token* is the fencing token of a lease. Its high bits are the number of a set.
 //!
 //! A node uses a set as soon as it learns of it. It votes in Paxos, and reports a set as stored,
 //! only from what is on its disk.
@@ -48,13 +61,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// it.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long before the end of its quarantine a sole voter chooses its next set.
+/// How long before the end of its quarantine a sole voter chooses its next set. See
+/// `outdo_own_snapshot`.
 const RENUMBER_LEAD_TIME: Duration = Duration::from_millis(500);
 
 /// The state of the agreement in one node.
 pub(crate) struct VoterAgreement {
+    /// The newest state. `writer` knows which version of it is on the disk.
     state: VoterState,
     writer: StateWriter,
+    /// By server name.
     peers: BTreeMap<String, PeerRecord>,
     /// The voters that the catalog asks for; none without a set or a valid catalog.
     goal: Option<VoterGoal>,
@@ -66,17 +82,18 @@ pub(crate) struct VoterAgreement {
     promises_end: Time,
     /// Until when this node listens for an existing cluster before it founds one (V9).
     listens_until: Time,
-    /// Until when it founds none after that, because it has heard of one.
+    /// Until when this node founds no cluster, because an existing one has answered.
     founding_postponed_until: Time,
-    /// Until when the operator's word allows a founding without a quorum (V10).
+    /// Until when an operator's `--force` allows a founding without a quorum (V10).
     forced_until: Time,
-    /// Until when another member's word counts that this node's set has a majority (V18).
+    /// Until when this node believes another member's report that its set has a majority (V18).
     majority_reported_until: Time,
     /// The founding of the last cluster that was reported as having to yield to this one.
     last_rival: Option<u64>,
-    /// When a restarted server looks whether it is the only voter.
+    /// When a restarted server checks whether it is the only voter, in `outdo_own_snapshot`.
     renumber_at: Option<Time>,
-    /// True if its own file has changed the voters, and it has not looked for a quorum yet (V10).
+    /// True if this server started with a config file that names other voters than before, until
+    /// `found_by_force` has acted on that (V10).
     has_edited_file: bool,
     /// True if the disk id was drawn in this run, and no set has named it yet.
     has_unused_disk: bool,
@@ -197,7 +214,9 @@ impl VoterAgreement {
                 }
             }
             VoterMessage::Ack(set, ack) => {
-                // With an older set, this node would count the wrong majority.
+                // An acknowledgement of a catalog edit counts only if this node's set is not older
+                // than the sender's, or this node would count the wrong majority. Otherwise its
+                // status makes the sender pass on the newer set.
                 let own = base.cx.voting.set().map(VoterSet::id);
                 if own.is_some_and(|own| own.founding == set.founding && own.number >= set.number) {
                     replica.on_entries_ack(base, from, ack);
@@ -209,8 +228,9 @@ impl VoterAgreement {
         }
     }
 
-    /// Returns whether this node answers a claim or renewal that names this set and disk (V5). If
-    /// the sets differ, the server with the older one gets the newer.
+    /// Returns whether this node answers a claim or renewal of leases that names this set and disk
+    /// (V5). It refuses an older set or another founding, but accepts a newer set of its own
+    /// founding. If the sets differ, the server with the older set gets the newer one.
     fn may_grant(
         &mut self,
         base: &mut LowerLayers,
@@ -255,8 +275,8 @@ impl VoterAgreement {
             base.cx.timers.set_earlier(NodeTimer::Voters, base.cx.now + POLL_INTERVAL);
         }
 
-        // This node's status changes when it may first grant a lease, and a sole voter gets no
-        // message that would make it look.
+        // This node's status changes when it may first grant a lease. That needs a timer, because a
+        // sole voter gets no message that would wake it.
         let first_grant_at = base.leases.first_grant_at();
         if base.cx.now < first_grant_at {
             base.cx.timers.set_earlier(NodeTimer::Voters, first_grant_at);
@@ -266,8 +286,8 @@ impl VoterAgreement {
     /// Computes the goal again if the catalog or the config has changed, or if there is none yet.
     fn refresh_goal(&mut self, base: &LowerLayers, replica: &ReplicaManager) {
         let inputs = replica.catalog_digest().map(|catalog| (catalog, base.cx.config_digest()));
-        // While many servers join, each of them changes the catalog, and the goal goes through all
-        // of them.
+        // While many servers join, each join changes the catalog, and to compute the goal takes a
+        // pass over all servers. So a large cluster waits until the changes are applied.
         let awaits_config = base.cx.is_large_cluster() && replica.has_debounced_changes();
         let is_outdated = self.goal_inputs != inputs && !awaits_config;
         let is_missing = self.goal.is_none() && self.set().is_some();
@@ -308,6 +328,8 @@ impl VoterAgreement {
         let cx = &base.cx;
         let is_involved = set.involves(&cx.config.my().id);
         let was_voter = is_involved || self.seat_changed_at.is_some();
+        // The others can do without this server once a majority of them has stored a settled set
+        // without it.
         let is_released = set.is_settled()
             && !is_involved
             && is_majority(&set.voters, |name| self.disk_with_same_set(name));
@@ -327,7 +349,8 @@ impl VoterAgreement {
         has_stored.then_some(status.disk)
     }
 
-    /// Changes the stored state.
+    /// Changes the state. A real change gets a new revision, which makes `advance` write it to the
+    /// disk.
     fn update(&mut self, change: impl FnOnce(&mut VoterState)) {
         let before = self.state.clone();
         change(&mut self.state);
@@ -348,8 +371,8 @@ impl VoterAgreement {
             self.set().zip(source.set()).is_some_and(|(old, new)| old.founding == new.founding);
         let mut number = source.set().map_or(0, |new| new.number);
         if !is_same_founding && let Some(abandoned) = self.set() {
-            // Any token of an abandoned set may be in use, so the next founding must get above it
-            // (V10).
+            // Any token of the abandoned set may be in use, so the tokens of the next founding must
+            // begin above that set's number (V10).
             number = number.max(abandoned.number + 1);
         }
         base.leases.token_counter.enter_set(number);
@@ -374,8 +397,9 @@ impl VoterAgreement {
 
     /// Prepares the quarantine and the disk for the set `next` of another founding, or for no set.
     fn leave_founding(&mut self, base: &mut LowerLayers, next: Option<&VoterSet>) {
-        // A set that does not name this disk yet was chosen without it, and outlasts the promises
-        // of the disk that this server had before (V3).
+        // A new disk may skip the quarantine if `next` does not name it: this server then counts
+        // only from a later set on, and the change to that set outlasts the promises of the disk
+        // that this server had before (V3).
         let is_unnamed =
             next.is_some_and(|set| set.all_voters().all(|voter| voter.disk != Some(self.state.disk)));
         base.leases.skip_quarantine(self.has_unused_disk && is_unnamed);
@@ -384,12 +408,15 @@ impl VoterAgreement {
         let is_unrelated =
             self.set().zip(next).is_some_and(|(own, next)| !next.founding.replaces(&own.founding));
         if is_unrelated {
-            // This server forgets what it has accepted, and may come back to its founding.
+            // This server is about to forget its Paxos votes in the old founding, but may return to
+            // that founding later. With a new disk id, it will not count as the voter that cast
+            // them.
             self.replace_disk(base);
         }
     }
 
-    /// Goes on like a server that has lost its disk.
+    /// Draws a new disk id and forgets the Paxos votes, like a server that has lost its disk. This
+    /// server then has no seat until a set names the new id.
     fn replace_disk(&mut self, base: &mut LowerLayers) {
         let disk = DiskId(base.cx.random_number());
         self.update(|state| {
@@ -415,7 +442,8 @@ impl VoterAgreement {
 
         self.count_status(base, replica, base.cx.config.me, &self.status(base, replica));
         self.settlement.mark_fetched(|name, since| replica.fetch_catalog(base, name, since));
-        // This node's own status says whether it has caught up, which may have changed just now.
+        // This node's status is counted a second time, because it says whether this node has
+        // fetched the former voters' catalogs, and the line above may have changed that.
         self.count_status(base, replica, base.cx.config.me, &self.status(base, replica));
 
         if self.set().is_some_and(|set| self.settlement.is_settled(set, base.cx.now)) {
@@ -444,6 +472,7 @@ impl VoterAgreement {
         self.settlement.on_stored(name, status.disk, promises_end, now);
 
         if replica.catalog_digest().is_some_and(|own| own.records == status.catalog) {
+            // The server's catalog equals this node's, so there is nothing to fetch from it.
             self.settlement.mark_fetched(|reporter, _| reporter == name);
         }
 
@@ -452,9 +481,11 @@ impl VoterAgreement {
         }
     }
 
-    /// Returns to rule R9 if a member runs an older release (V17).
+    /// Falls back to the voters that the config lists (`Legacy`, rule R9) if a member runs an older
+    /// release (V17).
     fn follow_older_members(&mut self, base: &mut LowerLayers, wanted: &Config) {
-        // Each member that comes up wakes the agreement, and this goes through all of them.
+        // A large cluster limits how often this runs: each member that comes up wakes the
+        // agreement, and the check below visits all members.
         if base.cx.is_large_cluster() && base.cx.now < self.next_release_check {
             return base.cx.timers.set_earlier(NodeTimer::Voters, self.next_release_check);
         }
@@ -467,7 +498,8 @@ impl VoterAgreement {
             // A founding that has begun would keep this server from consenting under R9.
             self.update(|state| state.acceptor = Acceptor::default());
         } else if self.set().is_none_or(|set| set.is_settled() && base.cx.config.voters == wanted.voters) {
-            // Another list was never agreed on. The set goes on until it has reached that one.
+            // The fallback is safe only if the config lists exactly the agreed voters. Otherwise
+            // the set stays in use until it has changed to the config's list.
             self.return_to_legacy(base, self.set().map(|set| set.founding));
         }
     }
@@ -500,6 +532,8 @@ impl VoterAgreement {
         }
 
         let seat = voters.iter().find(|voter| voter.name == name)?;
+        // A founder that was absent has no disk in its seat. Any id will do for it, because it
+        // counts only by its name (V8).
         Some(seat.disk.unwrap_or(self.state.disk))
     }
 

@@ -1,4 +1,12 @@
-//! Writes the state of the agreement to the disk, one version at a time.
+//! Writes this server's state in the agreement on the voters (its voter set, its Paxos votes and
+//! its token ceiling) to the disk, one version at a time.
+//!
+//! 1. `VoterAgreement::advance` calls `StateWriter::write`, which queues the bytes.
+//! 2. The driver gets them through `take_write`, and writes the file.
+//! 3. `on_written` takes the result, and sends the votes that have waited for the disk.
+//!
+//! The *ceiling* is a stored upper bound for the fencing tokens that this voter accepts. A
+//! restarted voter continues above it, so that tokens grow without a write for each.
 
 use std::time::Duration;
 
@@ -45,8 +53,10 @@ impl VoterAgreement {
         self.writer.queued.take()
     }
 
-    /// Returns the ceiling of tokens that this voter should store now (V11). After a start it waits
-    /// until it is needed, because an early write could hide that this disk is a snapshot.
+    /// Returns the higher ceiling that this voter should store now, if any (rule V11). Right after
+    /// a start, it waits until a token really exceeds the old ceiling. Each write raises the
+    /// state's revision, and only a low revision shows the others that this disk is a restored
+    /// snapshot.
     pub(crate) fn due_ceiling(&self, base: &LowerLayers) -> Option<u64> {
         let counter = &base.leases.token_counter;
         let ceiling = self.state.token_ceiling;

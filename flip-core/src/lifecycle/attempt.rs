@@ -1,4 +1,8 @@
-//! One attempt to get the catalog from one member.
+//! One attempt to get the catalog (the cluster's config) from one member. `join`, `bootstrap` and
+//! `blocked` run such attempts, and decide whom to ask next.
+//!
+//! `Joiner` knows the protocol. This file sends each of its requests over TCP, pauses when the
+//! member says "wait", and turns the outcome into an `AttemptEnd`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -43,6 +47,7 @@ pub(super) enum AttemptEnd {
     /// No connection was possible.
     Unreachable {
         why: String,
+        /// True if the host refused the connection, so that nothing listens there.
         is_refused: bool,
     },
     /// The peer has not shown that it has the cluster's key.
@@ -76,6 +81,7 @@ impl Attempt {
         }
     }
 
+    /// Handles one input. Returns the outcome once the attempt has ended.
     pub(super) fn handle(&mut self, cx: &mut Context, input: LifecycleInput) -> Option<AttemptEnd> {
         match (&self.step, input) {
             (Step::Asking(asked), LifecycleInput::Response { id, result }) if id == *asked => match result {

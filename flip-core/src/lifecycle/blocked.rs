@@ -1,6 +1,9 @@
-//! A server that was removed, or whose host lacks its address, waits for an operator. It fetches
-//! the catalog from one member after the other, because the operator may add it again or correct
-//! its address.
+//! Holds back the start of a server that was removed from the cluster, or whose host lacks its
+//! address. Until an operator has repaired that, the server does two things in a loop:
+//!
+//! - It checks whether the host has got one of its addresses.
+//! - It fetches the catalog (the cluster's config) from one member after the other, because the
+//!   operator may add the server again or correct its address there.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -135,9 +138,12 @@ impl Blocked {
     }
 }
 
-/// Merges a member's catalog with the stored one. The one with the higher floor is the base, so an
-/// entry whose tombstone it has purged stays removed. Nothing else is dropped: this server may be
-/// one of the majority that acknowledged it.
+/// Merges a member's catalog (`current`) with the stored one (`known`).
+///
+/// A catalog's *floor* is the stamp up to which it has purged the tombstones of removed entries.
+/// The catalog with the higher floor is the base, so that the other one cannot bring such an entry
+/// back. No other entry is dropped, because this server may be part of the majority that
+/// acknowledged it.
 pub(super) fn merge_catalogs(known: &Catalog, current: &Catalog) -> Catalog {
     let (base, other) = if current.floor() > known.floor() { (current, known) } else { (known, current) };
     let file = if current.file().rank() > known.file().rank() { current.file() } else { known.file() };

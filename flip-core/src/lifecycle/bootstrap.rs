@@ -1,5 +1,16 @@
-//! Runs the rounds of a [`Bootstrap`]: looks up the seeds, asks them, and answers them, until this
-//! server has joined a cluster or is one of its founders.
+//! Runs the rounds of a [`Bootstrap`], until this server has joined a cluster or is one of the
+//! *founders* (initial voters) of a new one. The *seeds*, the servers that its file says to ask,
+//! choose the founders by Paxos. `Bootstrap` has those rules, and this file adds lookups and
+//! timing.
+//!
+//! 1. `Resolving`: look up the addresses of the seeds.
+//! 2. `Querying`: send each seed a request, and collect all answers. This repeats for each phase of
+//!    Paxos.
+//! 3. `Joining`: if a seed may be a member of an existing cluster, ask it to admit this server.
+//! 4. `Pausing`: after a round without a result, wait a random time and begin again.
+//!
+//! In every step, this server also answers the requests of other seeds. At first it listens for
+//! *beacons*, the datagrams by which an existing cluster shows itself (`listener`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,8 +31,8 @@ use crate::catalog::BootstrapSettings;
 use crate::config::JoinConfig;
 use crate::rules::join::{Bootstrap, BootstrapStep, Joiner};
 
-/// How long the others wait for an address that DNS lists, and at which nobody answers. They wait
-/// as long for founders that it no longer lists.
+/// How long a bootstrap waits for an address that DNS lists, but at which nobody answers. It waits
+/// as long for founders that DNS no longer lists.
 const DEAD_SEED_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct BootstrapRounds {
@@ -89,6 +100,8 @@ impl BootstrapRounds {
         [step, self.deadline].into_iter().flatten().min()
     }
 
+    /// Handles one input. Returns the catalog (the cluster's config) or an error once the rounds
+    /// have ended.
     pub(super) fn handle(&mut self, cx: &mut Context, input: LifecycleInput) -> Option<JoinResult> {
         if self.deadline.is_some_and(|deadline| deadline <= cx.now) {
             return Some(Err(JoinError::Failed("timed out waiting for the seeds".into())));
@@ -116,7 +129,8 @@ impl BootstrapRounds {
                 let seed = pending.remove(&id)?;
                 match result {
                     Ok(frame) => frames.push((seed, frame)),
-                    // Anything that accepts a connection may be a member.
+                    // Anything that accepts a connection may be a member: a running node closes the
+                    // connection on these requests. An empty frame stands for that.
                     Err(ExchangeError::Closed | ExchangeError::Stuck(_)) => frames.push((seed, Vec::new())),
                     Err(ExchangeError::ConnectionRefused(_) | ExchangeError::Unreachable(_)) => {}
                 }
@@ -148,6 +162,8 @@ impl BootstrapRounds {
     }
 
     fn on_attempt_end(&mut self, cx: &mut Context, peer: SocketAddr, end: AttemptEnd) -> Option<JoinResult> {
+        // A stranger is certainly no member of this cluster, so its datagrams need not hold up the
+        // bootstrap.
         let (why, is_stranger) = match end {
             AttemptEnd::Joined(catalog) => return Some(Ok(catalog)),
             AttemptEnd::Refused(why) => return Some(Err(JoinError::Failed(why))),
@@ -248,7 +264,8 @@ impl BootstrapRounds {
             }
             BootstrapStep::Wait(why) => {
                 cx.wait(WaitReason::Joining(why));
-                // Rivals must not come back at the same time.
+                // The pause is random, so that competing proposers do not try again at the same
+                // time.
                 Step::Pausing(cx.now + cx.rng.random_range(RETRY_DELAY / 2..RETRY_DELAY * 3 / 2))
             }
         };

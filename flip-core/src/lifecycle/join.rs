@@ -1,5 +1,9 @@
-//! Asks one member after the other for the catalog. The seeds are resolved again for each round,
-//! because their addresses may have changed.
+//! Joins an existing cluster: asks one member after the other to admit this server and to send the
+//! *catalog*, the cluster's config. A server that is listed already only fetches the catalog.
+//!
+//! A *round* asks each *seed* (an address from the server's file), then each other known member,
+//! with a pause after each failure. The seeds are resolved again for each round, because their
+//! addresses may have changed. The rounds end with a catalog, a final refusal, or the deadline.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -77,6 +81,7 @@ impl JoinRounds {
         }
     }
 
+    /// Handles one input. Returns the catalog or an error once the rounds have ended.
     pub(super) fn handle(&mut self, cx: &mut Context, input: LifecycleInput) -> Option<JoinResult> {
         let is_due = self.timeout().is_some_and(|due| due <= cx.now);
         match (&mut self.step, input) {
@@ -120,7 +125,8 @@ impl JoinRounds {
         let further = self.target.known.iter().filter(|addr| !seeds.contains(addr));
         self.remaining = seeds.iter().chain(further).copied().collect();
 
-        // Servers that share one list of seeds find themselves in it.
+        // Servers that share one list of seeds find themselves in it. This server skips its own
+        // address, unless it has no other.
         let own = self.target.config.my().addr;
         if self.remaining.iter().any(|addr| *addr != own) {
             self.remaining.retain(|addr| *addr != own);

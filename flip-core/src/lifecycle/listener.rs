@@ -1,5 +1,7 @@
-//! Listens for an existing cluster before a seed bootstraps one. All seeds may have lost their
-//! state while the other members go on, and these send a beacon to each seed that is not up.
+//! Listens for an existing cluster before this server bootstraps a new one. The *seeds*, the
+//! servers that may bootstrap, may all have lost their state while the other members go on. Those
+//! members send a *beacon* to each seed that is not up, so `bootstrap` waits until no beacon has
+//! come for a while.
 //!
 //! ```text
 //!  any datagram ─► ask its sender to admit this server ─┬─► admitted: no bootstrap
@@ -34,6 +36,7 @@ struct Sender {
     heard_at: Time,
     /// When it may be asked again.
     ask_at: Time,
+    /// True if the sender has turned out to be no member of this cluster.
     is_stranger: bool,
 }
 

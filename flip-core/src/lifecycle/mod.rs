@@ -1,18 +1,22 @@
-//! Takes a server from its file and its disk to the start of its node, as a state machine without
-//! I/O. The daemon, the library and the simulator all start their nodes this way.
+//! Takes a server from its config file and its disk to the start of its node, as a state machine
+//! without I/O. The daemon, the library and the simulator all start their nodes this way.
 //!
-//! ```text
-//!  a file for joining, and no catalog that names it ─┬─► listen, and bootstrap ────────────┐
-//!                                                    └─► join ─────────────────────────────┤
-//!  the sole voter of its file, with seeds and no catalog ─► fetch the catalog ─────────────┤
-//!  all others ─────────────────────────────────────────────────────────────────────────────┤
-//!      ┌───────────────────────────────────────────────────────────────────────────────────┘
-//!      └─► removed, or without its address ─► wait, and merge what members have ─► start
-//! ```
+//! A node needs a *catalog*, the cluster's replicated config. Either the file lists the servers
+//! itself, or it is a *file for joining*, which has only this server's entry and the *seeds*:
+//! addresses at which to look for the cluster.
 //!
-//! The node then runs until it reports a [`StopReason`](crate::interface::StopReason). One that was
-//! forgotten begins here again, with the catalog that has removed it. Such a server knows of a
-//! cluster, so it joins and never bootstraps.
+//! 1. `decide` checks whether the server has to get a catalog from others
+//!    (`Server::needs_catalog`).
+//! 2. If so, the server asks members for it (`join`). A new server whose file allows a bootstrap
+//!    may instead found the cluster together with the other seeds (`bootstrap`).
+//! 3. A server that was removed from the cluster, or whose host lacks its address, waits until that
+//!    changes (`blocked`).
+//! 4. `LifecycleOutput::Done` tells the driver to start the node.
+//!
+//! The node then runs until it reports a [`StopReason`](crate::interface::StopReason). A server
+//! that was *forgotten* (removed by `forget_after` for being away too long) begins here again, with
+//! the catalog that has removed it. Such a server knows of a cluster, so it joins and never
+//! bootstraps.
 
 mod attempt;
 mod blocked;
@@ -60,7 +64,7 @@ enum Phase {
 }
 
 impl Lifecycle {
-    /// The first timeout is due at once. `seed` must be random.
+    /// Creates the state machine, whose first timeout is due at once. `seed` must be random.
     #[must_use]
     pub fn new(server: Server, join_timeout: Option<Duration>, seed: [u8; 32], now: Time) -> Self {
         let deadline = join_timeout.map(|timeout| now + timeout);

@@ -1,4 +1,6 @@
-//! Gets a catalog from the cluster, by joining it or by bootstrapping it.
+//! Gets a catalog (the cluster's config), by joining a cluster or by bootstrapping one. `Rounds`
+//! gives `Lifecycle` one interface for both ways, and `JoinProcedure` offers them to callers that
+//! start no node.
 
 use super::bootstrap::BootstrapRounds;
 use super::interface::{Context, LifecycleInput, LifecycleOutput};

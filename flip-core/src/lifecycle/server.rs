@@ -1,5 +1,11 @@
-//! A server before its node runs: its file, its disk, and the decisions that follow from these
-//! alone.
+//! A server before its node runs: its config file, its disk, and the decisions that follow from
+//! these alone. `Lifecycle` asks `needs_catalog` and `blocker`. The driver then calls `startup` and
+//! `node_setup` to build the node.
+//!
+//! The *catalog* is the cluster's replicated config, of which the disk has a copy. A *file for
+//! joining* does not list the servers. It has only this server's entry and the *seeds*, the
+//! addresses at which to look for the cluster. A server is *forgotten* if `forget_after` has
+//! removed it for being away too long.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -125,7 +131,9 @@ impl Server {
         match entry {
             Some(_) => self.stored.catalog.is_none() || self.is_removed(),
             None if self.forgotten_entry().is_some() => true,
-            // By its file it is a majority alone. Its seeds say that it has only lost its disk.
+            // By its file, this server is the only voter, and could start alone. But seeds in the
+            // file mean that a cluster exists, so the missing catalog is a lost disk, not a first
+            // start.
             None => self.stored.catalog.is_none() && !seeds.is_empty() && config.voters == [config.me],
         }
     }
@@ -158,7 +166,8 @@ impl Server {
             return Some(StartBlocker { reason, addresses: Vec::new() });
         }
 
-        // This spares the usual start a pass through all items.
+        // In the usual start, the file's address is on this host. That spares loading the config,
+        // which takes a pass through all items.
         if is_local(own.addr) {
             return None;
         }
@@ -199,11 +208,11 @@ impl Server {
     }
 
     /// Merges the file with the stored catalog, and chooses the address to listen at. `local` is
-    /// that of the file, with the scripts that the catalog needs; it learns whether the server has
-    /// moved.
+    /// the file's local settings, with the scripts that the catalog needs. This records in `local`
+    /// whether the server has moved.
     ///
     /// # Errors
-    /// If the two make no valid config for this server.
+    /// If the file and the catalog make no valid config for this server.
     pub fn startup(
         &self,
         local: &mut LocalSettings,
@@ -218,7 +227,9 @@ impl Server {
         let known = startup.config.my().addr;
         let own = self.file.config.my().addr;
         if known != own && is_local(own) && moves_to(own, &startup.catalog, local) {
-            // A daemon cannot change its address later, when the file is merged.
+            // The file gives this server a new address, which the catalog gets only when the
+            // running node merges the file. A daemon cannot change its address then, so it listens
+            // there from the start.
             let note_count = startup.notes.len();
             startup.listen(local, own, None, |addr| addr == own);
             startup.notes.truncate(note_count);
@@ -228,7 +239,8 @@ impl Server {
         Ok(startup)
     }
 
-    /// Returns what the node starts with, on a host as that of the library.
+    /// Returns what the node starts with. Its host is set up as for the library
+    /// (`HostSetup::in_process`).
     #[must_use]
     pub fn node_setup(&self, run: NodeRun) -> NodeSetup {
         let NodeRun { mut startup, local, seed_addresses, stored, generation, entropy } = run;

@@ -1,6 +1,8 @@
-//! The messages by which seeds choose the founders of a cluster (`rules::join::bootstrap`). They
-//! travel in the frames of [`super::join`], behind a prefix that is no join request and no
-//! response. So a running node closes the connection, whatever its release.
+//! The messages by which *seeds*, the servers that may bootstrap a new cluster, choose its
+//! *founders* (initial voters) by Paxos. `rules::join::bootstrap` has the rules.
+//!
+//! They travel in the frames of [`super::join`], behind a prefix that decodes as neither a join
+//! request nor a response. So a running node closes the connection, whatever its release.
 
 use bincode::{Decode, Encode};
 
@@ -8,7 +10,8 @@ use super::join::{self, JoinDirection};
 use super::voters::ProposalNumber;
 use crate::config::Config;
 
-/// Marks a frame as a [`SeedMessage`]. Its last byte is where a join request has its kind.
+/// Marks a frame as a [`SeedMessage`]. A join request has its kind after 32 bytes of ids, so the
+/// 33rd byte makes this an invalid kind.
 const PREFIX: [u8; 33] = [0xB1; 33];
 
 /// A seed, as it goes into the first catalog.

@@ -3,6 +3,10 @@
 //!
 //! The node uses its [`HeaderFilter`] for datagrams. The driver has the same one, and checks the
 //! header of a frame before it reads the rest.
+//!
+//! `seal` has the layout of the header. A *packet* is a member's encrypted datagram, and a *frame*
+//! is sent over TCP. The header's MAC covers the destination address, so a packet is *sealed for*
+//! one receiver.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -76,8 +80,9 @@ impl HeaderFilter {
         Ok(PacketHeader { wire, key: head[1], server, session: u64_at(head, 8), counter: u64_at(head, 16) })
     }
 
-    /// Returns the servers that may have sent a packet, the most likely one first. A sender whose
-    /// config has other servers may have another short id there. The seal shows which one it is.
+    /// Returns the servers that may have sent a packet, the most likely one first. The header has
+    /// only a 16-bit short id, and a sender whose config lists other servers may have another short
+    /// id there than here. Each sender has its own key, so decryption shows which server it is.
     pub(crate) fn possible_senders(&self, head: &[u8; HEADER_LEN]) -> impl Iterator<Item = usize> + use<'_> {
         let servers = &self.config.servers;
         let short = sender_of(head);

@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 /// One fragment of a long message.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Fragment {
-    /// Number of the message, unique within the sender's process.
+    /// A random number for the message, never zero.
     pub id: u32,
     /// The id of the request that the message answers; zero if it is a request.
     pub answers: u32,

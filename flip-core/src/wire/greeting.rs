@@ -1,4 +1,5 @@
 //! The greeting by which a member learns who runs at an address that is not one of its peers.
+//! `node::discovery` uses it to find a second cluster with the same name and key.
 //!
 //! It travels in the frames of [`super::join`], behind a prefix that is no join request and no
 //! response. So an older release closes the connection. A request may be a replay, and at most
@@ -12,16 +13,20 @@ use super::join::{self, JoinDirection};
 use crate::base::voter_set::{DiskId, SetId, VoterSet};
 use crate::config::ClusterKey;
 
-/// Marks a frame as a greeting or its reply. Its last byte is where a join request has its kind.
+/// Marks a frame as a greeting or its reply. A join request has its kind after 32 bytes of ids, so
+/// the 33rd byte makes this an invalid kind.
 const PREFIX: [u8; 33] = [0xB2; 33];
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Greeting {
     pub(crate) nonce: u64,
+    /// The sender's server id.
     pub(crate) id: String,
     /// Where the sender listens.
     pub(crate) addr: SocketAddr,
+    /// The sender's voter set, if it has one.
     pub(crate) set: Option<SetId>,
+    /// True if the sender hears a majority of that set.
     pub(crate) has_majority: bool,
 }
 
@@ -41,7 +46,7 @@ pub(crate) struct MemberSummary {
     pub(crate) has_majority: bool,
     /// True if its config names the sender of the greeting.
     pub(crate) knows_sender: bool,
-    /// The highest stamp in its catalog.
+    /// The highest Lamport stamp in its catalog, which tells whose catalog is newer.
     pub(crate) catalog_count: u64,
     /// True if it too has found that the missing voters are gone.
     pub(crate) agrees_to_recover: bool,

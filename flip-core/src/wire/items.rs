@@ -1,4 +1,6 @@
-//! The messages about items that feature version 5 has added. Older releases skip them.
+//! The messages about items that feature version 5 has added. Servers tell each other their
+//! *feature version*, so that each knows which messages the other reads. Older releases skip these
+//! messages.
 
 use bincode::{Decode, Encode};
 
@@ -18,13 +20,16 @@ pub(crate) enum ItemMessage {
     HandoverRequest(Vec<u64>),
 }
 
-/// The changes of a member's facts from sequence number `seq - 1` to `seq`.
+/// The changes of a member's facts (its report of the items that it holds) from sequence number
+/// `seq - 1` to `seq`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct FactsDelta {
     pub(crate) generation: u64,
     pub(crate) seq: u32,
+    /// True if the member is leaving.
     pub(crate) departing: bool,
-    /// The items whose state has changed. Their fitness has not, and is left out.
+    /// The items whose state has changed. A delta is sent only if the member's fitness for its
+    /// items is unchanged, so the fitness is left out.
     pub(crate) changes: Vec<ItemFact>,
 }
 

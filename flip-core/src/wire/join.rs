@@ -29,7 +29,8 @@ use crate::config::ClusterKey;
 /// The first byte of a frame.
 pub const JOIN_MAGIC: u8 = 0xE1;
 
-/// Length of a frame that asks for the first page of the catalog, in bytes.
+/// Length of a frame that asks for the first page of the catalog, in bytes. Its content is the
+/// attempt (16), the challenge (16) and `Page(None)` (2).
 pub(crate) const FIRST_PAGE_REQUEST_LEN: usize = HEADER_LEN + 34 + TAG_LEN;
 
 /// The direction of a frame.
@@ -62,13 +63,14 @@ pub enum JoinRequest {
         /// Its entry for `servers`, as JSON.
         entry: String,
     },
-    /// Get the catalog, or the part after this bucket and key.
+    /// Get one page of the catalog, the cluster's config: the first page, or the one after this
+    /// position. The catalog is sorted by hash bucket, then by key.
     Page(Option<(u16, Option<crate::catalog::CatalogKey>)>),
     /// Find out whether the cluster still has a server, asked by that server itself.
     Known {
         /// Id of the server.
         id: String,
-        /// True if it has just released items.
+        /// True if the server has just released items, which their new holders then announce again.
         let_go: bool,
     },
     /// Ask the program that runs the node. The text is opaque to the core.

@@ -1,6 +1,18 @@
-//! The messages of flip. A sealed body is a sequence of `kind u8, len u16 (big-endian), bytes`.
-//! Unknown kinds are skipped by their length, so that newer releases can add kinds. Kinds from 32
-//! up belong to the transport: sessions, duplicate ids, keys.
+//! The messages between members, and their encoding. A *body*, the plain text of a datagram or TCP
+//! frame, is a sequence of `kind u8, len u16 (big-endian), bytes`. Unknown kinds are skipped by
+//! their length, so that newer releases can add kinds. `message_kinds!` below lists kinds 1 to 37.
+//! `wire::voters` and `wire::items` define the later ones.
+//!
+//! The glossary in `docs/internals/protocol.md` has all terms. The most frequent are:
+//!
+//! - *short id*: 16 bits of a hash of a server's id
+//! - *generation*: a server's incarnation number, and *session*: the random number of its process
+//! - *ballot*: a voter's vote that a server is down, and *verdict*: a quorum of ballots
+//! - *facts*: a server's report of the items that it holds
+//! - *claim*: a request for leases. Its *epoch* is the session and a counter, and is never reused.
+//! - *catalog*: the cluster's replicated config
+//!
+//! Numbers such as R1 are the rules in `docs/internals/guarantees.md`.
 
 use std::net::SocketAddr;
 
@@ -25,7 +37,8 @@ pub enum Message {
     Pong(Ping),
     /// A voter's ballot about one member.
     Ballot(Ballot),
-    /// A suspicion: asks voters to probe a member.
+    /// A suspicion: asks voters to probe a member. Sent to that member itself, it says that a later
+    /// generation of it is known.
     Hint(MemberId),
     /// A verdict: a quorum of ballots.
     Verdict(Verdict),
@@ -41,8 +54,8 @@ pub enum Message {
     FactsWanted,
     /// A digest of what the sender knows, to find differences.
     Digest(StateDigest),
-    /// Everything that the sender knows; by TCP only. The receiver answers with its own state if
-    /// `answer` is set.
+    /// Everything that the sender knows; by TCP or in fragments. The receiver answers with its own
+    /// state if `answer` is set.
     State(FullState),
     /// Asks a voter to grant items to the sender.
     Claim(Claim),
@@ -71,7 +84,7 @@ pub enum Message {
     Entries(EntriesPush),
     /// Acknowledges entries that are on the sender's disk.
     Kept(EntriesAck),
-    /// A page of a catalog, or a request for one; by TCP only.
+    /// A page of a catalog, or a request for one; by TCP or in fragments.
     Exchange(CatalogExchange),
     /// Asks a voter to accept a change of one vote.
     Propose(ProposalRequest),
@@ -88,7 +101,7 @@ pub enum Message {
     Ways(u8),
     /// Proves that the sender's session is alive, and asks the receiver to do the same.
     Hello(Hello),
-    /// Notifies the receiver that another daemon was using its id first.
+    /// Notifies the receiver that another daemon uses its id, and which of the two came first.
     Duplicate(DuplicateNotice),
     /// The ids of the sender's keys.
     Keys(KeyIds),
@@ -280,7 +293,7 @@ pub struct FullState {
     pub generation: u64,
     /// One entry for each server of which the sender knows something.
     pub members: Vec<MemberSnapshot>,
-    /// The newest facts of each member.
+    /// The newest facts of each member, with its short id.
     pub facts: Vec<(u16, FactsMessage)>,
     /// All flags.
     pub marks: Vec<Flag>,
@@ -308,13 +321,13 @@ pub struct MemberSnapshot {
 pub struct Claim {
     /// As in [`Ballot`]. Voters with another list of voters do not answer.
     pub electorate: u32,
-    /// First half of the epochs.
+    /// The sender's session, which is part of each item's epoch.
     pub session: u64,
     /// Time at which it was sent, in nanoseconds of the sender's clock.
     pub sent: u64,
     /// Length of the lease, ms.
     pub lease_ms: u32,
-    /// The items and the second half of their epochs.
+    /// For each item, its id and the counter of its epoch.
     pub items: Vec<(u64, u32)>,
 }
 
@@ -327,7 +340,8 @@ pub struct Grant {
     pub sent: u64,
     /// The granted items, as in the claim.
     pub granted: Vec<(u64, u32)>,
-    /// The refused items, each with the time until another claim makes sense, in milliseconds.
+    /// For each refused item, its id, the counter of its epoch, and the time until another claim
+    /// makes sense, in milliseconds.
     pub refused: Vec<(u64, u32, u32)>,
 }
 
@@ -361,9 +375,9 @@ pub struct RenewResponse {
 /// Items that the sender has released (rule R8).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LeaseRelease {
-    /// First half of the epochs.
+    /// The sender's session, which is part of each item's epoch.
     pub session: u64,
-    /// The items and the second half of their epochs.
+    /// For each item, its id and the counter of its epoch.
     pub items: Vec<(u64, u32)>,
 }
 

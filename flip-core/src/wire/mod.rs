@@ -1,5 +1,9 @@
 //! The wire format: messages, their encoding, and the authenticated encryption ("seal") around
 //! them.
+//!
+//! Members exchange `message`s in the packets of `seal`. Servers that are not members, or not known
+//! to be, use the TCP frames of `join`, which also carry `bootstrap` and `greeting`. `stored` has
+//! the formats of state files.
 
 pub(crate) mod bootstrap;
 pub mod filter;

@@ -1,4 +1,9 @@
-//! The replay window: the newest counter and the 1,023 before it, after RFC 4303 section 3.4.3.
+//! Detects replayed packets. Each *session* (sending process) numbers its packets, and the receiver
+//! remembers which of the newest 1,024 counters it has seen, after RFC 4303 section 3.4.3. Older
+//! counters are refused.
+//!
+//! The caller asks `is_new` before it decrypts a packet, and calls `mark` only afterwards, so that
+//! a forged packet cannot move the window.
 
 pub use crate::aliases::wire_replay::*;
 
@@ -9,6 +14,7 @@ const WINDOW_BITS: u64 = WINDOW_WORDS as u64 * 64;
 #[derive(Clone, Debug, Default)]
 pub struct ReplayWindow {
     newest: u64,
+    /// A ring of bits. A counter has the bit `counter % WINDOW_BITS`.
     seen: [u64; WINDOW_WORDS],
 }
 

@@ -224,9 +224,9 @@ impl PacketSealer {
         self.counter = 0;
     }
 
-    /// Seals `body` for the server that listens at `to`. If the ring has no key with the id `key`,
-    /// its active key is used. If this node does not support version `wire`, its own newest one is
-    /// used. `random` must be fresh for every call.
+    /// Seals `body` for the server that listens at `to`. If this node has no key with the id `key`,
+    /// its active key is used. If it does not support version `wire`, the active key and
+    /// `WIRE_VERSION` are used. `random` must be fresh for every call.
     pub fn seal(&mut self, to: SocketAddr, wire: u8, key: u8, body: &[u8], random: u64) -> Vec<u8> {
         self.counter += 1;
         let me = self.config.my().short;

@@ -1,5 +1,9 @@
 //! The formats of the state files: generation, key ring and flags. The driver reads and writes the
 //! files, so their content is untrusted.
+//!
+//! The *generation* is the server's incarnation number, the *key ring* holds the cluster's
+//! encryption keys, and *flags* say which servers are drained and which items could not be
+//! released.
 
 use std::fmt;
 
@@ -59,9 +63,10 @@ impl StoredKeys {
         Self { config_key_fingerprint: fingerprint(config), ring }
     }
 
-    /// Returns the ring to use: the stored one, with the key in the config if that was replaced.
-    /// The present key stays in use until an operator changes that, so the servers of a cluster may
-    /// get a new key file one after the other.
+    /// Returns the ring to start with: the stored one, plus the config's key if that is new. The
+    /// stored active key stays in use until an operator changes that, so the servers of a cluster
+    /// may get a new key file one after the other. If the new key cannot be added, it replaces the
+    /// ring.
     #[must_use]
     pub fn ring_for(stored: Option<Self>, config: &ClusterKey) -> KeyRing {
         let Some(stored) = stored else { return KeyRing::new(config.clone()) };
@@ -71,11 +76,12 @@ impl StoredKeys {
         stored.ring.with(config.clone()).unwrap_or_else(|_| KeyRing::new(config.clone()))
     }
 
-    /// Returns the keys with which a member of the library starts; none for its secret alone.
+    /// Returns the keys with which a program that embeds flip starts; none if it needs only its
+    /// configured secrets. A ring that was ever changed (version above 0) is kept as it is.
     ///
-    /// If its secret has changed without `also_accept`, either the others still have the stored
-    /// one, or it has missed a rotation. So it tries both, and passes neither on: the stored one
-    /// may have leaked.
+    /// If the configured secret differs from the stored one, and there is no `also_accept`, this
+    /// member cannot tell which secret the others use. So it gets a ring with both. That ring has
+    /// version 0 and is never sent to others, because the stored secret may have leaked.
     pub(crate) fn for_library(self, config: &Config) -> Option<Self> {
         if self.ring.stamp().version > 0 {
             return Some(self);

@@ -1,5 +1,11 @@
 //! The messages with which servers agree on the voter set, and a server's stored state in that
 //! agreement. Releases before feature version 4 skip both kinds of messages.
+//!
+//! `node::voters` sends and handles them, and `rules::voters` has the rules (V1 to V19). The voters
+//! of each numbered *set* choose the next set by Paxos, beginning with a *founding* (a bootstrap).
+//! A *disk* is the random id of a server's state dir. A *claim* asks a voter for leases, and a
+//! *promise* is the voter's side of a lease. A set is *settled* when the promises under the former
+//! set are over.
 
 use bincode::{Decode, Encode};
 
@@ -38,7 +44,8 @@ pub(crate) enum VoterMessage {
     Ack(SetId, EntriesAck),
     /// Follows the grant of a claim that proposes a token.
     TokenVote(TokenVote),
-    /// Another cluster has used the tokens below this one, so their holders draw new ones (V18).
+    /// Another cluster may have used the fencing tokens below this value, so holders with a lower
+    /// token draw a new one (V18).
     MinToken(u64),
 }
 
@@ -51,7 +58,7 @@ pub(crate) struct TokenVote {
     pub(crate) until: u64,
     /// The highest token that the voter knows of.
     pub(crate) highest: u64,
-    /// The granted items, and whether it accepts the token for each.
+    /// The ids of the granted items, and whether the voter accepts the token for each.
     pub(crate) items: Vec<(u64, bool)>,
 }
 

@@ -1,7 +1,9 @@
-//! The encoding of messages. Only this module uses bincode (2.0.1: finished, unmaintained, pinned).
-//! It also contains foca's codec.
+//! Encodes and decodes messages. Only this module calls bincode (2.0.1: finished, unmaintained,
+//! pinned). All input is already authenticated and limited in size. Trailing bytes are an error.
 //!
-//! All input is already authenticated and limited in size. Trailing bytes are an error.
+//! It also has the codec for `foca`, the crate that implements SWIM. foca would mark a member as
+//! down on the word of one server, but flip requires a *verdict* of a quorum. So this codec filters
+//! what foca gets to see: `VerdictGate` turns each "down" without a verdict into a suspicion.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -132,7 +134,10 @@ struct WireHeader {
     incarnation: u16,
     dst: (u16, u64),
     kind: u8,
+    /// The probe number; zero for the kinds that have none.
     number: u8,
+    /// The third member of an indirect probe. Like `src` and `dst`, it is a short id and a
+    /// generation.
     other: Option<(u16, u64)>,
 }
 

@@ -1,5 +1,6 @@
-//! Named situations ("sometimes" assertions). A sweep of the simulator must reach each of them, and
-//! lists those that it missed. Code that is never reached is not tested, however many seeds run.
+//! Marks rare situations in the code ("sometimes" assertions). A *sweep* of the simulator, a run of
+//! many random seeds, must reach each of them, and lists those that it missed. Code that is never
+//! reached is not tested, however many seeds run.
 //!
 //! `reached!("…")` costs nothing without the feature `harness`. A name that is not listed in
 //! `sim/coverage.rs` does not compile.

@@ -14,7 +14,7 @@ use crate::base::hash::{HashContext, finalize_u64};
 pub struct ShortId(pub u16);
 
 impl ShortId {
-    /// Returns the short id of a server, unless an earlier one in the list has the same.
+    /// Returns the short id that a server has if no earlier server in the list has the same hash.
     #[must_use]
     pub fn of(id: &str) -> Self {
         ServerHash::of(id).first_short_id()

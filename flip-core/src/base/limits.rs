@@ -1,5 +1,8 @@
 //! All limits of the core. A limit that is reached causes an event or a counted refusal, never
 //! silence.
+//!
+//! The glossary in `docs/internals/protocol.md` explains the terms, such as case, facts and
+//! catalog.
 
 use std::time::Duration;
 
@@ -154,13 +157,14 @@ pub const DEFAULT_PARALLEL_HOOKS: usize = 16;
 pub const HANDOVER_LINGER_PERIOD: Duration = Duration::from_millis(100);
 /// Minimum interval between two messages with facts that do not fit into a datagram.
 pub const MIN_LONG_FACTS_INTERVAL: Duration = Duration::from_millis(50);
-/// That interval per item. It applies if the total for all items is longer.
+/// The interval between two such messages is at least this times the number of items.
 pub const PER_ITEM_FACTS_INTERVAL: Duration = Duration::from_micros(5);
-/// That interval per server of a large cluster, if the total for all servers is longer.
+/// In a large cluster, the interval between two publications of facts is at least this times the
+/// number of servers.
 pub(crate) const PER_SERVER_FACTS_INTERVAL: Duration = Duration::from_micros(250);
-/// That interval per server after a stall.
+/// Replaces `PER_SERVER_FACTS_INTERVAL` after this node's event loop has stalled.
 pub(crate) const PER_SERVER_OVERLOAD_FACTS_INTERVAL: Duration = Duration::from_millis(20);
-/// Upper bound for the total of these intervals per server.
+/// Upper bound for the interval that follows from the number of servers.
 pub(crate) const MAX_FACTS_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause per item between two passes over all of them, if there are more than
 /// [`MAX_SMALL_CONFIG_ITEMS`]. It is many times what a pass takes, so that passes cannot saturate a
@@ -208,9 +212,10 @@ pub const MAX_SMALL_CONFIG_ITEMS: usize = 64;
 pub const PER_ITEM_CLEANUP_DELAY: Duration = Duration::from_micros(20);
 /// Delay per item between two config changes, which limits the load with many items.
 pub const PER_ITEM_ADOPTION_DELAY: Duration = Duration::from_micros(20);
-/// Number of servers up to which each one that joins takes effect at once.
+/// A cluster with more servers than this is *large*, and saves work in many places. Up to this
+/// number, for example, each server that joins takes effect at once.
 pub(crate) const MAX_SMALL_CONFIG_SERVERS: usize = 16;
-/// Delay per server between two config changes if there are more. Without it, the work for servers
+/// Delay per server between two config changes in a large cluster. Without it, the work for servers
 /// that join at once grows with the cube of their number.
 pub(crate) const PER_SERVER_ADOPTION_DELAY: Duration = Duration::from_millis(2);
 /// Length of one entry of the catalog, in bytes.

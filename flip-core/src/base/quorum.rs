@@ -1,4 +1,5 @@
-//! Quorum arithmetic: the number of ballots for a verdict, and the default voter set.
+//! Quorum arithmetic. A *voter* is a server whose *ballot*, its vote that another server is down,
+//! counts. A *verdict* is a quorum of ballots. This file also chooses the default voters.
 
 use crate::base::id::ShortId;
 use crate::base::limits;

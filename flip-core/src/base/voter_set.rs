@@ -3,6 +3,10 @@
 //!
 //! A voter is a name together with a disk. A server that has lost its state has forgotten its
 //! promises, so it is not the voter of its name until a later set names its new disk (V3).
+//!
+//! Sets are numbered, and descend from a *founding*: a bootstrap of the cluster, whose initial
+//! voters are the *founders*. A *promise* is a voter's side of a lease. A new set is *settled* when
+//! the promises under the former set are over.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,7 +23,7 @@ pub(crate) struct DiskId(pub(crate) u64);
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Voter {
     pub(crate) name: String,
-    /// For servers whose config does not name this voter.
+    /// The voter's address, for servers whose config does not name this voter.
     pub(crate) addr: SocketAddr,
     /// None for a founder that was absent.
     pub(crate) disk: Option<DiskId>,
@@ -29,9 +33,10 @@ pub(crate) struct Voter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct ClusterFounding {
     pub(crate) id: u64,
-    /// The id of the first founding that this one replaces, directly or not; else its own.
+    /// A forced or recovered quorum makes a new founding that replaces the old one. This is the id
+    /// of the first founding in such a chain, which may be this founding itself.
     pub(crate) root: u64,
-    /// How many foundings lie between the root and this one.
+    /// The position of this founding in that chain; zero for the root.
     pub(crate) epoch: u32,
     /// The wall clock at the founding, in seconds since 1970.
     pub(crate) at: u64,

@@ -1,8 +1,19 @@
-//! Evens out the items of programs over the members that can have them now, in rounds.
+//! Plans the rounds that spread the items of programs evenly over the available members.
+//! A *program* is an application that embeds flip as a library.
 //!
-//! A round starts from where the items are: a member's items become its own, also those of one that
-//! is gone, and then the fewest move. Homes grant nothing, so a wrong round costs moves, and never
-//! safety.
+//! An item's *home* is the server to which the item belongs when all is well. A *round* is one
+//! write of new homes to the catalog. One voter calls `next_round` (see `node::replica::balancer`)
+//! and stores the result, until the result is empty. For each system, a round has these steps:
+//!
+//! 1. If the loads differ by more than one, or an item is away from its home, each item gets its
+//!    present server as its home. So a member keeps the items that it took over from a member that
+//!    is gone. Then as few items as possible get another home, until the loads are even or the
+//!    round has reached its size limit (`even_out`).
+//! 2. In a system with fewer items than members, the items that no server has held yet go to the
+//!    members with the fewest items of all systems (`spread_unserved`).
+//! 3. Every home that differs from the stored home is returned.
+//!
+//! A home grants no right to hold an item, so a wrong round costs moves, but never safety.
 
 use super::entry::{CatalogKey, HomeKey};
 use super::homes::{SystemChange, rehome};
@@ -12,8 +23,9 @@ use crate::base::limits;
 use crate::config::{Config, Failback, System, SystemKind};
 use crate::placement;
 
-/// A round moves at most a tenth of a system's items. It moves this many if that is more, unless
-/// handlers have to warm up.
+/// The limit of moves in one round is `max(items / ROUNDS_FOR_ALL_ITEMS, MIN_ROUND_SIZE)`. If
+/// handlers have to warm up, the minimum does not apply, because each move leaves an item unserved
+/// for a while.
 const MIN_ROUND_SIZE: usize = 64;
 const ROUNDS_FOR_ALL_ITEMS: usize = 10;
 
@@ -31,14 +43,14 @@ pub(crate) trait BalanceSource {
     fn has_warm_ups(&self) -> bool;
 }
 
-/// Returns whether rounds give a system's new members their items. Otherwise the edit that adds one
-/// does.
+/// Returns whether the new members of a system get their items by rounds. In other systems, the
+/// edit that adds a member also gives it items (see `homes`).
 pub(crate) fn is_balanced_in_rounds(system: &System) -> bool {
     system.kind == SystemKind::Shard && system.is_embedded()
 }
 
-/// Returns whether a system has many items, and no round has stored their homes yet. Until one
-/// does, each member that joins shifts nearly all of them.
+/// Returns whether a system has many items, and no round has stored their homes yet. Until then the
+/// homes are assigned round robin, so each member that joins shifts nearly all of them.
 pub(crate) fn awaits_first_round(system: &System) -> bool {
     is_balanced_in_rounds(system)
         && system.items.len() > limits::MAX_SMALL_CONFIG_ITEMS
@@ -122,8 +134,8 @@ impl<S: BalanceSource> Round<'_, S> {
         most > fewest + 1
     }
 
-    /// Returns whether an item is assigned to another server than its home. Placement would move
-    /// some of those again at the next failure.
+    /// Returns whether a movable item is assigned to another server than its home. Until that
+    /// server becomes the item's home, placement may move the item again at the next failure.
     fn has_orphans(&self) -> bool {
         (0..self.homes.len()).any(|item| {
             let assignee = self.source.assignee(self.item_ref(item));
@@ -153,7 +165,7 @@ impl<S: BalanceSource> Round<'_, S> {
             .map(|item| (!self.may_move(item)).then(|| places[item].unwrap_or(self.homes[item])))
             .collect();
 
-        // A member that returns gets the items that it had, of which it may have kept something.
+        // A member that returns gets its former items back, because it may still have data of them.
         let before = (0..count)
             .map(|item| {
                 let former_home = self.source.former_home(self.item_ref(item));
@@ -161,7 +173,8 @@ impl<S: BalanceSource> Round<'_, S> {
             })
             .collect();
 
-        // For each item that counts as removed, one may move to the member with the fewest.
+        // No item is really removed. `rehome` allows one balancing move for each removed item, so
+        // `removed: count` lets it make as many moves as it needs.
         let change = SystemChange {
             members: self.members.clone(),
             before,
@@ -177,6 +190,8 @@ impl<S: BalanceSource> Round<'_, S> {
                 continue;
             }
 
+            // Only the move of an item that some server has held counts against the limit. Once the
+            // limit is reached, such an item gets its present server as its home.
             let is_served = !self.source.is_unserved(self.item_ref(item));
             self.homes[item] = match places[item].filter(|place| is_served && *place != target) {
                 Some(place) if moves_left == 0 => place,
@@ -218,7 +233,8 @@ impl<S: BalanceSource> Round<'_, S> {
     }
 }
 
-/// Returns the homes that leave the items of servers that are removed with their present holders.
+/// Returns new homes for the items whose home is about to be removed from the cluster. The present
+/// holder becomes the home, so that the removal does not move the item a second time.
 pub(crate) fn homes_after_removal(
     config: &Config,
     is_removed: impl Fn(usize) -> bool,

@@ -1,6 +1,10 @@
-//! The cluster-wide settings in a file with `bootstrap_expect`. With the founders as `servers`,
-//! they make the first file layer of a new cluster. Later changes of them have no effect, and are
-//! reported.
+//! The cluster-wide settings in a config file with `bootstrap_expect`.
+//!
+//! Such a file lists no servers, only *seeds*: addresses at which the servers find each other and
+//! choose the *founders*, the first members of a new cluster (`rules::join::bootstrap`). These
+//! settings, with the founders as `servers`, become the *file layer* of that cluster: the config
+//! file on which its catalog is based. Later changes of the settings have no effect, and cause a
+//! warning.
 
 use serde_json::{Map, Value, json};
 
@@ -10,12 +14,13 @@ use crate::config::{BOOTSTRAP_EXPECT, SeedAddress, reference};
 const MISMATCH: &str = "ignoring `cluster` and the timings in the config file: they differ from the \
     cluster's, and apply only when it is bootstrapped; to change them, edit and load a `flip export`";
 
-/// The settings that a file with `bootstrap_expect` has for the cluster that its seeds found.
+/// The settings that a file with `bootstrap_expect` gives to a new cluster.
 #[derive(Clone, Debug)]
 pub struct BootstrapSettings {
     pub(crate) expect: usize,
     settings: Map<String, Value>,
-    /// True if they come from the library's builder, which messages then name.
+    /// True if the settings come from the library's builder, so that messages name the builder's
+    /// options instead of keys of a file.
     pub(crate) is_library: bool,
 }
 
@@ -27,7 +32,8 @@ impl BootstrapSettings {
         Some(Self { expect, settings: root, is_library: false })
     }
 
-    /// Returns a hash of these settings and the seeds.
+    /// Returns a hash of these settings and the seeds. Seeds bootstrap together only if their
+    /// hashes are equal.
     pub(crate) fn digest(&self, seeds: &[SeedAddress]) -> [u8; 32] {
         let seeds: Vec<_> = seeds.iter().map(|seed| (&seed.host, seed.port)).collect();
         let all = json!([self.expect, seeds, canonical_json(&json!(self.settings))]);

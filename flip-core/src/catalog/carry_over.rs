@@ -1,8 +1,11 @@
-//! Takes the systems and items of a server's own catalog into that of the cluster which it joins.
+//! Copies the systems and items of a server's own catalog into the catalog of the cluster that it
+//! joins again (`node::replica::join::rejoin`). In this file, `self` is the cluster's catalog,
+//! which survives, and `own` is the server's previous catalog.
 //!
-//! Two catalogs that were edited apart cannot simply be merged: each would take the other's entries
-//! below its floor for removed ones. So the missing entries are written again, with stamps of the
-//! new catalog.
+//! Two catalogs that were edited apart cannot simply be merged. Each has a *floor*, the stamp
+//! counter up to which it has purged the records of removals, and refuses an unknown entry below
+//! that floor as a removed one. So the missing entries are written again, with new stamps of the
+//! cluster's catalog.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -67,7 +70,8 @@ impl Catalog {
     ) -> Vec<(CatalogKey, Arc<str>)> {
         let system_key = CatalogKey::System(system.name.clone());
 
-        // A system has one number of shards.
+        // A system has a single number of shards. If the cluster has set that number already, the
+        // items of `own` would add shards beyond it.
         let present = self.value(&system_key).map(|value| parse_value(&value));
         if present.is_some_and(|settings| !settings["config"][SHARD_COUNT].is_null()) {
             return Vec::new();
@@ -87,14 +91,19 @@ impl Catalog {
         missing.into_iter().map(|(key, value)| (key, value.clone())).collect()
     }
 
-    /// Returns whether an entry of `own` is missing here, and was not removed.
+    /// Returns whether an entry of `own` is missing in the cluster's catalog, and was not removed
+    /// there.
     fn lacks(&self, own: &Self, key: &CatalogKey, history: History) -> bool {
         if self.value(key).is_some() {
             return false;
         }
         match (history, own.get(key)) {
+            // With a shared history, the usual merge rule decides, including the floor.
             (History::Shared, record) => record.is_some_and(|record| self.wants(key, record)),
+            // The floor says nothing about a separate history, so only a later tombstone counts as
+            // a removal.
             (History::Separate, Some(record)) => self.get(key).is_none_or(|ours| ours.stamp < record.stamp),
+            // Without a record, the entry comes from the config file of `own`.
             (History::Separate, None) => self.get(key).is_none(),
         }
     }
@@ -119,8 +128,8 @@ impl Catalog {
         self.count_stamp(stamp.count);
     }
 
-    /// Sets the counter after a record was written with this count, which a transaction does not
-    /// do.
+    /// Raises the catalog's counter to that of a record that was just written. A transaction does
+    /// not do that, so the next stamp would be the same again.
     fn count_stamp(&mut self, count: u64) {
         let (_, max_tombstone_count) = self.counters();
         self.set_counters(count, max_tombstone_count);

@@ -1,7 +1,18 @@
-//! Compares a config file with the running config, for `flip reload` and its dry run.
+//! Compares a config file with the running config, and words the result for `flip reload` and its
+//! dry run. The entry point is `Listing::compare`. This is for files with `"reload": "replace"`;
+//! `merge` has the preview for the others.
 //!
-//! Servers may run different files with the same `version` (a file conflict). The same file then
-//! changes different entries on different servers, so a [`FileChange`] lists the changes by server.
+//! The effect of such a file depends on its `version`:
+//!
+//! | version of the file | effect of a reload |
+//! | --- | --- |
+//! | higher than the cluster's | the file applies to all servers |
+//! | equal | the file applies to this server only |
+//! | lower | none |
+//!
+//! So servers may run different files with the same `version` (a *file conflict*). A new file then
+//! changes different entries on different servers, and a [`FileChange`] lists the changes by
+//! server.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,12 +33,12 @@ pub struct FileChange {
     pub version: u64,
     /// The version that the cluster runs.
     pub running: u64,
-    /// The changes on the asked server, and on all others that run the same.
+    /// The changes on the asked server, and on all servers that run the same file.
     pub here: EntryChanges,
     /// Ids of these servers.
     pub servers: Vec<String>,
-    /// Servers on which there would be other changes, because they run another file of the same
-    /// version; none if that file is not known here.
+    /// The servers that run another file of the same version, in groups, each with the changes
+    /// there. The changes are none if the asked server does not have that group's file.
     pub elsewhere: Vec<(Vec<String>, Option<EntryChanges>)>,
 }
 
@@ -84,7 +95,8 @@ impl EntryChanges {
     }
 }
 
-/// Finds the settings in which two values differ, as paths like `config.interface`.
+/// Collects the settings in which two values differ, as paths like `config.interface`. `above` is
+/// the path of the two values themselves.
 fn differing_settings(one: &Value, other: &Value, above: &str, found: &mut Vec<String>) {
     let (Value::Object(one), Value::Object(other)) = (one, other) else {
         if !above.is_empty() {
@@ -126,8 +138,8 @@ impl Catalog {
         conflicts
     }
 
-    /// Returns the changes that this server's file would make where another one of the same version
-    /// runs.
+    /// Returns the changes that this server's file would make on a server that runs the file
+    /// `theirs`.
     pub(crate) fn changes_to(&self, theirs: &FileLayer) -> EntryChanges {
         let mut changes = EntryChanges::default();
         for key in self.differing_keys(theirs) {
@@ -222,7 +234,8 @@ impl Listing {
         change
     }
 
-    /// Returns what a file would change on servers where these entries are different.
+    /// Returns what a file would change on a server. `conflicting` has the entries in which that
+    /// server differs from this listing, and is empty for the asked server itself.
     fn changes(&self, file: &FileLayer, conflicting: &[ConflictingEntry]) -> EntryChanges {
         let mut running_there: BTreeMap<CatalogKey, Option<&Value>> =
             conflicting.iter().map(|entry| (entry.key(), entry.value.as_ref())).collect();
@@ -235,7 +248,8 @@ impl Listing {
             let running = running_there.remove(&key).unwrap_or(Some(&entry.value));
             let new = in_file.remove(&key);
             let changes_nothing = match &new {
-                // The file only says with `prefer` what `flip move` has done.
+                // An export writes a `flip move` as `prefer`. A file that differs only in that
+                // changes nothing.
                 Some(new) => moved.get(&key) == Some(new),
                 // An entry that a command has added outlasts the file.
                 None => matches!(entry.from, EntryOrigin::Edit { until: None, .. }),
@@ -246,7 +260,8 @@ impl Listing {
             }
         }
 
-        // The entries that are left in both maps do not exist on this server.
+        // The loop above has removed the keys of this listing from both maps. The remaining entries
+        // exist only on the other server, or only in the file.
         for (key, running) in running_there {
             changes.record(&key, running, in_file.remove(&key).as_ref(), false);
         }
@@ -366,8 +381,8 @@ impl FileChange {
         text
     }
 
-    /// Returns the suffix for the message after a reload: the entries that it removed, and what the
-    /// file would change if it applied to all servers.
+    /// Returns the suffix for the message after a reload: the entries that the reload removed, and,
+    /// if it applied to this server only, what the file would change on the others.
     #[must_use]
     pub fn after(&self) -> String {
         // Such a file is ignored.

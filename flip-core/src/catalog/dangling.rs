@@ -1,6 +1,17 @@
-//! Dangling references: entries may name servers and systems that were removed. Such a name matches
-//! nothing, and causes a warning. Earlier releases reject a config that has one, so a change that
-//! removes something also removes the references to it.
+//! Removes dangling references from the catalog, the cluster's replicated config. A reference
+//! dangles if an entry names a server or a system that was removed, or a server that has left the
+//! entry's system.
+//!
+//! In this release such a name matches nothing, and causes a warning. Earlier releases reject a
+//! config that has one. So an edit or a config file that removes something also cleans these keys,
+//! in the same transaction:
+//!
+//! | entry | keys |
+//! | --- | --- |
+//! | the cluster's settings | `voters`, and a `quorum` that has become too large |
+//! | a server | `systems` or `system` |
+//! | a system | `servers` |
+//! | an item | `servers`, `prefer`, and the server id in a list like `["a", "10.0.0.9"]` |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,6 +56,7 @@ impl DefinedNames {
         id.as_str().and_then(|id| self.servers.get(id)).is_some_and(|systems| systems.contains(system))
     }
 
+    /// Returns whether `id` names a present server, or a server that the request has just removed.
     fn was_server(&self, id: &Value) -> bool {
         id.as_str().is_some_and(|id| self.servers.contains_key(id) || self.removed_servers.contains(id))
     }
@@ -58,9 +70,9 @@ impl Catalog {
 }
 
 impl CatalogTransaction {
-    /// Removes dangling references from all entries that the request did not write itself. `before`
-    /// are the servers before the request, and its changes begin at index `start`. Returns the
-    /// changed entries.
+    /// Removes dangling references from the catalog after a request, and returns the keys of the
+    /// cleaned entries. `before` has the ids of the servers before the request. The request's own
+    /// changes begin at index `start` of this transaction.
     pub(crate) fn remove_dangling_references(
         &mut self,
         catalog: &mut Catalog,
@@ -74,6 +86,9 @@ impl CatalogTransaction {
 
         let mut changed = Vec::new();
         for (key, text) in entries_with_references(&effective) {
+            // An entry that the request wrote itself is left alone, so that a mistyped name is
+            // reported instead of dropped. The cluster's settings are cleaned anyway: an edit of a
+            // server's vote writes them as a side effect, and may leave `quorum` too large.
             if written.contains(&key) && key != CatalogKey::Cluster {
                 continue;
             }
@@ -109,8 +124,8 @@ fn entries_with_references(effective: &EffectiveEntries) -> Vec<(CatalogKey, Str
     all
 }
 
-/// Returns whether an item is a group, or may have `prefer` or `servers`. It does not parse the
-/// JSON.
+/// Returns whether an item is a group (a list of addresses), or may have `prefer` or `servers`.
+/// This is a cheap text search, which saves parsing most items.
 fn may_name_servers(item: &str) -> bool {
     item.starts_with('[') || item.contains("\"prefer\"") || item.contains("\"servers\"")
 }
@@ -132,7 +147,7 @@ fn clean_entry(key: &CatalogKey, value: &mut Value, names: &DefinedNames) -> boo
         (CatalogKey::Item(system, _), Value::Object(item)) => {
             clean_item(item, system, file::is_ip(system, &parse_value(&names.systems[system])), names)
         }
-        // A group may begin with the id of its home.
+        // A group is a list of addresses, which may begin with the id of its preferred server.
         (CatalogKey::Item(..), Value::Array(group)) => {
             let before = group.len();
             group.retain(|part| part.as_str().is_none_or(|part| !names.removed_servers.contains(part)));
@@ -144,12 +159,14 @@ fn clean_entry(key: &CatalogKey, value: &mut Value, names: &DefinedNames) -> boo
 
 fn clean_settings(settings: &mut Map<String, Value>, names: &DefinedNames) -> bool {
     let mut changed = retain_references(settings, "voters", |id| names.is_server(id));
+    // An empty list of voters gets a warning and the default voters, so the key can go.
     if settings.get("voters").is_some_and(|voters| voters == &Value::Array(Vec::new())) {
         settings.shift_remove("voters");
         changed = true;
     }
 
-    // The quorum must not exceed the number of voters that are left.
+    // The quorum must not exceed the number of voters that are left. If it does, the key is
+    // deleted, so that the default applies: a majority.
     let voters = match settings.get("voters").and_then(Value::as_array) {
         Some(voters) => voters.len(),
         None if names.servers.len() <= limits::MAX_ALL_VOTING_SERVERS => names.servers.len(),
@@ -164,7 +181,9 @@ fn clean_settings(settings: &mut Map<String, Value>, names: &DefinedNames) -> bo
 }
 
 fn clean_item(item: &mut Map<String, Value>, system: &str, is_ip: bool, names: &DefinedNames) -> bool {
-    // In a system without addresses, the key may be a setting for the item's hooks.
+    // For an address, `servers` always restricts placement. In other systems the key may be a
+    // setting for the item's hooks, which must stay untouched. So there it counts only if all of
+    // its values are server ids. `is_list` says that, also for a single id.
     let is_list = match item.get("servers") {
         Some(Value::Array(ids)) => ids.iter().all(|id| names.was_server(id)),
         Some(id) => names.was_server(id),
@@ -182,14 +201,16 @@ fn clean_item(item: &mut Map<String, Value>, system: &str, is_ip: bool, names: &
         };
         is_allowed && names.takes_part(id, system)
     });
+    // An empty `prefer` means the same as none. An empty `servers` must stay: it allows no server,
+    // and without the key the item could go to servers that the operator has excluded.
     if item.get("prefer").is_some_and(|prefer| prefer == &Value::Array(Vec::new())) {
         item.shift_remove("prefer");
     }
     changed
 }
 
-/// Keeps only the valid names under a key, whose value is one string or an array. Returns whether
-/// any was removed.
+/// Keeps only the valid names under a key, whose value is one string or an array. A single invalid
+/// name becomes an empty array. Returns whether any name was removed.
 fn retain_references(entry: &mut Map<String, Value>, key: &str, is_valid: impl Fn(&Value) -> bool) -> bool {
     match entry.get_mut(key) {
         Some(Value::Array(names)) => {

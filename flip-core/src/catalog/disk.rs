@@ -1,6 +1,15 @@
-//! The catalog's file on disk: a first line that names the format, then frames, each with its
-//! length and checksum. Each change is appended as one frame, so that a power cut can damage only
-//! the last one.
+//! The format of the catalog's file in the state directory. The catalog is the cluster's replicated
+//! config. This module only encodes and decodes, and the runtime does the I/O.
+//!
+//! ```text
+//! file   = "flip catalog 1\n", frame, frame, ...
+//! frame  = header, page, page, ...
+//! header = length of the pages (4 bytes), their checksum (16), checksum of these 20 bytes (4)
+//! page   = length (4 bytes), DiskPage
+//! ```
+//!
+//! The first frame has the whole catalog. Each later change is appended as one frame, so a power
+//! cut can damage only the last frame, which is then called *torn*.
 
 use super::entry::CatalogEntry;
 use super::file::FileLayer;
@@ -19,6 +28,7 @@ const FRAME_HEADER_LEN: usize = 4 + 16 + 4;
 struct DiskPage {
     /// Version and text of a file layer that replaces the previous one.
     file: Option<(u64, String)>,
+    /// As `Catalog::floor`: the stamp counter up to which the records of removals are purged.
     floor: u64,
     /// As [`Catalog::is_complete`].
     complete: bool,
@@ -47,6 +57,8 @@ pub fn frame(file: Option<&FileLayer>, catalog: &Catalog, entries: Vec<CatalogEn
 
     let mut content = Vec::new();
     let file = file.map(|file| (file.version, file.text.to_string()));
+    // The first page has no entries. It is always written, so that a frame without entries still
+    // stores the floor and the completeness.
     encode_page(&new_page(file, Vec::new()), &mut content);
 
     let mut page = Vec::new();
@@ -75,7 +87,8 @@ fn with_frame_header(content: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Returns the approximate size of an entry in bytes.
+/// Returns the approximate size of an entry in bytes: its texts, and 48 bytes for the stamps and
+/// the other fields.
 pub(crate) fn size_of_entry((key, record): &CatalogEntry) -> usize {
     key.len() + record.value.as_ref().map_or(0, |value| value.len()) + 48
 }
@@ -110,7 +123,8 @@ pub fn read(bytes: &[u8]) -> Result<(Catalog, bool), CorruptFile> {
     Ok((catalog, false))
 }
 
-/// Reads one frame. Returns none if it is the last one and incomplete.
+/// Applies the first frame of `bytes` to the catalog, and returns the bytes after that frame.
+/// Returns none if the frame is torn.
 fn read_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Option<&'b [u8]>, CorruptFile> {
     let Some((head, rest)) = bytes.split_at_checked(FRAME_HEADER_LEN) else { return Ok(None) };
     if frame_checksum(&head[..20])[..4] != head[20..] {

@@ -1,6 +1,11 @@
 //! The entries of a catalog. An entry is a key (a server, a system, an item, …) and a record: the
 //! key's value with a Lamport stamp. If two servers write the same key, the record with the later
 //! stamp wins.
+//!
+//! The catalog is the cluster's replicated config: a config file, and these records on top of it.
+//! Besides the entries that a config file can have, there are five kinds of helper entries, which
+//! `HomeKey` lists. The main one is an item's *home*, the server to which the item belongs when all
+//! is well.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,8 +32,14 @@ pub enum CatalogKey {
     Home(String, String),
 }
 
-/// The key of a server, a system, an item or the cluster's settings, as notes have it in JSON: the
-/// name of a system, and that of its item or else of a server.
+/// A key in the form in which notes store it as JSON:
+///
+/// ```text
+/// [null, null]     the cluster's settings
+/// [null, id]       a server
+/// [system, null]   a system
+/// [system, item]   an item
+/// ```
 #[derive(Clone, Deserialize, Serialize)]
 pub(super) struct EntryName(Option<String>, Option<String>);
 
@@ -162,6 +173,7 @@ impl CatalogKey {
     }
 
     /// Returns the item's name, if [`CatalogKey::stay`] or [`CatalogKey::chosen`] made this key.
+    /// These two entries are stored beside the item's home.
     #[must_use]
     pub fn beside_home(&self) -> Option<&str> {
         match self.as_home()? {
@@ -272,7 +284,8 @@ impl CatalogRecord {
         finalize_u64(&hasher)
     }
 
-    /// Returns true if this record wins over `other`, which has the same key.
+    /// Returns true if this record wins over `other`. Both belong to one key, and `key` is the hash
+    /// of that key.
     #[must_use]
     pub fn beats(&self, other: &Self, key: u64) -> bool {
         if self.stamp != other.stamp {

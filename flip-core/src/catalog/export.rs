@@ -6,7 +6,8 @@ use super::file;
 use super::list::{ListedItem, ListedSystem, Listing};
 
 impl Listing {
-    /// Returns an item as a config file has it: what `flip move` set is `prefer` there.
+    /// Returns an item in the form for a config file. A file cannot express a `flip move`, so the
+    /// server that the operator chose becomes the item's `prefer`.
     pub(super) fn item_as_config(&self, system: &ListedSystem, item: &ListedItem) -> Value {
         let value = &item.entry.value;
         let ListedItem { home: Some(home), moved: true, .. } = item else { return value.clone() };
@@ -15,7 +16,7 @@ impl Listing {
         let mut settings = match value {
             Value::Object(settings) => settings.clone(),
             Value::Array(_) if !is_ip => return value.clone(),
-            // A list may begin with the home.
+            // A list of addresses that begins with a server id names its preferred server already.
             Value::Array(list) if list.first().is_some_and(|first| self.is_server(first)) => {
                 return value.clone();
             }
@@ -36,7 +37,7 @@ impl Listing {
     }
 
     /// Returns the running config as the content of a config file, with the next `version`. `own`
-    /// has the keys of one server alone.
+    /// has the local keys of one server, which the catalog does not store.
     #[must_use]
     pub fn to_file(&self, own: Map<String, Value>) -> Value {
         let mut root = Map::from_iter([("version".to_owned(), json!(self.version + 1))]);

@@ -1,6 +1,14 @@
 //! Splits a config file into two parts. The [`FileLayer`] has the settings of the whole cluster: it
 //! is the base layer of the catalog, and is replicated to all servers. [`LocalSettings`] apply only
 //! to the server that read the file, and never leave it.
+//!
+//! The catalog is the cluster's replicated config. `open` splits the file at a start, and
+//! `LocalSettings::read` at a reload. The file of a server that joins lists no servers, so its file
+//! layer is empty, and the server gets the layer from the cluster.
+//!
+//! A *global item* (`"global": true`) belongs to a federation of several clusters. It stays in the
+//! text of the layer, but is no entry of the catalog until the federation assigns it to this
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -63,7 +71,7 @@ pub struct LocalSettings {
     pub(crate) merges: bool,
     /// The [`LOCAL_KEYS`] of the file, except for secrets and the id.
     pub(super) top_level_keys: Map<String, Value>,
-    /// Those that the daemon was started with; none until a reload.
+    /// The `top_level_keys` with which the daemon was started; none until the first reload.
     keys_at_start: Option<Map<String, Value>>,
     /// The `interface` in this server's `config`, from its own file.
     pub(super) interface: Option<Value>,
@@ -254,6 +262,7 @@ impl LocalSettings {
         }
 
         let (file, mut local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
+        // These settings describe the running process and not its file, so they outlast a reload.
         local.keys_at_start = Some(self.keys_at_start.as_ref().unwrap_or(&self.top_level_keys).clone());
         local.address_change = self.address_change;
         local.seed_addresses.clone_from(&self.seed_addresses);
@@ -287,7 +296,7 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
         }
     }
 
-    // This key is valid only in the file of a server that joins.
+    // The key `bind` is valid only in the file of a server that joins.
     if root.contains_key(config::BIND) {
         local.joins = true;
         local.interface = root.remove("interface");
@@ -328,8 +337,9 @@ impl FileLayer {
         Some(Self { version, hash, text: text.into(), parts: Arc::new(parts) })
     }
 
-    /// Returns the file as this server reads it. Without a federation, the key `global` of an item
-    /// of a script is a setting for that script.
+    /// Returns the file as this server reads it. A layer is first split as if there were a
+    /// federation. On a server without a federation, the key `global` on an item of a script is
+    /// only a setting for that script, so those items are put back.
     pub(crate) fn localized(&self, local: &LocalSettings) -> Self {
         let mut file = self.clone();
         if self.parts.omits_global_script_items
@@ -461,7 +471,8 @@ fn is_global(item: &Value) -> bool {
     item.get("global").is_some_and(|global| *global == true)
 }
 
-/// Splits a system. Also returns whether items of scripts were left out.
+/// Splits a system into its settings and its items. Also returns whether global items of scripts
+/// were left out.
 fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem, bool) {
     let mut value = value.clone();
     let data = value.as_object_mut().and_then(|system| system.shift_remove("data"));
@@ -471,7 +482,7 @@ fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem,
     let mut names = BTreeSet::new();
     let mut omits_global_script_items = false;
     for item in data.as_ref().and_then(Value::as_array).into_iter().flatten() {
-        // The federation puts it into the catalog of the site that holds it.
+        // A global item gets into a cluster's catalog only when the federation assigns it there.
         if is_global(item) && (is_ip || federated) {
             omits_global_script_items |= !is_ip;
             continue;

@@ -1,4 +1,7 @@
-//! Removals by `forget_after`, which flip undoes by itself when the server returns.
+//! Marks the automatic removals of servers. With `forget_after`, flip removes a server that has
+//! been away for that long. Such a *forgotten* server joins again by itself when it returns, unlike
+//! a server that an operator has removed. The two removals differ only in the writer in the stamp
+//! of their tombstone, the record that a removal leaves in the catalog.
 
 use std::net::SocketAddr;
 
@@ -6,7 +9,8 @@ use serde_json::{Map, Value};
 
 use super::entry::CatalogRecord;
 
-/// The writer in the stamp of such a removal.
+/// The writer in the stamp of an automatic removal. It is the lowest writer, so the removal loses
+/// against a concurrent edit with the same counter.
 pub(crate) const AUTOMATIC_WRITER: u16 = 0;
 
 impl CatalogRecord {

@@ -1,23 +1,26 @@
 //! The replicated catalog: the cluster's servers, systems, items and settings, as entries that
-//! every server stores and that any server can change.
+//! every server stores and that any server can change. This module has the data and the pure
+//! functions on it. `node::replica` decides when a change is written and sent.
 //!
-//! ```text
-//!  config file ──► file ─┐
-//!  edits ──► change ─────┼─► store (merges) ──► compose ──► config::load ──► Config
-//!  other servers, disk ──┘                       ▲ the local keys of the server's own file
-//! ```
+//! The catalog has two layers:
 //!
-//! If only a few items changed, `composed` loads those alone.
-//!
-//! It has two layers. The **file layer** is the content of a config file: one whole set with a
-//! `version`. The highest version is in effect everywhere. Above it are **records**, one for each
-//! key that an edit changed. The last writer wins, by a stamp. A record that changes or hides an
-//! entry of the file is bound to the file's version and expires with it. A record of an entry that
-//! an edit added stays until an edit removes it. Concurrent changes of different settings of one
-//! entry are merged (`patches`).
+//! - The **file layer** is the cluster-wide part of a config file. It is replaced as a whole, and
+//!   the layer with the highest `version` is in effect everywhere.
+//! - Above the file layer are **records**, one for each key that an edit has changed. Of two
+//!   records for one key, the record with the later Lamport stamp wins. A record that changes or
+//!   hides an entry of the file is *bound* to the file's version, and expires when a higher version
+//!   takes effect. A record that adds an entry stays until an edit removes the entry.
 //!
 //! With `"reload": "merge"`, the file layer stays the cluster's first file, and later files become
 //! records (`merge`).
+//!
+//! A change becomes a running config in three steps:
+//!
+//! 1. `file` turns a config file into a file layer, and `change` turns an edit into records.
+//! 2. `store` merges these with the layers and records from other servers and from the disk.
+//!    `patches` merges concurrent changes of different settings of one entry.
+//! 3. `compose` builds a `Config` from the result and from the local settings in this server's own
+//!    file. If only a few items have changed, `composed` updates the previous config instead.
 
 pub(crate) mod balance;
 mod bootstrap;

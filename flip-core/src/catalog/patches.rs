@@ -1,17 +1,25 @@
-//! Merges concurrent changes of different keys of one entry.
+//! Merges concurrent changes of different keys of one catalog entry.
 //!
-//! An entry is one record, and the last writer wins. So a merge patch also writes the entry's
-//! *patch log*: a note with the same stamp, which lists the latest change of each key since the
-//! entry was last replaced. A server that sees two logs of one entry adds the loser's changes to
-//! the winner, and applies the result to the entry. Older releases store and replicate both as
-//! ordinary records.
+//! An entry (a server, a system, an item or the cluster's settings) is one record, and the last
+//! writer wins. If server A changes an item's `prefer` while server B changes its `failback`, one
+//! of the two changes would be lost. So a JSON merge patch also writes the entry's *patch log*,
+//! which lists the latest change of each key since the entry was last replaced. The log is a note
+//! (a record that is no part of the config) with the same stamp as the entry.
 //!
-//! - A merged record gets the *successor* of the winner's stamp. Whatever beats the winner beats it
-//!   too, so a merge undoes no removal, replacement or edit of an older release, whenever that
-//!   arrives.
-//! - A log applies only to the record that was written with it, and expires with the same file.
-//! - Each merge adds a change to the winner, so merging ends. Equal inputs give equal records on
-//!   all servers.
+//! 1. The editing server writes the entry and its log (`set_patched`).
+//! 2. A server that receives a second log of the entry adds the changes of the losing log to the
+//!    winning log, and applies the result to the entry (`merge_all`).
+//!
+//! Older releases store and replicate the entry and the log as ordinary records. These rules keep
+//! the merge safe:
+//!
+//! - A merged record gets the *successor* of the winner's stamp, the next value in the order of
+//!   stamps. Whatever beats the winner beats the merged record too. So a merge undoes no removal,
+//!   replacement or edit of an older release, whenever that arrives.
+//! - A log applies only to the record that was written with it, and expires with the same config
+//!   file as that record.
+//! - Each merge adds a change to the winning log, so merging ends. Equal inputs give equal records
+//!   on all servers.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -56,6 +64,8 @@ struct KeyChange {
 }
 
 impl KeyChange {
+    /// Returns whether this change is later than `other` and overwrites it, at the same path or at
+    /// a path above.
     fn supersedes(&self, other: &Self) -> bool {
         // In a merge patch, an empty object keeps what is below it.
         let replaces = !self.value.is_object() || (self.path == other.path && other.value.is_object());
@@ -158,6 +168,9 @@ impl Catalog {
         let note = self.get(&log_key).filter(|note| note.bound == entry.bound)?;
         let log = PatchLog::parse(&log_key, note)?;
 
+        // A merge may give the log a later stamp and leave the entry as it is. So the entry's stamp
+        // may be anywhere from the log's last change to the log's own stamp. Outside of that range,
+        // the entry was written without this log.
         let belongs = (log.last_stamp()?..=pair(note.stamp)).contains(&pair(entry.stamp));
         if !belongs {
             return None;
@@ -171,8 +184,9 @@ impl Catalog {
         last.map_or(record.stamp.writer, |(_, writer)| writer)
     }
 
-    /// Returns whether the patch that made an entry of a push survives its merge into the record
-    /// here.
+    /// Returns whether a pushed record that has lost against the record here keeps its effect,
+    /// because its patch can be merged. `push` has all entries that came with the record, including
+    /// its patch log.
     pub(crate) fn can_merge_patch(&self, (key, record): &CatalogEntry, push: &[CatalogEntry]) -> bool {
         let Some((own, _)) = self.current_log(key) else { return false };
         let log_key = key.patch_log();
@@ -260,8 +274,9 @@ impl CatalogTransaction {
         }
     }
 
-    /// Merges the records of other servers, and the keys that they changed concurrently. Keys that
-    /// are valid only one at a time are not merged, so the last writer wins.
+    /// Merges records from other servers, including keys of one entry that were changed
+    /// concurrently. If two such keys are each valid but make an invalid config together
+    /// (`is_valid`), they are not merged, and the last writer wins.
     pub(crate) fn merge_all(
         &mut self,
         catalog: &mut Catalog,
@@ -272,7 +287,7 @@ impl CatalogTransaction {
         let mut candidates = Vec::new();
         for (key, record) in entries {
             if key.is_patch_log() {
-                // Either of the two may lose in the merge below.
+                // Either the stored log or the received log is about to lose, so both are kept.
                 for note in catalog.get(key).into_iter().chain([record]) {
                     if let Some(log) = PatchLog::parse(key, note) {
                         candidates.push((log.entry(), Some(RivalLog { log, bound: note.bound })));
@@ -280,7 +295,8 @@ impl CatalogTransaction {
                 }
             }
 
-            // The log may have come on an earlier page of a pull.
+            // A new entry needs a look too, because its log may have come earlier, on another page
+            // of the same transfer.
             if self.merge(catalog, key, record) && !matches!(key, CatalogKey::Home(..)) {
                 candidates.push((key.clone(), None));
             }
@@ -318,7 +334,8 @@ impl CatalogTransaction {
             && tombstone.value.is_none()
             && tombstone.stamp > note.stamp
         {
-            // The server that removed the entry did not know this log, or runs an older release.
+            // The entry is removed, so its log goes too. The server that removed the entry did not
+            // know this log, or runs an older release.
             if note.bound.is_none() && tombstone.stamp.count > catalog.floor() {
                 self.remove(catalog, log_key, tombstone.stamp);
             }

@@ -1,8 +1,9 @@
-//! Loads the many items of a program's system from one of them, because they differ only in their
-//! names.
+//! A shortcut for `compose`, which builds the config from the catalog. A program that embeds flip
+//! may have thousands of items that differ only in their names, and parsing each of them is slow.
+//! So only the first item of such a system is loaded, as an example, and copied for the others.
 //!
-//! The result is that of a full load. Whenever that is not certain there is none, so all messages
-//! come from a full load.
+//! The result is the same as that of a full load. Whenever that is not certain, the shortcut
+//! returns `None`, and the caller does a full load. So all errors come from a full load.
 
 use super::compose::{EffectiveEntries, EffectiveSystem, LoadedEntries};
 use super::entry::CatalogKey;
@@ -26,7 +27,8 @@ fn is_only_name(name: &str, json: &str) -> bool {
     json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) == Some(name)
 }
 
-/// Calls `load` with only the first item of each such system, and adds the others to its result.
+/// Calls `load` with only the first item of each system that has many plain items, and adds the
+/// other items to the result. Returns none if the caller has to load all entries.
 pub(super) fn load_by_example(
     entries: &EffectiveEntries,
     load: impl FnOnce(&EffectiveEntries) -> Option<LoadedEntries>,
@@ -37,6 +39,7 @@ pub(super) fn load_by_example(
     }
 
     let LoadedEntries { mut config, mut text_len, warnings } = load(&shortened(entries, &is_shortened))?;
+    // A warning about the example would be missing for its copies.
     if warnings.iter().any(|warning| matches!(warning.key, CatalogKey::Item(..))) {
         return None;
     }

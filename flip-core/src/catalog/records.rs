@@ -1,5 +1,8 @@
-//! The records of a catalog. Keys are hashed into *buckets*, so that two servers can compare one
-//! sum per bucket and exchange only the buckets that differ.
+//! The hash table in which a catalog, the cluster's replicated config, keeps its records.
+//!
+//! Keys are hashed into *buckets*, and each bucket has a *sum*: the wrapping sum of the hashes of
+//! its records. Two servers compare their sums, and exchange only the buckets that differ. A sum
+//! does not depend on the order of the records, and a record can be subtracted from it again.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -87,8 +90,9 @@ impl RecordTable {
         slots[first..].iter().map(Slot::entry)
     }
 
-    /// Returns the oldest stamp in a bucket that another table needs. If the bucket without its
-    /// newest records has `their_sum`, only those are needed. Otherwise all are.
+    /// Returns the oldest stamp in a bucket that another server needs, whose sum of that bucket is
+    /// `their_sum`. If subtracting the newest records here gives that sum, the other server lacks
+    /// only those records. Otherwise it needs all records, and the result is the lowest stamp.
     pub(super) fn oldest_needed(&self, bucket: u16, their_sum: u64) -> LamportStamp {
         let slots = self.buckets.get(&bucket).into_iter().flatten();
         let mut newest_first: Vec<_> = slots.map(|slot| (slot.record.stamp, slot.record_hash)).collect();

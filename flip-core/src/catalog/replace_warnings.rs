@@ -1,4 +1,9 @@
-//! Tells what a file with `"reload": "replace"` would do that its author is unlikely to want.
+//! Warns of the surprises of a config file with `"reload": "replace"`, for `flip check` and for the
+//! answer to a reload:
+//!
+//! - The file is ignored, or applies to one server only, because its `version` was not raised.
+//! - A change in the file is *hidden*, because the edit of a command stays in effect over it.
+//! - The edit of a command is *undone*, because it expires with the previous file.
 
 use super::compare::{EntryChanges, format_names};
 use super::entry::CatalogKey;
@@ -41,7 +46,7 @@ impl ReplaceWarning {
         warnings
     }
 
-    /// Returns the warnings that commands hide changes of a file, or that it undoes theirs.
+    /// Returns the warnings that commands hide changes of a file, or that the file undoes commands.
     pub(crate) fn about_commands(file: &FileLayer, catalog: &Catalog) -> Vec<Self> {
         let (hidden, undone) = clashes(file, catalog);
 
@@ -64,8 +69,8 @@ impl ReplaceWarning {
     }
 }
 
-/// Returns the entries whose change in the file would have no effect, and those whose edits would
-/// expire.
+/// Returns `(hidden, undone)`: the entries whose change in the file would have no effect, and the
+/// entries whose edits by commands would expire.
 fn clashes(file: &FileLayer, catalog: &Catalog) -> (Vec<String>, Vec<String>) {
     let mut after = catalog.clone();
     after.set_file_tentatively(file.clone());
@@ -77,6 +82,7 @@ fn clashes(file: &FileLayer, catalog: &Catalog) -> (Vec<String>, Vec<String>) {
             continue;
         }
 
+        // The entry in the old and in the new file, and in the config before and after the reload.
         let [old, new, running, result] =
             [catalog.file().value(key), file.value(key), catalog.value(key), after.value(key)]
                 .map(|text| text.map(|text| without_voters_copy(key, &text, file)));
@@ -94,8 +100,8 @@ fn clashes(file: &FileLayer, catalog: &Catalog) -> (Vec<String>, Vec<String>) {
     (hidden, undone)
 }
 
-/// Parses an entry. Unless the file has `voters`, that key is flip's own record, and outlasts the
-/// file.
+/// Parses an entry for a comparison. Unless the file has `voters`, that key is left out: flip
+/// maintains the list itself, and keeps it across files.
 fn without_voters_copy(key: &CatalogKey, text: &str, file: &FileLayer) -> serde_json::Value {
     let mut value = parse_value(text);
     if *key == CatalogKey::Cluster

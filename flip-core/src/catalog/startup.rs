@@ -1,5 +1,16 @@
 //! Determines the catalog and config with which a server starts, by merging its own config file
 //! with the catalog that its previous run stored on disk.
+//!
+//! The catalog is the cluster's replicated config: a *file layer* (the cluster-wide part of a
+//! config file, with a `version`) and the runtime edits on top of it. `load_at_start` has these
+//! steps:
+//!
+//! 1. A file with `"reload": "replace"` becomes the file layer, unless the stored layer has a
+//!    higher version, or the file conflicts with the stored edits. A file with `"reload": "merge"`
+//!    becomes the layer only if there is none yet, and is put aside for the running node to merge.
+//! 2. The config is composed from the catalog. The start fails if the config does not name this
+//!    server.
+//! 3. If the config is invalid, the server starts with as many of the edits as make a valid config.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -114,8 +125,8 @@ pub fn load_at_start(
 
     if local.merges {
         if catalog.file().is_empty() {
-            // With its version, it would replace the base of the cluster that this server may be
-            // part of.
+            // This server may be about to meet a cluster. With its version, the file would replace
+            // that cluster's file layer instead of being merged into it.
             catalog.set_file(file.without_version());
         }
         catalog.own_files.unmerged = if catalog.has_loaded(file) { None } else { Some(file.clone()) };
@@ -193,8 +204,9 @@ fn merge_file(
         return Ok(config);
     }
 
-    // A reload always removes these references. Here no operator would see that, so they stay if
-    // they can.
+    // The file may have removed servers or systems that edits still name. A reload always removes
+    // such references, and says so. At a start no operator would see that, so they are removed only
+    // if the config is invalid with them.
     changes.remove_dangling_references(catalog, snapshot.servers(), changes.len(), stamp);
     compose::config(catalog, local)
 }
@@ -203,6 +215,7 @@ fn merge_file(
 /// discard the others. Of two that conflict, the older one stays.
 fn without_invalid_edits(catalog: &Catalog, own_file: &FileLayer, local: &LocalSettings) -> Option<Config> {
     let valid_config = |catalog: &Catalog| compose::config(catalog, local).ok().filter(is_member);
+    // Begin without any edits: with the stored file layer, or else with this server's own file.
     let (mut accepted, mut config) = [catalog.file(), own_file].into_iter().find_map(|file| {
         let base = Catalog::new(file.clone());
         valid_config(&base).map(|config| (base, config))
@@ -235,8 +248,9 @@ fn voter_ids(config: &Config) -> BTreeSet<String> {
     config.voters.iter().map(|voter| config.servers[*voter].id.clone()).collect()
 }
 
-/// Returns a warning if a file changes more than one vote at once, because nobody was asked for
-/// consent (rule R9).
+/// Returns a warning if a file changes more than one vote at once, and some item must never have
+/// two holders. The old and the new voters may then have majorities that share no server, and a
+/// start asks no voter for its consent (rule R9 in `docs/internals/guarantees.md`).
 fn multi_voter_change_warning(before: &Config, after: &Config) -> Option<String> {
     let (old, new) = (voter_ids(before), voter_ids(after));
     let changed: Vec<_> = old.symmetric_difference(&new).map(String::as_str).collect();

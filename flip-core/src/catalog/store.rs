@@ -1,9 +1,17 @@
-//! The catalog as a CRDT: a last-writer-wins map on top of a config file. Merging is commutative,
-//! associative and idempotent, so all servers that have received the same entries have the same
-//! catalog, whatever the order and the number of messages.
+//! The catalog, the cluster's replicated config, as a CRDT: a last-writer-wins map of *records* on
+//! top of a config file, the *file layer*. Merging is commutative, associative and idempotent, so
+//! all servers that have received the same entries have the same catalog, whatever the order and
+//! the number of messages. `node::replica` stores and exchanges the entries.
 //!
 //! A removed key leaves a *tombstone*. Once all servers have the tombstones up to some counter, the
 //! *floor* rises to that counter and they are purged.
+//!
+//! From then on, an unknown record whose counter is at or below the floor is refused, because it
+//! may belong to a removed key.
+//!
+//! A record that changes or hides an entry of the file is *bound* to the version of that file. It
+//! is in effect only under that version, and becomes a tombstone when a higher version takes
+//! effect.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -47,7 +55,7 @@ pub struct Catalog {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnFiles {
     pub(crate) loaded: Option<LoadedFile>,
-    /// The file with which it has started, until that is merged.
+    /// The file with which the server has started, until that file is merged into the catalog.
     pub(crate) unmerged: Option<FileLayer>,
 }
 
@@ -234,9 +242,9 @@ impl Catalog {
         hash_sums(&sums)
     }
 
-    /// Returns the tombstone for an entry that another catalog still has, if it is too old to pass
-    /// that catalog's floor. It gets the lowest stamp above the floor, so every later edit beats
-    /// it.
+    /// Returns a fresh copy of this catalog's tombstone for an entry that another catalog still
+    /// has, if the tombstone is at or below that catalog's `floor` and would be refused there. The
+    /// copy gets the lowest stamp above the floor, so every later edit beats it.
     pub(crate) fn restamped_tombstone(
         &self,
         (key, theirs): &CatalogEntry,
@@ -306,12 +314,14 @@ impl Catalog {
         self.replace_if_wanted(key, record).is_some()
     }
 
-    /// Like [`Self::merge`], but returns the previous record of the key, if it was replaced.
+    /// Like [`Self::merge`], but returns `None` if the record is refused, and otherwise `Some` of
+    /// the previous record, which is `None` for a new key.
     pub(super) fn replace_if_wanted(
         &mut self,
         key: CatalogKey,
         record: CatalogRecord,
     ) -> Option<Option<CatalogRecord>> {
+        // Even a refused record advances the Lamport clock.
         self.count = self.count.max(record.stamp.count);
 
         let key_hash = key.hash();
@@ -321,8 +331,9 @@ impl Catalog {
         Some(self.put_hashed(key, key_hash, Some(record)))
     }
 
-    /// Merges a record that belongs to the present floor, because both come from the same disk or
-    /// the same server.
+    /// Merges a record that comes from the same disk or server as the present floor. Such a record
+    /// cannot belong to a key whose removal was purged, so an unknown key is accepted even at or
+    /// below the floor.
     pub(crate) fn merge_from_snapshot(&mut self, key: CatalogKey, record: CatalogRecord) {
         self.count = self.count.max(record.stamp.count);
 
@@ -477,7 +488,7 @@ impl Catalog {
     }
 
     /// Purges the tombstones up to this counter, because every server has them. The floor never
-    /// goes down.
+    /// goes down. Returns whether it has risen.
     pub fn raise_floor(&mut self, floor: u64) -> bool {
         if floor <= self.floor || floor >= COUNT_MAX {
             return false;
@@ -491,7 +502,7 @@ impl Catalog {
 }
 
 fn hash_sums(sums: &[u64]) -> u64 {
-    // It is hashed at once, which is many times faster than in small pieces.
+    // All sums are hashed in one call, which is many times faster than a call for each.
     let mut input = [[0; 8]; BUCKETS];
     for (bytes, sum) in input.iter_mut().zip(sums) {
         *bytes = sum.to_be_bytes();

@@ -1,9 +1,15 @@
-//! Changes of the voter set by edits. An edit sets `votes` on a server, but the catalog stores the
-//! list `voters` in the cluster's settings, which every release understands.
+//! Records in the catalog, the cluster's replicated config, which servers are to vote. An edit sets
+//! `votes` on a server, but the catalog stores the list `voters` in the cluster's settings, which
+//! every release understands.
 //!
-//! A new server does not vote at once, because it could cost the others their quorum if it never
-//! starts. It gets a *promised vote*: a note in the catalog that becomes a vote once the server
-//! runs.
+//! Three kinds of *notes* (entries that are no part of the config) add to that list:
+//!
+//! - A *promised vote* becomes a vote once the server runs. A new server does not vote at once,
+//!   because it could cost the others their quorum if it never starts.
+//! - A *spare vote* marks a server that gets a vote when a voter has to be replaced.
+//! - A *desired vote* is an operator's choice for one server, in a cluster whose voters agree on
+//!   their set by Paxos (`rules::voters`). It is valid for one *founding*: the sequence of voter
+//!   sets that began with one bootstrap of the cluster.
 
 use std::sync::Arc;
 
@@ -51,7 +57,9 @@ impl Catalog {
         self.value(&CatalogKey::note(&spare_vote_note(id))).is_some()
     }
 
-    /// Returns whether an operator has given a server a vote in this founding, or taken it.
+    /// Returns true if an operator has given a server a vote in this founding, and false if an
+    /// operator has taken its vote. Returns none if there is no such choice, or a later config file
+    /// that lists the voters has overruled it.
     pub(crate) fn desired_vote(&self, id: &str, founding: u64) -> Option<bool> {
         let desired: DesiredVote = serde_json::from_str(&self.value(&desired_vote_key(id))?).ok()?;
         let is_overruled = desired.version < self.file().version && self.file().lists_voters();
@@ -89,8 +97,9 @@ impl FileLayer {
     }
 }
 
-/// The servers and voters before a new config file takes effect. That discards all edits of the
-/// settings, including the list of voters.
+/// The servers and voters before a new config file takes effect. A new file discards all edits of
+/// the cluster's settings, including the list of voters, which `preserve_voters` then restores from
+/// this snapshot.
 pub(crate) struct VoterSnapshot {
     servers: Vec<String>,
     /// The list of voters that edits made; none if the config file determined the voters.
@@ -125,7 +134,8 @@ const DESIRED_VOTE_NOTE: &str = "desired vote of ";
 #[derive(Deserialize, Serialize)]
 struct DesiredVote {
     votes: bool,
-    /// It does not outlast its founding, because older releases change the voters without it.
+    /// The founding in which the choice was made. The choice does not outlast that founding,
+    /// because older releases change the voters without updating this note.
     founding: u64,
     /// The version of the config file at the time. A later one that lists the voters prevails.
     version: u64,
@@ -157,6 +167,8 @@ impl CatalogTransaction {
         let ids = catalog.server_ids();
         let listed = catalog.listed_voters();
         let has_room = listed.as_ref().map_or(ids.len(), Vec::len) < limits::MAX_ALL_VOTING_SERVERS;
+        // If the config file lists the voters, a new server gets a vote only if the edit asks for
+        // it.
         let promised = has_room && votes.unwrap_or_else(|| !catalog.file_lists_voters());
 
         // In a large cluster, flip chooses the voters.
@@ -168,7 +180,8 @@ impl CatalogTransaction {
             };
         }
 
-        // Without a list, the new server could vote at once.
+        // Without a list, all servers vote, including the new one. So the present servers are
+        // written down as the list.
         if listed.is_none() {
             self.set_voters(catalog, ids, stamp);
         }
@@ -218,6 +231,7 @@ impl CatalogTransaction {
         Ok(())
     }
 
+    /// Removes all three notes about a server's vote: promised, desired and spare.
     pub(super) fn remove_promised_vote(&mut self, catalog: &mut Catalog, id: &str, stamp: LamportStamp) {
         self.remove_if_present(catalog, promised_vote_key(id), stamp);
         self.remove_if_present(catalog, desired_vote_key(id), stamp);
@@ -236,8 +250,9 @@ impl CatalogTransaction {
         self.set(catalog, desired_vote_key(id), desired.to_string().into(), stamp);
     }
 
-    /// Sets the list of voters to those that have agreed on their set, which fulfils their promised
-    /// votes. Those that have handed their votes over become spares.
+    /// Copies the voter set on which the voters have agreed into the list `voters`, and removes the
+    /// promised votes that this fulfils. A member that has lost its vote becomes a spare, unless an
+    /// operator has made a choice for it.
     pub(crate) fn copy_voters(&mut self, catalog: &mut Catalog, voters: &[String], stamp: LamportStamp) {
         for id in catalog.listed_voters().unwrap_or_else(|| catalog.server_ids()) {
             let is_member = catalog.value(&CatalogKey::Server(id.clone())).is_some();

@@ -1,5 +1,9 @@
-//! Patches the config of a library's cluster when servers come and go. Only the servers are loaded
-//! again, because no item of such a cluster depends on them, except by its home.
+//! Patches the config when members join or leave a cluster of the library. `ComposedConfig::after`
+//! tries this before a full rebuild.
+//!
+//! An item of such a cluster refers to a server only by its *home*, the server to which the item
+//! belongs when all is well. So the config is loaded without any items, the previous items are
+//! copied into it, and their homes are translated to the new positions of the servers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -64,8 +68,8 @@ impl ComposedConfig {
         Some(patched)
     }
 
-    /// Returns whether all items are a program's, and none names a server, not even one that is
-    /// missing.
+    /// Returns whether the config sets `lease`, all items belong to programs that embed flip, and
+    /// no item has a setting that names a server, not even a missing server.
     fn has_only_plain_items(&self) -> bool {
         let Config { lease_is_given, systems, .. } = &*self.config;
         if !lease_is_given
@@ -98,7 +102,8 @@ impl ComposedConfig {
 
         let mut items = self.config.systems[at].items.clone();
         for item in &mut items {
-            // The catalog may name a server that was missing until now.
+            // The item's stored home may be a server that was missing until now, and has just
+            // joined.
             let may_get_home = item.home.is_none() && self.has_dangling_homes;
             let has_new_home = patch.is_some_and(|patch| patch.homes.contains_key(&item.id));
 
@@ -122,7 +127,8 @@ fn is_plain(item: &Item) -> bool {
 /// removed.
 fn server_line_len(catalog: &Catalog, key: &CatalogKey) -> Option<usize> {
     let CatalogKey::Server(id) = key else { return None };
-    // Its id may be escaped, and its own interface added.
+    // Escapes may double the length of the id. The 64 bytes are for the punctuation and for the
+    // interface from this server's own file.
     Some(catalog.value(key)?.len() + 2 * id.len() + 64)
 }
 

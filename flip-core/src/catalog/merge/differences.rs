@@ -1,4 +1,10 @@
-//! Compares the running config with a file, and tells where each difference comes from.
+//! Compares the running config with a file that has `"reload": "merge"`. Such a file changes only
+//! what its author has edited, so differences may remain. `edit_to_equal` removes them for `flip
+//! reload --replace`, and `differences_from` tells the operator where each comes from.
+//!
+//! The origin follows from *applied*, the config that the files alone would give (see `history`).
+//! If *applied* agrees with this file, a command has made the difference. Otherwise another
+//! server's file has.
 
 use super::entries::{self, Entries, EntryChange, FileEdit, GLOBAL_ITEMS, Settings, VOTERS};
 use crate::catalog::entry::CatalogKey;
@@ -20,6 +26,8 @@ impl Catalog {
             let voters = vec![VOTERS.to_owned()];
             let present = sorted_names(running.value(&CatalogKey::Cluster, &voters));
             let listed = sorted_names(file.value(&CatalogKey::Cluster, &voters));
+            // The order of the voters means nothing. And if no file lists voters, the list in the
+            // running config is flip's own copy.
             if present == listed || (listed.is_none() && !self.file_lists_voters()) {
                 paths.remove(&voters);
             }
@@ -41,6 +49,8 @@ impl Catalog {
         let mut lines = Vec::new();
         for (key, change) in self.edit_to_equal(&file, me) {
             let is_applied = applied.0.contains_key(&key);
+            // `change` leads from the running config to the file. So `Add` is an entry that only
+            // the file has, which was removed from the running config, and `Remove` is the reverse.
             match change {
                 EntryChange::Add(_) if is_applied => lines.push(format!("{key} was removed {BY_COMMAND}")),
                 EntryChange::Add(_) => lines.push(format!("{key} was removed {BY_FILE}")),
@@ -50,8 +60,8 @@ impl Catalog {
                 }
                 EntryChange::Remove => lines.push(format!("{key} was added {BY_COMMAND}")),
                 EntryChange::Change(paths) => {
-                    // If files have left a key as this file has it, only a command can have changed
-                    // it.
+                    // If *applied* has the same value for a key as this file, only a command can
+                    // have changed the key.
                     let (by_command, by_file): (Vec<_>, Vec<_>) =
                         paths.iter().partition(|path| applied.value(&key, path) == file.value(&key, path));
                     for (paths, origin) in [(by_command, BY_COMMAND), (by_file, BY_FILE)] {
@@ -67,6 +77,7 @@ impl Catalog {
     }
 }
 
+/// Returns whether an entry is an item that a pool or a federation has added.
 fn is_managed_item(key: &CatalogKey, settings: &Settings) -> bool {
     let has_flag = |name: &str| settings.get(&vec![name.to_owned()]).is_some_and(|value| *value == true);
     matches!(key, CatalogKey::Item(..)) && (has_flag("pool") || has_flag("global"))

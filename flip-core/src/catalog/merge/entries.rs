@@ -1,5 +1,13 @@
-//! A config as a set of single keys, in which neither the layout of a file nor the order of its
-//! entries is left.
+//! A config in a normal form for the three-way merge of config files. Each *entry* (the cluster's
+//! settings, a server, a system or an item) is flattened into a map from key paths to values:
+//!
+//! ```text
+//! server a: {"ip": "10.0.0.1", "config": {"interface": "eth0"}}
+//! becomes   ["ip"] = "10.0.0.1", ["config", "interface"] = "eth0"
+//! ```
+//!
+//! Neither the layout of a file nor the order of its entries is left, so `Entries::edit_to` finds
+//! only real changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -104,8 +112,8 @@ impl Entries {
         }
     }
 
-    /// Leaves out the interfaces of the other servers, because each server's own file decides on
-    /// its own.
+    /// Leaves out the interfaces of all servers but `me`, because a server's interface is set only
+    /// by the file on that server.
     pub(super) fn seen_by(mut self, me: &str) -> Self {
         let own = CatalogKey::Server(me.to_owned());
         for (key, settings) in self.0.iter_mut().filter(|(key, _)| **key != own) {
@@ -176,15 +184,16 @@ pub(super) fn settings_of(key: &CatalogKey, value: Value) -> Settings {
         }
     }
 
-    // flip writes the port along with a new address, and no file needs to have it.
+    // The default port counts as no key. flip writes the port along with a new address, which must
+    // not look like a difference from a file that omits the port.
     if matches!(key, CatalogKey::Server(_)) {
         settings.retain(|path, value| *path != ["port"] || *value != DEFAULT_PORT);
     }
     settings
 }
 
-/// Returns whether an object of this name means nothing if it is empty. An empty `pool`, say, is an
-/// error.
+/// Returns whether an empty object of this name means the same as no object. That is not true for
+/// all objects: an empty `pool`, say, is an error.
 pub(super) fn is_container(name: &str) -> bool {
     name == "config" || name == "cluster"
 }

@@ -1,15 +1,20 @@
-//! The catalog's notes about the files that were merged. Older releases store and replicate them
-//! unread.
+//! Remembers what the merged config files (`"reload": "merge"`) have changed, so that the next file
+//! can be compared with that. The *base* is the cluster's first file. *Applied* is the base with
+//! the changes of all later files, but without those of commands.
+//!
+//! This history is kept in *notes*: catalog entries that are replicated, but are no part of the
+//! config. Older releases store and replicate them unread.
 //!
 //! | note | holds |
 //! | --- | --- |
 //! | `applied HASH` | an entry or a key that a file has changed since the base |
 //! | `seen HASH` | nothing: a file with this hash was loaded |
 //! | `latest file` | the hash of the file that was merged last, and the highest `version` |
-//! | `base HASH` | since when a server has this base, if another one has a different base |
+//! | `base HASH` | a *claim*: since when this base is in use, if servers have different bases |
 //!
 //! Each key has a note of its own, so that concurrent changes of one entry do not overwrite each
-//! other. All but the last kind expire with the base, as the edits do that they describe.
+//! other. The first three kinds expire when a file with a higher version replaces the base, as do
+//! the edits that they describe.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -200,12 +205,13 @@ impl Catalog {
         self.file().version.max(merged).max(loaded)
     }
 
-    /// Returns the earliest time, in milliseconds, from which some server is known to have a base.
+    /// Returns the earliest time, in milliseconds, from which some server is known to have had the
+    /// base with this hash.
     pub(super) fn base_since(&self, hash: u64) -> Option<u64> {
         self.read_note(&CatalogKey::note(&base_note_name(hash)))
     }
 
-    /// Returns the latest of those times.
+    /// Returns the latest time that any claim of a base names.
     pub(super) fn newest_base_since(&self) -> Option<u64> {
         self.notes_with_prefix(BASE_PREFIX).into_iter().filter_map(|note| self.read_note(note)).max()
     }
@@ -223,7 +229,9 @@ impl Catalog {
         let own = [self.base_since(self.file().hash), self.loaded_file().map(|loaded| loaded.since)];
         match own.into_iter().flatten().min() {
             Some(own) => (theirs, hash) < (own, self.file().hash),
-            // A server that has joined waits for both claims. The first one may be a newcomer's.
+            // This server knows no time for its own base. If its own file is merged, it yields to
+            // the claim. A server that has joined waits for the claims of both bases instead,
+            // because the first claim to arrive may be a newcomer's.
             None => merges_files,
         }
     }
@@ -270,7 +278,8 @@ impl CatalogTransaction {
                 }
             }
             EntryChange::Remove => {
-                // Entries that come and go must leave nothing behind.
+                // The notes of the entry's keys go too, so that entries that come and go leave
+                // nothing behind.
                 for path in before.0.get(key).into_iter().flat_map(|settings| settings.keys()) {
                     self.remove_if_present(catalog, applied_note(key, Some(path)), stamp);
                 }
@@ -289,7 +298,7 @@ impl CatalogTransaction {
                 Applied::Key(_, path, _) => (before.value(key, path).cloned(), plan.has_skipped(key, path)),
                 Applied::Entry(..) => (None, false),
             };
-            // A long value is forgotten, so that it leaves room for the new one.
+            // A long previous value is dropped, so that the note has room for the new value.
             let previous = previous.filter(|value| value.to_string().len() <= MAX_PREVIOUS_VALUE_LEN);
 
             let text = json!(AppliedNote { change, previous, concurrent }).to_string();

@@ -1,5 +1,15 @@
-//! The file that a server loaded last, and its form in the state dir: a line that names the format,
-//! a line of JSON with the numbers, and the text of the file's layer.
+//! The config file that this server loaded last. With `"reload": "merge"`, the next file counts
+//! only as far as it differs from this one. Each server keeps its own copy in its state dir:
+//!
+//! ```text
+//! flip loaded 1
+//! {"version":0,"base":{"version":0,"hash":123},"since":456}
+//! the cluster-wide part of the file, as JSON
+//! ```
+//!
+//! The *base* is the cluster's first file, into which all later files are merged. A server that
+//! starts without state takes its own file for the base, until it meets a cluster whose base has
+//! been in use longer. `since` is the time that decides this.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -33,10 +43,12 @@ struct Header {
 }
 
 impl LoadedFile {
-    /// Returns the record of a file that a server merges now. Its generation stands for the time.
+    /// Returns the record of a file that this server merges now. The core has no wall clock, so the
+    /// server's `generation`, which grows with each start, stands for the time.
     pub(crate) fn new(file: FileLayer, catalog: &Catalog, generation: u64) -> Self {
         let base = Base { version: catalog.file().version, hash: catalog.file().hash };
-        // A newcomer whose clock is wrong must not outbid those that were there before it.
+        // The earlier time wins, so a newcomer whose clock is behind must not get a time before the
+        // known ones.
         let after_others = catalog.newest_base_since().map_or(0, |since| since.saturating_add(1));
         let since = catalog.loaded_file().map_or(generation.max(after_others), |loaded| loaded.since);
         Self { file, base, since }

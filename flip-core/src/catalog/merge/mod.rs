@@ -1,23 +1,29 @@
-//! A config file as an edit (`"reload": "merge"`): it changes what its author has changed in it,
-//! and nothing else. That is a three-way merge, as in `kubectl apply`.
+//! A config file as an edit (`"reload": "merge"`): the file changes what its author has changed in
+//! it, and nothing else. That is a three-way merge, as in `kubectl apply`. At a start and at a
+//! reload, `node::replica::file_merge` makes a `MergePlan` and applies it to the catalog, the
+//! cluster's replicated config.
+//!
+//! The new file is compared with three states:
 //!
 //! | state | kept by | is |
 //! | --- | --- | --- |
-//! | *loaded* | each server | the file that it loaded last (`loaded`) |
+//! | *loaded* | each server | the file that the server loaded last (`loaded`) |
 //! | *applied* | the catalog | for each key, the value that a file gave it last (`history`) |
 //! | *seen* | the catalog | the hashes of all files that were loaded (`history`) |
 //!
 //! - F1: Only keys that differ from *loaded* count. Without a state dir, all keys count.
-//! - F2: Of these, only keys that differ from *applied* become an edit. So one change on three
-//!   hosts is one change.
-//! - F3: An earlier file is a revert if *loaded* equals *applied* or the latest file. Otherwise it
-//!   is an old copy, and changes nothing.
-//! - F4: Files may be merged out of order. A key that gets its previous value back is a revert only
-//!   if the order of the two values is known: each was replaced by a server that had loaded it.
-//!   Otherwise that change has been made before, and does not undo a later command.
+//! - F2: Of these, only keys that differ from *applied* become an edit. So a change that is
+//!   deployed to three hosts is made once.
+//! - F3: A file that is in *seen* may be a deliberate revert, or an old copy. It is a revert if
+//!   this server was up to date: *loaded* equals *applied* or the latest file. An old copy changes
+//!   nothing.
+//! - F4: Servers may merge files out of order. So a key that gets its previous value back counts as
+//!   a revert only if the order of the two values is known: each was replaced by a server that had
+//!   loaded it. Otherwise the file merely repeats an earlier change, and does not undo a later
+//!   command.
 //!
-//! The file layer of the catalog stays the cluster's first file, its *base*. Later files are
-//! records on top of it, like commands, so the two cannot hide each other.
+//! The file layer of the catalog stays the cluster's first file, the *base*. Later files are
+//! records on top of the base, like commands, so files and commands cannot hide each other.
 
 mod differences;
 mod entries;
@@ -100,9 +106,10 @@ pub(crate) struct MergePlan<'f> {
     hash: u64,
     applied: Entries,
     loaded: Option<Entries>,
-    /// The changes of *applied*.
+    /// The changes to make in *applied*.
     of_applied: FileEdit,
-    /// The changes of the running config.
+    /// The changes to make in the running config. They differ from `of_applied` by rule F4, and
+    /// with `MergeScope::Everything`.
     of_running: FileEdit,
     /// True if the file has to be recorded as the latest one.
     is_news: bool,
@@ -149,6 +156,7 @@ impl<'f> MergePlan<'f> {
         };
 
         let cluster_version = catalog.highest_version();
+        // Version 0 stands for a file without `version`, which is never too old.
         if (1..cluster_version).contains(&file.version) && !of_running.is_empty() {
             return Err(FileRefusal::OlderVersion { file: file.version, cluster: cluster_version });
         }
@@ -196,9 +204,9 @@ impl<'f> MergePlan<'f> {
         let mut done = BTreeMap::new();
 
         for key in &self.changed_keys() {
-            // Of two concurrent changes, the same one must win in both places. So they share a
-            // stamp.
             stamp.count += 1;
+            // An entry's note in *applied* and its record in the running config share one stamp. So
+            // of two concurrent changes, the same change wins in both.
             if let Some(change) = self.of_applied.get(key) {
                 changes.record_applied(catalog, key, change, self, stamp)?;
             }
@@ -235,7 +243,8 @@ fn is_deliberate(catalog: &Catalog, hash: u64, loaded: &Entries, applied: &Entri
     latest == Some(loaded_hash) || loaded_hash == applied.hash()
 }
 
-/// Returns the changes of `news` that the author has made `here` too (F1 and F2).
+/// Returns the changes that are in both edits (F1 and F2). `here` leads from *loaded* to the file,
+/// and `news` leads from *applied* to the file.
 fn common_changes(here: &FileEdit, news: FileEdit) -> FileEdit {
     let mut common = FileEdit::new();
     for (key, new) in news {
@@ -256,8 +265,8 @@ fn common_changes(here: &FileEdit, news: FileEdit) -> FileEdit {
     common
 }
 
-/// Takes the changes out of an edit that would undo a command although a file has made them before
-/// (F4).
+/// Takes those changes out of an edit that an earlier file has made already, and that would now
+/// undo a command (F4).
 fn drop_repeated_changes(
     edit: &mut FileEdit,
     catalog: &Catalog,
@@ -265,7 +274,7 @@ fn drop_repeated_changes(
     loaded: &Entries,
     applied: &Entries,
 ) {
-    // Nearly always there is no such key.
+    // Flattening the running config is slow, and is needed only for the rare repeated change.
     let running = LazyCell::new(|| Entries::of_running(catalog));
 
     edit.retain(|key, change| {
@@ -274,6 +283,7 @@ fn drop_repeated_changes(
             let Some(previous) = catalog.previous_value(key, path) else { return true };
             let is_unordered = previous.is_concurrent || loaded.value(key, path) != applied.value(key, path);
             let is_repeated = is_unordered && file.value(key, path) == Some(&previous.value);
+            // If the running value equals *applied*, there is no command to undo.
             !is_repeated || running.value(key, path) == applied.value(key, path)
         });
         !paths.is_empty()

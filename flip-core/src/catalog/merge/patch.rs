@@ -1,4 +1,9 @@
-//! Turns the change of one entry of a file into an edit of the running config.
+//! Turns a merged config file's change of one entry (a server, a system, an item or the cluster's
+//! settings) into an edit of the running config. `MergePlan::apply` calls `merge_entry` for each
+//! changed entry.
+//!
+//! Commands may have changed or removed the same entry meanwhile. So only the keys that the file
+//! has changed are written, as a JSON merge patch, and the other keys keep their running values.
 
 use std::collections::BTreeSet;
 
@@ -38,13 +43,15 @@ impl CatalogTransaction {
                 // A list counts as one key, so it is replaced as a whole.
                 if running == written { None } else { replacement(key, written) }
             }
-            // A command has removed it, and the file has not added it anew.
+            // The entry is not in the running config: a command has removed the entry or its
+            // system. Only a file that adds the entry anew brings it back.
             (None, _) => None,
         };
 
         let Some(edit) = edit else { return Ok(None) };
         let is_replaced = catalog.value(key).is_some() && *change != EntryChange::Remove;
         self.apply_edit(catalog, &edit, stamp).map_err(FileRefusal::Conflict)?;
+        // An entry that was replaced as a whole is reported as changed, without a list of keys.
         Ok(Some(if is_replaced { EntryChange::Change(BTreeSet::new()) } else { change.clone() }))
     }
 
@@ -151,10 +158,12 @@ fn merge_patch(running: &Value, wanted: &Settings, changed: &BTreeSet<KeyPath>) 
         insert_at(&mut patch, path, wanted[path].clone());
     }
 
-    // An object goes with its last key. It would be an error otherwise, as an empty `pool` is.
+    // An object is removed along with its last key, because an empty object may be an error, as an
+    // empty `pool` is.
     for path in removed {
         for parent in (1..path.len()).rev().map(|len| &path[..len]) {
-            // Its removal would also take a key that another server adds at this moment.
+            // `config` and `cluster` may stay empty. Removing one of them would also remove a key
+            // that another server adds at this moment.
             if parent.last().is_some_and(|name| entries::is_container(name)) {
                 break;
             }

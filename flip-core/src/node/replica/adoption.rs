@@ -1,32 +1,37 @@
-//! The change of a running node to another config. Only what the config changes is touched.
+//! Switches a running node to another config, after an edit, a reload or a change of the voters.
+//! Only what the config changes is touched.
 //!
-//! ```text
-//!  apply_config ──▶ merge: the wanted config, and the parts of the present one that cannot go yet
-//!      ▲              │
-//!      │              ▼
-//!      │            reindex: every position in the state of every part, old to new
-//!      │              │
-//!      │              ▼
-//!      │            Effect::Config; start_additions: starts what is new, steps every item
-//!      │
-//!      └─ can_drop_leftovers, after each input: a part that was kept is not needed
-//! ```
+//! The node cannot simply run the *wanted* config, because servers and items that were removed may
+//! still be in use. So `apply_config` takes these steps:
 //!
-//! The merged config ends with these leftovers. They come after everything that the wanted config
-//! names, so that all nodes place items alike, whatever each of them keeps:
-//! - Items that left the config (`Item::retired`), while one is here, a server that is up reports
-//!   holding it, or this voter is bound to a promise of it. They belong nowhere, and their holder
-//!   releases them in their old form.
-//! - Servers that left the config (`Server::retired`), while they are up and responsive, or
-//!   something is promised to them. They get no items and have no vote. Others take over the items
-//!   that they hold only when they are ready to release them.
-//! - The old form of items that hooks would see differently in the new one (*outdated*), until they
-//!   are released here.
+//! 1. `merge` builds the config to run: the wanted config, plus the *leftovers* of the present
+//!    config that cannot go yet.
+//! 2. `reindex` translates the state of every part of the node, because servers and items are known
+//!    by their positions in the config.
+//! 3. The driver gets the new config as `Effect::Config`.
+//! 4. `start_additions` starts what is new, and schedules a look at every item.
+//!
+//! After each input, `can_drop_leftovers` tells whether a leftover is no longer needed. If so,
+//! `apply_config` runs again.
+//!
+//! There are three kinds of leftovers. Retired items and servers come after everything that the
+//! wanted config names, so that all nodes place items alike, whichever leftovers each of them
+//! keeps.
+//!
+//! - A *retired item* (`Item::retired`) has left the config. It is kept while it is on this server,
+//!   a server that is up reports holding it, or this voter has promised its lease to a server. It
+//!   belongs nowhere, and its holder releases it in its old form.
+//! - A *retired server* (`Server::retired`) has left the config. It is kept while it is up and
+//!   responsive, a lease is promised to it, or the voter set still names it. It gets no items. The
+//!   others take over its items only when it is ready to release them.
+//! - An *outdated item* is one that its hooks would see differently in the new config. Its old form
+//!   is kept until it is released here.
 //!
 //! Every node changes its config at its own moment, and some may keep the previous one
-//! ([`crate::node::items::config_skew`]). If the voters change, a voter makes no new promise before
-//! all those are over that a former quorum may have made (R9). So the voters of a cluster must
-//! change one server at a time, the next one only when a quorum of the previous voters has changed.
+//! ([`crate::node::items::config_skew`]). That matters under rule R9, which applies beside older
+//! releases: there the config itself lists the voters. If that list changes, a voter promises no
+//! new lease until all leases that a former quorum may have granted are over. So the voters must
+//! change one server at a time, and the next only when a quorum of the previous voters has changed.
 
 mod difference;
 #[cfg(test)]
@@ -96,8 +101,8 @@ impl RetentionNeeds for LeftoverUsage<'_> {
 }
 
 impl ReplicaManager {
-    /// Translates all positions in the state of this node to the new config. Returns the checks
-    /// that are new.
+    /// Translates all positions in the state of this node from the config `old` to the new config,
+    /// which is in `base.cx` already. Returns the health checks that are new.
     pub(crate) fn reindex(
         &mut self,
         base: &mut LowerLayers,
@@ -148,6 +153,7 @@ impl ReplicaManager {
         cx.timers.set_earlier(NodeTimer::PathReport, cx.now + PATH_REPORT_INTERVAL);
 
         members.reindex(cx, to);
+        // Ballots are counted against one voter set, so those for the old set are dropped.
         if cx.voters_hash != old_voters_hash {
             members.former_voter_sets.add(old_voters_hash, VerdictQuorum::of(old));
             members.discard_ballots(cx);
@@ -167,8 +173,9 @@ impl ReplicaManager {
         cx.has_health_checks = items.health.has_checks;
         cx.timers.rename(|timer| timer.reindex(to, &checks));
 
-        // Leases that were granted for a shorter time must be renewed before the new interval is
-        // over. Addresses may need another lifetime, by which they outlive this daemon.
+        // Look at the leases at once. If the new config has a longer lease, those that were granted
+        // for the shorter time must be renewed before the new interval is over. Addresses may also
+        // need another kernel lifetime, the time for which they outlive this daemon.
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + Duration::from_millis(1));
         fresh_checks
     }
@@ -223,6 +230,7 @@ impl ReplicaManager {
         }
 
         let item_count = config.item_count();
+        // The search for leftovers goes through all items, so it is delayed if there are many.
         if item_count > limits::MAX_SMALL_CONFIG_ITEMS {
             let factor = u32::try_from(item_count).unwrap_or(u32::MAX);
             self.adoption.next_cleanup = now + limits::PER_ITEM_CLEANUP_DELAY * factor;
@@ -288,7 +296,7 @@ impl ReplicaManager {
     }
 
     /// Returns whether a retired server is still needed: it is up and was heard within the time
-    /// that a verdict takes, or something is promised to it.
+    /// that a verdict takes, a lease is promised to it, or the voter set still involves it.
     pub(crate) fn is_server_needed(&self, base: &LowerLayers, server: usize, now: Time) -> bool {
         let peer = base.cx.hash_of(server);
         let since = self.adoption.retired.get(&peer).copied().unwrap_or(now);
@@ -300,9 +308,10 @@ impl ReplicaManager {
             || base.cx.voting.set().is_some_and(|set| set.involves(&base.cx.config.servers[server].id))
     }
 
-    /// Continues with other voters.
+    /// Switches the node to another voter set. The voters are part of the running config, so the
+    /// config is adopted again.
     pub(crate) fn apply_voters(&mut self, base: &mut LowerLayers, items: &mut Items, voting: ActiveVoters) {
-        // Renewals that wait name the present set.
+        // Lease renewals that wait to be sent name the present voter set, so they go out first.
         base.flush();
 
         let old_voters_hash = base.cx.voters_hash;

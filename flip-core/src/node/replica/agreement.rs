@@ -1,6 +1,15 @@
-//! The catalog's side of the agreement on the voters ([`crate::node::voters`]): the goal that
-//! follows from it, the edits that wait for a change of the voters, and the catalogs that a new set
-//! needs.
+//! The catalog's side of the agreement on the voters. The catalog is the cluster's replicated
+//! config, and only says which servers should vote: the *goal*. The present voters then agree on
+//! each step towards that goal ([`crate::node::voters`]), and use this file to:
+//!
+//! - derive the goal from the catalog (`voter_goal`),
+//! - fetch the catalogs of the former voters before a new set takes over (`fetch_catalog`),
+//! - answer the edits that wait for the change (`answer_voter_edits`),
+//! - copy the agreed set into the config's list `voters`, for older releases (`copy_voters`).
+//!
+//! A *founding* is the sequence of voter sets that began with one bootstrap, and a *founder* is a
+//! voter of its first set. A *spare* is a server that gets a vote when one is needed. Beside older
+//! releases there is no agreement, and the config's list decides (*rule R9*).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +34,8 @@ pub(super) struct AgreementState {
     pub(super) waiters: Vec<EditWaiter>,
     /// True if an edit with `--force` has changed the goal.
     pub(super) is_forced: bool,
-    /// By server, when the last pull began that has brought all its differences.
+    /// For each server, the start time of the last pull from it that ran to its end. This node has,
+    /// or is storing, everything that the server's catalog had at that time.
     pub(super) pulled_at: BTreeMap<ServerHash, Time>,
 }
 
@@ -34,7 +44,7 @@ pub(super) struct AgreementState {
 pub(crate) enum VoterChangeProgress {
     Done,
     UnderWay,
-    /// Too few of them answer from their disks.
+    /// Too few voters answer with the disk that the set has on record for them.
     Stuck,
 }
 
@@ -52,7 +62,13 @@ pub(super) fn describe_voters(config: &Config) -> String {
 }
 
 impl ReplicaManager {
-    /// Returns the voters that the catalog asks for in this founding; none if it makes no config.
+    /// Returns the voters and spares that the catalog asks for in this founding; none if the
+    /// catalog makes no valid config. For each server, the first of these rules that applies
+    /// decides:
+    ///
+    /// 1. An operator's choice of `votes` makes the server a voter, or keeps it from voting at all.
+    /// 2. A voter that the config file names, or a server that was promised a vote, is a voter.
+    /// 3. A server that is in the list `voters` or counts as a spare is a spare.
     pub(crate) fn voter_goal(&self, founding: u64) -> Option<VoterGoal> {
         let replica = self.replica.as_ref().filter(|replica| replica.config_error.is_none())?;
         let catalog = &replica.catalog;
@@ -70,15 +86,17 @@ impl ReplicaManager {
                 continue;
             }
 
-            // The list is one entry, which concurrent edits overwrite. So a server that has joined
-            // gets no vote just by being in it. With `forget_after`, neither does a founder that
-            // has handed its vote over.
+            // The list `voters` is part of one entry, which concurrent edits overwrite. So being in
+            // the list makes a server a fixed voter only if the config file lists the voters, or
+            // names that server. With `forget_after`, naming the server is not enough either,
+            // because a founder may have handed its vote over.
             let is_listed = wanted.voters.contains(&position);
             let is_voter_of_file =
                 is_listed && (file_lists_voters || (!forgets && catalog.file_lists_server(id)));
 
-            // A program is a spare even without its note, which is lost if it comes from another
-            // cluster's catalog, below this one's floor.
+            // A program that embeds flip is a spare even without the note that says so. That note
+            // is lost if it comes from another cluster's catalog with a stamp below this catalog's
+            // floor.
             let is_program = server.systems.iter().any(|system| wanted.systems[*system].is_embedded());
             let is_spare = !file_lists_voters && (is_program || catalog.has_spare_vote_note(id));
 
@@ -87,7 +105,8 @@ impl ReplicaManager {
                 continue;
             }
 
-            // A forgotten founder has lost its mark as a spare, but a file can bring it back.
+            // A founder that `forget_after` has removed has lost its note as a spare. If the config
+            // file brings that server back, it counts as a spare again.
             let may_be_spare_of_file = forgets && !file_lists_voters;
             if is_listed || is_spare || (may_be_spare_of_file && catalog.file_lists_server(id)) {
                 goal.spares.insert(id.clone(), FailureDomain::of_address(server.addr.ip()));
@@ -110,7 +129,8 @@ impl ReplicaManager {
             }
         }
 
-        // A daemon's config keeps its number of voters, also if programs join its cluster.
+        // Only a cluster that consists of programs adapts its number of voters. A cluster of
+        // daemons keeps that number, also if programs join it.
         let is_library = !wanted.systems.is_empty()
             && wanted.systems.iter().all(|system| system.config.contains_key(EMBEDDED));
         goal.is_autoscaled = is_library && forgets && !file_lists_voters;
@@ -130,7 +150,8 @@ impl ReplicaManager {
         wanted.voters.iter().map(|voter| &wanted.servers[*voter].id)
     }
 
-    /// Writes these voters into the config's list, which older releases go by, unless it has them.
+    /// Queues an edit that writes these voters into the config's list, which older releases go by.
+    /// Does nothing if the list is right already, or the replica is busy or incomplete.
     pub(crate) fn copy_voters(&mut self, base: &mut LowerLayers, voters: BTreeSet<String>) {
         let is_current = self.listed_voters().cloned().collect::<BTreeSet<_>>() == voters;
         let Some(replica) = &mut self.replica else { return };
@@ -220,7 +241,8 @@ impl ReplicaManager {
                     }
                     self.answer_edit(base, requester, Ok(format!("{description}; {voters}")));
                 }
-                // With a long lease, that is the usual answer.
+                // A change takes until the leases of the former voters are over. So with a long
+                // lease this is the usual answer, and no error.
                 VoterChangeProgress::UnderWay => {
                     let voters = "the voter change is still in progress: keep all voters running";
                     self.answer_edit(base, requester, Ok(format!("{description}; {voters}")));

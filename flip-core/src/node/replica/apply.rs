@@ -1,5 +1,11 @@
-//! Decides when the stored catalog becomes the running config. A new config costs time for each
-//! item and each server, so routine changes that follow each other closely share one.
+//! Decides when the stored catalog, the cluster's replicated config, becomes the running config.
+//!
+//! A new config costs time for each item and each server, so routine changes that follow each other
+//! closely share one. After each write, `track_config_change` notes how urgent the change is, and
+//! `due_config` returns the new config when its time has come.
+//!
+//! A *pull* fetches another server's entries in pages. The config normally waits for the last page,
+//! so that all pages share one config too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,13 +31,13 @@ pub(crate) enum ApplyUrgency {
     Debounced,
     /// Wait only for the rest of a pull in progress.
     AfterPull,
-    /// Apply at once. This server changed more than items, and the new config decides which voters
-    /// have to store that.
+    /// Apply at once. An edit on this server has changed more than items, and the new config
+    /// decides which voters have to store that edit.
     Immediate,
 }
 
-/// Returns whether entries of servers are debounced like those of items. Under rule R9 they never
-/// are, because there the config says who votes.
+/// Returns whether changes of servers are debounced like those of items. They never are beside
+/// older releases (rule R9), because there the config itself says who votes.
 pub(super) fn has_many_servers(base: &LowerLayers) -> bool {
     base.cx.is_large_cluster() && !base.cx.voting.is_legacy()
 }
@@ -107,6 +113,7 @@ impl Replica {
                 .entries
                 .iter()
                 .all(|(key, _)| matches!(key, CatalogKey::Item(..) | CatalogKey::Home(..)));
+        // Only a batch with requests to this node comes with a composed config.
         let is_from_others = !has_file && batch.composed.is_none();
         let may_wait = changes_only_items
             || (has_many_servers && is_from_others && batch.entries.iter().all(is_routine));
@@ -126,7 +133,8 @@ impl Replica {
             self.balancer.note_new_homes();
         }
         if !changes_only_items {
-            // More servers may be about to join.
+            // More servers may be about to join, so a pending rebalance of the items starts its
+            // wait anew.
             self.rebalance_due = None;
         }
 

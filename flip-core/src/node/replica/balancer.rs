@@ -1,11 +1,18 @@
-//! The one writer of the homes of programs' items ([`crate::catalog::balance`]).
+//! Decides when this node spreads the items of programs (applications that embed flip) over the
+//! members. An item's *home* is the server to which it belongs when all is well, and a *round* is
+//! one write of new homes to the catalog, planned by [`crate::catalog::balance`].
 //!
-//! ```text
-//!  placement ─▶ a pause collects further changes ─▶ the last round has ended ─▶ the next round, if any
-//! ```
+//! A member that joins writes only its own entry. If it wrote homes too, members that join at once
+//! would each plan without the others. So there is one writer, the first voter by id:
 //!
-//! A member that joins writes only its own entry. The first voter writes the homes; each other one
-//! waits longer, in case those before it cannot write. No failover waits for any of this.
+//! 1. Each new placement sets a timer, whose short delay collects further changes.
+//! 2. `balance_homes` plans a round, if this node has a quorum and an up-to-date catalog.
+//! 3. The round waits, for a limited time, while moves, joins or *warm-ups* are under way. In a
+//!    warm-up, an item's handler prepares before it serves the item.
+//! 4. The round is written. That causes a new placement, and so the next round, until all is even.
+//!
+//! The other voters do the same, but each waits longer than the voter before it, and so writes only
+//! if those before it cannot. No failover waits for any of this.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,16 +37,19 @@ const BACKUP_DELAY: Duration = Duration::from_secs(5);
 /// How long a round waits for moves and joins that are under way, besides warm-ups. By default, a
 /// handler has 10 s to return.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long after a stall a node takes its cluster for overloaded.
+/// How long a large cluster counts as unsettled after a stall of this node's event loop, or after a
+/// change of the config.
 const CALM_PERIOD: Duration = Duration::from_secs(2);
-/// How long before the end of the writer's quarantine a new system gets its homes.
+/// How long before the end of the writer's quarantine a new system gets its homes. The quarantine
+/// is the time after its start in which a voter grants no leases.
 const FIRST_ROUND_LEAD_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct Balancer {
     /// Since when a round has been needed, and no server has written one.
     needed_since: Option<Time>,
-    /// The homes that items had until these servers became unavailable.
+    /// For each item whose home has become unavailable, that server, so that it gets the item back
+    /// when it returns.
     former_homes: BTreeMap<ItemId, ServerHash>,
 }
 
@@ -48,7 +58,8 @@ impl Balancer {
         self.needed_since = None;
     }
 
-    /// Records the homes that are unavailable. Each voter does, because it may be the next writer.
+    /// Records the homes that are unavailable. Each voter does that, because it may be the next
+    /// writer.
     fn remember_homes(&mut self, base: &LowerLayers, items: &Items) {
         let cx = &base.cx;
         self.former_homes
@@ -91,7 +102,7 @@ fn is_settling(base: &LowerLayers) -> bool {
 }
 
 /// Returns whether more members may be about to join a new system, or no lease could be granted
-/// anyway. Its first round then has to place all items only once.
+/// anyway. If the system's first round waits for that to end, it places all items only once.
 fn is_starting(base: &LowerLayers) -> bool {
     let LowerLayers { cx, leases, .. } = base;
     let is_changing = cx.is_large_cluster() && cx.now.since(cx.config_changed_at) < CALM_PERIOD;
@@ -126,7 +137,8 @@ impl ReplicaManager {
         }
     }
 
-    /// Writes the next round, or looks again later if one is needed and has to wait.
+    /// Handles the balancer's timer: writes the next round, or looks again later if a round is
+    /// needed and has to wait.
     pub(crate) fn balance_homes(&mut self, base: &mut LowerLayers, items: &Items) {
         let Some(replica) = &mut self.replica else { return };
         let (cx, now) = (&base.cx, base.cx.now);
@@ -180,9 +192,11 @@ struct NodeBalanceSource<'a> {
 }
 
 impl NodeBalanceSource<'_> {
-    /// Returns how long a round may wait for what is under way.
+    /// Returns how long a round may wait for the moves, joins and warm-ups that are under way; zero
+    /// if there are none.
     fn patience(&self) -> Duration {
-        // Nobody serves a system that waits for its first round.
+        // No member serves a system that waits for its first round, so that round does not wait for
+        // warm-ups.
         let is_urgent = self.items.table.awaits_homes.contains(&true);
 
         match self.warm_up {
@@ -216,15 +230,16 @@ impl NodeBalanceSource<'_> {
             cx.config.item_at(*at).home.is_none() && is_balanced_in_rounds(&cx.config.systems[at.system])
         });
 
-        // Each join would move an item that is served without a home, so that one cannot wait.
+        // An item that is in use without a stored home would move with each join, so the round that
+        // stores its home cannot wait.
         if homeless.any(|at| !table.awaits_homes[at.system] || !self.is_unserved(at)) {
             return false;
         }
         is_settling(self.base) || (table.awaits_homes.contains(&true) && is_starting(self.base))
     }
 
-    /// Returns whether a server that is up has an item of a program that is assigned to another
-    /// one.
+    /// Returns whether a server that is up still has an item of a program that placement assigns to
+    /// another server.
     fn has_move_under_way(&self) -> bool {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let systems = cx.config.systems.iter().enumerate().filter(|(_, spec)| is_balanced_in_rounds(spec));

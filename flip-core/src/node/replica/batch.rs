@@ -1,5 +1,17 @@
-//! Turns the queued changes into a *batch*, which is one write to the local disk. Requests are
-//! applied together, and refused one by one.
+//! Turns the queued changes of the catalog (the cluster's replicated config) into a *batch*, which
+//! is one write to the local disk. `write_next` calls `start_batch` whenever the disk is free.
+//!
+//! No change may take effect before it is on disk. So `start_batch` works on the catalog
+//! tentatively:
+//!
+//! 1. It merges the entries and the config file that other servers have sent.
+//! 2. It adds the new *homes* of a rebalance. A home is the server to which an item belongs when
+//!    all is well.
+//! 3. It applies this node's requests, and checks the config that results. A request that fails is
+//!    rolled back and refused, without harm to the others. A request that changes the voters is put
+//!    aside until they have consented.
+//! 4. It copies the changed records into the batch, and rolls the catalog back. `on_stored` merges
+//!    the records for good when the write is done.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,10 +34,12 @@ use crate::node::replica::{
 };
 use crate::report::hint::join_first_names;
 
-/// Results by requester.
+/// Answers to requests: the number of the requester, and the text of its success or its error.
 type EditResults = Vec<(u64, Result<String, String>)>;
 
-/// An upper bound for the average number of edits in a cluster per increment of a generation.
+/// An upper bound for the average number of edits in a cluster per millisecond. A generation, the
+/// number of a server's run, is at least its start time in milliseconds. So `generation *
+/// MAX_EDITS_PER_GENERATION` is above every counter that was used before that start.
 const MAX_EDITS_PER_GENERATION: u64 = 1_000;
 
 /// Number of warnings in the answer to a change.
@@ -35,7 +49,7 @@ const MAX_WARNINGS: usize = 3;
 #[derive(Clone, Default)]
 pub(crate) struct StagedFile {
     file: Option<FileLayer>,
-    /// A file that became an edit.
+    /// A file with `"reload": "merge"`, whose changes became an edit.
     pub(super) merged: Option<FileLayer>,
     pub(super) local: Option<LocalSettings>,
 }
@@ -93,7 +107,8 @@ impl Replica {
         }
 
         let own_start = changes.len();
-        // With the lowest writer, a rebalance loses against a concurrent `flip move`.
+        // The writer breaks the tie between equal counters. With the lowest writer, a rebalance
+        // loses against a concurrent `flip move`.
         let stamp = LamportStamp { writer: 0, ..self.next_stamp(&changes) };
         for (key, value) in queued.homes {
             changes.set(&mut self.catalog, key, value.into(), stamp);
@@ -107,7 +122,9 @@ impl Replica {
         let (accepted, composed) =
             self.apply_requests(queued.requests, &mut changes, &mut staged, running, &mut answers);
         if let Some(composed) = composed {
-            // After a forced change, the previous voters may be gone for good.
+            // Without an agreed voter set, a majority of the previous voters has to store a change
+            // of the voters too. A forced change is exempt, because those voters may be gone for
+            // good.
             if !is_forced && self.agreement.founding.is_none() {
                 batch.former_voters = voter_edits::former_voters(running, composed.config());
             }
@@ -128,6 +145,7 @@ impl Replica {
             is_forced && (is_own_file || batch.own_entries.iter().any(agreement::concerns_voters));
         batch.waiters = accepted;
 
+        // The batch has its copies now, so the catalog goes back to what the disk has.
         changes.rollback_to(&mut self.catalog, 0);
         self.catalog.set_file_tentatively(file_before);
         self.catalog.set_counters(count, max_tombstone_count);
@@ -144,9 +162,9 @@ impl Replica {
         answers
     }
 
-    /// Takes the entries that go to the disk without a tentative merge, which would treble their
-    /// cost. That is possible for new items and homes of a long batch in which this node edits
-    /// nothing.
+    /// Takes those entries out of the queue that can go to the disk without a tentative merge,
+    /// which would treble their cost. These are the new items and the homes of a long batch in
+    /// which this node edits nothing.
     fn take_plain_entries(&self, queued: &mut QueuedChanges) -> Vec<CatalogEntry> {
         let has_edits = !queued.requests.is_empty() || !queued.homes.is_empty() || queued.file.is_some();
         if has_edits || queued.entries.len() <= limits::MAX_SMALL_CONFIG_ITEMS {
@@ -154,15 +172,17 @@ impl Replica {
         }
 
         let plain = queued.entries.extract_if(.., |(key, record)| match key {
-            // No patch log belongs to the record that has added an entry.
+            // The record has added the item (`born == stamp`), so there are no concurrent changes
+            // of single keys to merge into it.
             CatalogKey::Item(..) => record.born == record.stamp && record.bound.is_none(),
             _ => matches!(key.as_home(), Some(HomeKey::Home { .. })),
         });
         plain.filter(|(key, record)| self.catalog.wants(key, record)).collect()
     }
 
-    /// Applies all requests, and composes one config from the result. If that is invalid or changes
-    /// the voters, tries each request alone. Returns the accepted ones, and the config.
+    /// Applies all requests together, and composes one config from the result. If that fails,
+    /// applies and checks each request in turn, which costs a config each. Returns the accepted
+    /// requests and the resulting config, and adds the refused requests to `answers`.
     fn apply_requests(
         &mut self,
         requests: VecDeque<EditRequest>,
@@ -432,19 +452,20 @@ impl Replica {
         Ok(description)
     }
 
-    /// Returns the short id of this server. It is not the hash of its id if another server has that
-    /// one.
+    /// Returns the short id of this server. That is a hash of its id, unless another server has the
+    /// same hash, so the config is asked first.
     fn own_short_id(&self) -> ShortId {
         let servers = self.composed.as_ref().map(|composed| &composed.config().servers);
         let own = servers.and_then(|servers| Some(servers[servers.with_id(&self.local.id)?].short));
         own.unwrap_or_else(|| ShortId::of(&self.local.id))
     }
 
-    /// Returns the stamp for the next edit of a batch.
+    /// Returns the stamp for the next edit of a batch. Tentative changes do not advance the
+    /// catalog's counter, so their number is added to it.
     ///
-    /// While the others are unreachable, this server may not know their newest stamps: its disk may
-    /// be lost or stale. It then uses stamps above any that they can have made, so that its edits
-    /// win when they are back. An empty catalog may also be a lost one.
+    /// Until this server has caught up with another one, it may not know the newest stamps: its
+    /// disk may be lost or stale. It then uses stamps above any that the others can have made, so
+    /// that its edits win when the others are back. An empty catalog may also be a lost one.
     pub(super) fn next_stamp(&self, changes: &CatalogTransaction) -> LamportStamp {
         let next = self.catalog.next_stamp(self.own_short_id().0);
         let is_up_to_date = self.has_synced && self.catalog.count() > 0;
@@ -468,7 +489,8 @@ impl Replica {
         let known = self.composed.as_ref().map_or(&[][..], ComposedConfig::warnings);
         let mut changed: BTreeSet<CatalogKey> = changes.keys().skip(start).cloned().collect();
 
-        // The voters may seat others than the list has. The answer says so once they have agreed.
+        // Warnings about the list `voters` may be wrong, because the voters may agree on another
+        // set than the list has. The answer names the real voters once they have agreed.
         if self.agreement.founding.is_some() {
             changed.remove(&CatalogKey::Cluster);
         }
@@ -488,7 +510,7 @@ impl Replica {
         staged: &StagedFile,
         running: &Config,
     ) -> Result<ComposedConfig, String> {
-        // Notes are no part of the config.
+        // Notes are no part of the config, so a batch with nothing else needs no new config.
         if staged.local.is_none()
             && let Some(composed) = self.composed.as_ref().filter(|composed| composed.is_current())
             && composed.has_file_of(&self.catalog)
@@ -503,6 +525,7 @@ impl Replica {
         };
         let mut composed = composed.map_err(|invalid| invalid.to_string())?;
 
+        // A name that matches nothing is an error in an edit, but only a warning in a config file.
         if staged.file.is_none()
             && staged.merged.is_none()
             && let Some(dangling) =
@@ -511,6 +534,8 @@ impl Replica {
             return Err(dangling.text.clone());
         }
 
+        // New members get their share of the items with this edit, except in the systems of
+        // programs, where the balancer gives it to them later.
         let mut new_homes =
             homes::preserve_homes_with(running, composed.config_mut(), &self.catalog, |system: &System| {
                 if self.has_balancer && is_balanced_in_rounds(system) {
@@ -527,6 +552,7 @@ impl Replica {
                 changes.set(&mut self.catalog, key, home.into(), stamp);
             }
         }
+        // The freeze ends, so the items with automatic failback may go home again.
         if running.frozen.is_some() && composed.config().frozen.is_none() {
             changes.forget_stays(&mut self.catalog, composed.config(), stamp);
         }
@@ -543,7 +569,7 @@ fn describe_edits(edits: &[Edit], catalog: &Catalog) -> String {
         [edit, notes @ ..] if notes.iter().all(|note| matches!(note, Edit::SetNote { .. })) => {
             edit.describe_done()
         }
-        // The others only prepare this one.
+        // The earlier edits only prepare for the one item, so only the item is mentioned.
         [before @ .., edit @ Edit::SetItem { .. }]
             if !before.iter().any(|edit| matches!(edit, Edit::SetItem { .. })) =>
         {

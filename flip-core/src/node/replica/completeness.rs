@@ -1,5 +1,12 @@
-//! Decides when the catalog is *complete*: known to contain every acknowledged edit. A server that
-//! has lost its catalog acknowledges nothing until then.
+//! Decides when the catalog, the cluster's replicated config, is *complete*: known to contain every
+//! acknowledged edit. A server that has lost its catalog acknowledges nothing until then. Otherwise
+//! it could be part of a majority that knows nothing of an edit which an earlier majority has
+//! stored.
+//!
+//! The server catches up by pulling the records of others (`exchange`). A *full sync* is a pull of
+//! all records, and not only of the differing ones. It also shows which records the other server no
+//! longer has. That matters below the *floor*, the stamp counter up to which that server has purged
+//! its records of removals.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +20,8 @@ use crate::node::replica::{Replica, SyncSources};
 impl Replica {
     /// Records that this node has caught up with these servers, whose catalogs are complete.
     ///
-    /// After a full sync, it adopts the floor: otherwise an old message, or a server that was away
-    /// for long, could bring removed entries back.
+    /// After a full sync, this node adopts the other server's floor. Otherwise an old message, or a
+    /// server that was away for long, could bring removed entries back.
     pub(super) fn record_synced_from(&mut self, mut sources: SyncSources, config: &Config) {
         self.has_synced |= !sources.is_empty();
         for full in sources.values_mut().filter_map(Option::take) {
@@ -33,9 +40,13 @@ impl Replica {
     /// Marks the catalog as complete if it has the records of enough voters.
     ///
     /// Everything that this server acknowledged before it lost its catalog is on the disks of a
-    /// majority. So it needs the records of so many voters that every majority with this server
-    /// contains one of them, or of all voters if too few are complete. It does not wait for those
-    /// that are `lost` (down and removed), because they keep their seats until this server votes.
+    /// majority. So either of these conditions is enough:
+    ///
+    /// - It has caught up with more than `voters - majority` complete voters. Every majority that
+    ///   included this server also includes one of these.
+    /// - It has caught up with one complete server, and has the records of all voters, complete or
+    ///   not. It does not wait for the `lost` voters (down and removed), because they stay in the
+    ///   voter set until this server votes.
     pub(super) fn check_completeness(&mut self, config: &Config, lost: &[ServerHash]) {
         let me = config.servers.with_id(&self.local.id).map(|at| config.servers.hash_at(at));
         let voters = match &self.agreement.founding {
@@ -78,8 +89,8 @@ impl Replica {
         if self.has_synced { self.catalog.count() } else { self.count_at_start }
     }
 
-    /// Purges records from before the floor that a complete catalog does not have: they were
-    /// removed while this server was away.
+    /// Purges the records up to another catalog's `floor` whose keys are not among `theirs`, the
+    /// keys of that complete catalog. These entries were removed while this server was away.
     pub(super) fn purge_removed(&mut self, floor: u64, theirs: &BTreeSet<CatalogKey>) {
         let removed: Vec<_> = self
             .catalog

@@ -1,4 +1,7 @@
-//! The way of an edit into the replica, and of its answer back to the requester.
+//! Takes requests to edit the catalog, the cluster's replicated config, into the replica's queue,
+//! and routes each answer back to its *requester*. A requester is a number. Most stand for commands
+//! of the driver. The highest numbers stand for joining servers, and for edits that this node makes
+//! by itself.
 //!
 //! Queued requests form a [batch](super::batch), which is one write to the local disk. Its entries
 //! then go to the other servers as a [push](super::push). A *waiter* is a requester whose answer is
@@ -34,7 +37,8 @@ impl ReplicaManager {
         command: &Command,
     ) -> Result<(), CommandFailure> {
         let (command, force) = command.split_force();
-        // If all members are stopping, they still admit a server that can take their seats.
+        // A server that is shutting down takes no edits. But if all members are stopping, they
+        // still admit a joining server, to which they can hand their votes.
         let admits_successor = join::is_join(requester) && join::needs_successor(base);
         if !admits_successor {
             refuse_if_leaving(base)?;
@@ -64,7 +68,8 @@ impl ReplicaManager {
         Ok(())
     }
 
-    /// Returns the replica, unless it takes no change now.
+    /// Returns the replica, or the reason why it accepts no change now. `force` allows a change of
+    /// an incomplete catalog, which may lack edits that the other servers have.
     pub(super) fn check_editable(&mut self, force: bool) -> Result<&Replica, CommandFailure> {
         let is_replaced = self.is_replaced();
         let Some(replica) = &mut self.replica else {
@@ -81,8 +86,9 @@ impl ReplicaManager {
             replica.set_complete(true);
         }
 
-        // With an incomplete catalog, the next stamp may be below the floor of the others, which
-        // would take the new entry for a removed one.
+        // With an incomplete catalog, the next stamp may be below the floor of the others, the
+        // counter up to which they have purged removals. They would take the new entry for a
+        // removed one.
         if !replica.catalog.is_complete() && !force {
             let why = if replica.local.library.is_some() {
                 "this member still waits for the cluster's state from the others; if they are gone for good, \
@@ -113,7 +119,7 @@ impl ReplicaManager {
         }
     }
 
-    /// Writes into the catalog where items stay.
+    /// Writes into the catalog on which servers items stay instead of failing back to their homes.
     pub(crate) fn record_stays(&mut self, base: &mut LowerLayers, stays: &[StayUpdate]) {
         let config = &base.cx.config;
         let named = stays.iter().map(|(at, server)| {
@@ -140,6 +146,8 @@ impl ReplicaManager {
         requester: u64,
         result: Result<String, CommandFailure>,
     ) {
+        // The two special requesters are above `FIRST_JOIN_REQUESTER` too, so they are tested
+        // first.
         if requester == forgetting::FORGET_REQUESTER {
             forgetting::log_removal(&mut base.cx, result.map_err(|failure| failure.message));
         } else if requester == file_merge::STARTUP_REQUESTER {

@@ -1,9 +1,23 @@
-//! Anti-entropy between replicas. Servers send each other digests of their catalogs. If two differ,
-//! each server pulls the records of the differing buckets, by stream and in pages.
+//! Anti-entropy between the replicas of the catalog, the cluster's replicated config. It repairs
+//! whatever a push of new entries has missed:
 //!
-//! A floor vouches only for the servers that its origin compared with, which are not those that it
-//! had removed or did not know yet. No counter shows that, because new stamps raise it. So a server
-//! adopts a higher floor only if the records then are the same, or after a full sync.
+//! 1. Servers send each other *digests*, hashes of their catalogs (`on_catalog_digest`).
+//! 2. If a digest differs, the receiver schedules a *pull* from the sender (`drive_pull`). Its
+//!    request has a checksum for each *bucket*, a fixed share of the keys.
+//! 3. The other server answers by stream with the records of the differing buckets, one page for
+//!    each request (`build_page`).
+//! 4. The receiver queues the new records for its disk (`on_exchange_reply`).
+//!
+//! A removal leaves a *tombstone*. The *floor* is the stamp counter up to which a catalog has
+//! purged its tombstones. A *complete* catalog is known to contain every acknowledged edit, so a
+//! record below its floor that it lacks was removed. A *full sync* pulls all records, to find those
+//! removals.
+//!
+//! A server raises its floor when all servers that it knows have the same records. That says
+//! nothing about a server that it had removed or did not know yet. Such a server cannot tell from
+//! its own counter whether it has missed a tombstone, because any new stamp raises the counter. So
+//! a server adopts a higher floor only if its records are then the same as the other server's, or
+//! after a full sync.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,8 +64,8 @@ const MAX_PUSHED_ENTRIES: usize = 20_000;
 /// How many random members a server tells of a batch that spreads by rumor.
 const RUMOR_FANOUT: usize = 3;
 
-/// Returns whether so many entries go from member to member. Their author would be busy for longer
-/// than its lease if it sent them to all.
+/// Returns whether a batch of so many entries is passed on from member to member. Its author would
+/// be busy for longer than its lease if it sent the batch to all.
 pub(super) fn is_spread_by_rumor(cx: &Ctx, entries: usize) -> bool {
     cx.is_large_cluster() && entries * cx.config.servers.len() > MAX_PUSHED_ENTRIES
 }
@@ -214,6 +228,8 @@ impl ReplicaManager {
         let own = replica.catalog.digest();
         let their_rank = (theirs.version, theirs.file != 0);
         let prefers_their_file = replica.prefers_file(their_rank, theirs.file);
+        // Of two files with one version, the other server's may win. That counts as another
+        // version.
         let is_same_version = their_rank == replica.catalog.file().rank() && !prefers_their_file;
         let has_same_records = own.records == theirs.records;
 
@@ -328,7 +344,8 @@ impl ReplicaManager {
 
         pulls.scheduled.remove(&peer);
         if base.cx.is_large_cluster() && replica.catalog.is_complete() {
-            // Most of them have the same news. The next digests show what is left.
+            // Most servers have the same news, so one pull replaces all that are scheduled. The
+            // next digests show what is left.
             pulls.scheduled.clear();
         }
         pulls.last_started = Some(base.cx.now);
@@ -382,7 +399,8 @@ impl ReplicaManager {
         self.schedule_catalog_timer(base);
     }
 
-    /// Answers a request for records that differ, or accepts entries to store.
+    /// Answers a pull request with a page of records. The same message also carries a push that is
+    /// too long for a datagram, in which case `exchange.push` is not zero.
     pub(crate) fn on_exchange_request(
         &mut self,
         base: &mut LowerLayers,
@@ -404,14 +422,16 @@ impl ReplicaManager {
         let is_far_behind = is_spread_by_rumor(&base.cx, page.entries.len());
         base.cx.send_long_response(conn, server, &Message::Exchange(page));
 
-        // A pull in return would bring most of its catalog, and it sends its digest once it has
-        // caught up.
+        // A request also carries the requester's digest. That digest is ignored if the requester is
+        // far behind, because a pull in return would bring most of its catalog. The requester sends
+        // a new digest once it has caught up.
         if !is_far_behind {
             self.on_catalog_digest(base, server, exchange.brief);
         }
     }
 
-    /// Handles a page of another server's records. Returns true if nothing waits for the disk.
+    /// Handles a page of another server's records. Returns true if the page was accepted and
+    /// nothing waits for the disk.
     pub(crate) fn on_exchange_reply(
         &mut self,
         base: &mut LowerLayers,
@@ -457,6 +477,8 @@ impl ReplicaManager {
         }
 
         let queued_before = replica.queued.entries.len();
+        // The other server may still have an entry whose tombstone here is below its floor, so that
+        // it would refuse the tombstone. Such a tombstone is written again with a newer stamp.
         let missed = exchange.entries.iter().filter_map(|entry| catalog.restamped_tombstone(entry, floor));
         replica.queued.entries.extend(missed);
         let new = exchange.entries.into_iter().filter(|(key, record)| catalog.wants(key, record));
@@ -470,7 +492,8 @@ impl ReplicaManager {
         }
         if is_last_page && exchange.brief.complete {
             let full = request.full.take().filter(|full| full.floor == floor);
-            // An incomplete catalog has not caught up before it has the floor, too.
+            // An incomplete catalog has caught up only when it also has the other server's floor.
+            // If that floor is higher, it takes a full sync.
             if full.is_some() || catalog.is_complete() || floor <= catalog.floor() {
                 let synced = replica.queued.synced_from.entry(peer).or_default();
                 if full.is_some() {
@@ -489,17 +512,21 @@ impl ReplicaManager {
     }
 }
 
-/// Returns whether another catalog has an entry below its floor that this one lacks and refuses.
+/// Returns whether an entry of another catalog can never reach this one: the entry is live there
+/// and below `their_floor`, and this catalog lacks it and refuses it as removed. An operator has to
+/// resolve that.
 fn is_unmergeable(catalog: &Catalog, (key, record): &CatalogEntry, their_floor: u64) -> bool {
     let is_settled = record.value.is_some() && record.bound.is_none() && record.stamp.count <= their_floor;
     is_settled && their_floor >= catalog.floor() && catalog.get(key).is_none() && !catalog.wants(key, record)
 }
 
 impl Replica {
-    /// Returns whether another server's file layer replaces this one's.
+    /// Returns whether another server's config file replaces this server's file in the catalog.
     ///
-    /// Of two files of one version, an operator has to choose, unless files are merged. The
-    /// library's come from two bootstraps, and nobody could edit them, so their hashes decide.
+    /// The higher version wins. Between two files of one version, an operator has to choose, with
+    /// two exceptions. Where files are merged, the file that has been in use longer wins. In the
+    /// library, the two files come from two bootstraps and nobody could edit them, so their hashes
+    /// decide.
     pub(super) fn prefers_file(&self, rank: (u64, bool), hash: u64) -> bool {
         let own = self.catalog.file();
         let LocalSettings { joins, merges, library, .. } = self.local;
@@ -532,6 +559,8 @@ impl Replica {
 
         // If nobody has ever changed anything, nothing can be missing.
         let is_untouched = self.catalog.is_empty() && own.floor.max(theirs.floor) == 0;
+        // A majority of servers with the same records is complete, even if none of them was known
+        // to be.
         if has_same_records && (is_untouched || !theirs.complete) {
             self.matching_incomplete.insert(peer);
             if self.matching_incomplete.len() + 1 >= quorum::majority(server_count) {
@@ -558,7 +587,8 @@ impl Replica {
     /// Adopts the higher floor of another catalog, or asks for the full sync that must come first.
     fn on_higher_floor(&mut self, theirs: CatalogDigest, is_same: bool, was_fruitless: bool) {
         if !is_same && !self.catalog.has_history_up_to(theirs.floor) {
-            // This catalog was created after a majority had lost its disks.
+            // This catalog has nothing from before the other floor, so it was created later, after
+            // a majority had lost its disks. It lacks the older entries.
             self.set_complete(false);
         }
         if self.is_busy() {
@@ -580,8 +610,8 @@ impl Replica {
         let file = self.catalog.file();
         let theirs = &request.brief;
 
-        // With a file of the same version, the requester only shows its operator how the two
-        // differ.
+        // A different file of the same version is sent too, so that the requester can show its
+        // operator how the two differ.
         let sends_file = file.rank() >= (theirs.version, theirs.file != 0) && file.hash != theirs.file;
         let mut page = CatalogExchange {
             brief: self.catalog.digest(),

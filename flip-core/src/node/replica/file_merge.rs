@@ -1,14 +1,17 @@
-//! Merges this server's config file into the catalog (`"reload": "merge"`), at a start and at a
-//! reload alike.
+//! Merges this server's config file into the catalog, the cluster's replicated config, if the file
+//! has `"reload": "merge"`. This file decides when, and `catalog::merge` decides what changes. A
+//! start and a reload take the same steps:
 //!
-//! ```text
-//!  start, reload ─► pull from the voters ─► an ordinary edit ─► stored: the file counts as loaded
-//!                                             └─► refused: a reload fails, and a start tries again
-//! ```
+//! 1. The server pulls the latest edits from the voters, and meanwhile runs its stored config. With
+//!    a stale catalog, it would take a change that others have made already for a new one, and undo
+//!    the commands that came after that change.
+//! 2. The changes in the file are queued as an ordinary edit.
+//! 3. Once that edit is stored, the file counts as *loaded*, and the next file is compared with it.
+//!    If the edit is refused, a reload fails, and a start tries again later.
 //!
-//! The pull comes first, because a stale catalog would take a change that others have made already
-//! for a new one, and undo the commands that came after it. Until then the server runs its stored
-//! config.
+//! The *base* is the cluster's first file, into which all later files are merged. The file of a
+//! start is *unmerged* until step 3. An *old copy* is a file that the cluster has seen before and
+//! has since moved past.
 
 use std::time::Duration;
 
@@ -43,7 +46,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A file that is to be merged.
 pub(super) struct MergeRequest {
     pub(super) file: FileLayer,
-    /// The settings of a reloaded file for this server. At a start, it has them already.
+    /// The local settings in a reloaded file. None at a start, when the server has them already.
     pub(super) local: Option<LocalSettings>,
     pub(super) scope: MergeScope,
 }
@@ -55,7 +58,7 @@ pub(super) struct FileMerges {
     reloads: Vec<(EditRequest, Time)>,
     startup: StartupMerge,
     next_poll: Time,
-    /// True if the state dir has another loaded file than the catalog.
+    /// True if the loaded file has changed in memory, and the state dir still has the previous one.
     is_loaded_unsaved: bool,
 }
 
@@ -64,13 +67,15 @@ pub(super) struct FileMerges {
 enum StartupMerge {
     #[default]
     Due,
+    /// The server pulls from the voters, and has done so since this time.
     Pulling(Time),
     Queued,
     RetryAt(Time),
 }
 
 impl ReplicaManager {
-    /// Schedules the merge of the file with which this server has started.
+    /// Schedules the merge of the file with which this server has started. If that file has
+    /// `"reload": "replace"`, forgets the file that an earlier run has loaded instead.
     pub(crate) fn start_file_merge(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &mut self.replica else { return };
         if replica.local.merges {
@@ -131,7 +136,8 @@ impl ReplicaManager {
         let Some(replica) = &mut self.replica else { return };
 
         // The file of the start is outdated now, and must not be merged later if this reload fails.
-        // One that was refused stays, because the server is degraded until some file works.
+        // But if that file was refused, it stays, because the server counts as degraded until some
+        // file works.
         if let RequestedChange::Merge(merge) = &request.change
             && replica.catalog.file_rejection.is_none()
         {
@@ -207,7 +213,8 @@ impl ReplicaManager {
         };
         let Some(file) = replica.catalog.own_files.unmerged.clone() else { return };
 
-        // The base is an earlier file or the present one, so it changes nothing in any catalog.
+        // The file is the base itself. The base is either the latest file or an old copy, so it
+        // changes nothing whatever the voters have, and no pull is needed.
         if replica.catalog.loaded_file().is_none() && replica.is_base(&file) {
             return replica.set_loaded(file);
         }
@@ -246,7 +253,8 @@ impl ReplicaManager {
             }
         }
 
-        // It is better to pull from all voters, because one of a majority may have lost its disk.
+        // A majority is enough only after a timeout. It is better to pull from all voters, because
+        // one voter of a majority may have lost its disk.
         let has_majority =
             pulled + usize::from(base.cx.is_voter()) >= quorum::majority(base.cx.config.voters.len());
         let has_waited = base.cx.now >= since + SLOW_VOTER_TIMEOUT;
@@ -310,8 +318,9 @@ impl Replica {
         file.text == self.catalog.file().text
     }
 
-    /// Schedules a merge of the loaded file if it was the base only until this server met the
-    /// cluster. It is an edit like any other then.
+    /// Schedules a merge of the loaded file if the base has changed under it. A server without
+    /// state takes its own file for the base until it meets the cluster. That file then has to be
+    /// merged into the cluster's base like any other.
     fn merge_again_if_base_is_lost(&mut self) {
         let base = self.catalog.file().clone();
         let own_files = &mut self.catalog.own_files;
@@ -386,7 +395,8 @@ impl Replica {
         let made = match plan.and_then(|plan| plan.apply(&mut self.catalog, changes, stamp)) {
             Ok(made) => made,
             Err(refusal) => {
-                // Otherwise the next edit of this copy would bring all of its old values along.
+                // A refused old copy still counts as loaded. Otherwise, when its author edits one
+                // key in it, the next merge would bring all of its old values along.
                 if matches!(refusal, FileRefusal::OldCopy(_)) {
                     self.set_loaded(file.clone());
                 }

@@ -1,8 +1,16 @@
-//! Removes members that have stayed away for `forget_after` (rule V14), and lets them join again.
+//! Removes members that have stayed away for `forget_after`, and lets them join again when they
+//! return (rule V14 in `rules::voters`). The file has both sides:
 //!
-//! The removal is an ordinary one, but for the writer in its stamp. So it loses against a
-//! concurrent edit, and a server that returns just in time to get it can tell it from an
-//! operator's.
+//! - On the first voter, `forget_members` removes the overdue members from the catalog, the
+//!   cluster's replicated config.
+//! - A returning server finds that the members do not know it, and fetches the page of a member's
+//!   catalog that would have its entry. `on_removal_page` decides from that page whether the server
+//!   joins again by itself, or waits for an operator.
+//!
+//! The removal is an ordinary edit, except for the special writer in its stamp. So it loses against
+//! a concurrent edit, and a returning server that sees its *tombstone* (the record of the removal)
+//! can tell that no operator has removed it. Tombstones are purged after a while, up to a stamp
+//! counter called the *floor*.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +33,8 @@ use crate::wire::message::CatalogExchange;
 pub(super) const FORGET_REQUESTER: u64 = u64::MAX - 1;
 
 impl ReplicaManager {
-    /// Removes the members that are overdue, unless they have a seat, a promise or an unclean item.
+    /// Removes the members that are overdue. A member stays if the voter set involves it, if this
+    /// voter has promised it a lease, or if it may still have an item whose `down` hook failed.
     pub(crate) fn forget_members(&mut self, base: &mut LowerLayers, set: &VoterSet, forget_after: Duration) {
         let LowerLayers { cx, members, gossip, leases } = &*base;
         let Some(replica) = &mut self.replica else { return };
@@ -46,7 +55,8 @@ impl ReplicaManager {
             return;
         }
 
-        // Their items have moved once, and stay where they are.
+        // The items of these members have failed over already. Their present holders become their
+        // homes, so that the removal does not move them again.
         replica.queued.homes = homes_after_removal(
             &cx.config,
             |server| overdue.contains(&server),
@@ -62,8 +72,9 @@ impl ReplicaManager {
         self.write_next(base);
     }
 
-    /// Returns whether `forget_after` may have removed this server. Only its tombstone proves that
-    /// an operator has, and the others purge that after a while.
+    /// Returns whether `forget_after` may have removed this server, and not an operator. Only the
+    /// tombstone can prove that an operator did. Once that is purged, a server that has joined a
+    /// cluster with `forget_after` assumes that it was forgotten.
     pub(crate) fn is_forgotten(&self) -> bool {
         let Some(replica) = &self.replica else { return false };
         match replica.catalog.get(&CatalogKey::Server(replica.local.id.clone())) {
@@ -72,8 +83,9 @@ impl ReplicaManager {
         }
     }
 
-    /// Handles the page with this server's entry, from the catalog of a member that does not know
-    /// it.
+    /// Handles the page that would have this server's entry, from the catalog of the member `by`,
+    /// which does not know this server. There are three explanations, in this order: this server
+    /// was removed, its join was lost, or it is new and only its own config file names it.
     pub(crate) fn on_removal_page(&self, base: &mut LowerLayers, by: ServerHash, page: &CatalogExchange) {
         let LowerLayers { cx, members, .. } = base;
         let Some(replica) = &self.replica else { return };
@@ -109,7 +121,8 @@ impl ReplicaManager {
         let stored = catalog.value(&CatalogKey::Server(local.id.clone()))?;
         let mut entry = catalog::joining_entry(&stored, cx.local_addr())?;
 
-        // Unless the entry sets `votes`, the cluster decides whether this server votes.
+        // The entry sets `votes` only to preserve a fixed choice. Without that key, the cluster
+        // decides whether this server votes.
         if let Some(goal) = cx.voting.set().and_then(|set| self.voter_goal(set.founding.id)) {
             if !goal.allows(&local.id) {
                 entry.insert(VOTES.into(), false.into());
@@ -142,8 +155,8 @@ impl Replica {
     pub(crate) fn was_join_lost(&self, page: &CatalogExchange) -> bool {
         let key = CatalogKey::Server(self.local.id.clone());
         let is_missing = page.brief.complete && page.entries.iter().all(|(entry, _)| *entry != key);
-        // Its entry cannot have been removed there, because a tombstone is purged only below the
-        // floor.
+        // If the entry is above the other catalog's floor, a removal would have left a tombstone
+        // there.
         let is_above_floor = self
             .catalog
             .get(&key)

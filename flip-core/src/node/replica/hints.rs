@@ -1,6 +1,9 @@
 //! Hints for the operator about the catalog, the cluster's replicated config: config files that
 //! conflict, changes that cannot be applied or saved, items that no server may hold, and dangling
 //! references.
+//!
+//! `catalog_hints` collects them for the status of a node. A *dangling reference* is a name of a
+//! server or a system that does not exist.
 
 use std::collections::BTreeMap;
 
@@ -70,8 +73,9 @@ fn file_conflict_hint(cx: &Ctx, catalog: &Catalog) -> OperatorHint {
     if has_interface { hint.act(PER_HOST_INTERFACE_HINT) } else { hint }
 }
 
-/// Returns a hint if the file of a pair still sets the quorum after more servers have joined.
-/// `flip check` sees only the two.
+/// Returns a hint if the config file sets a `quorum` that suited its two servers, and is no
+/// majority now that more servers have joined. `flip check` cannot warn of that, because it sees
+/// only the servers in the file.
 fn outgrown_quorum_hint(config: &Config, catalog: &Catalog) -> Option<OperatorHint> {
     let (quorum, voters) = (config.quorum, config.voters.len());
     let has_joined_voter =

@@ -1,9 +1,19 @@
-//! Servers that join: a server that has the cluster's key may ask any member to let it in. The
-//! member makes the edit and sends the catalog.
+//! The member's side of joining: a server that has the cluster's key may ask any member to let it
+//! in. `rules::join` is the side of the joining server. One *attempt*, which has a random id, takes
+//! these steps, each a request that `on_join` answers:
 //!
-//! A request changes nothing until its sender has returned a challenge. The challenge depends on
-//! this process, the attempt and the time, so this node need not remember it. An attempt makes only
-//! one edit, however often its request is repeated.
+//! 1. The first request gets only a *challenge*, which all later requests must repeat. So a replay
+//!    changes nothing. The challenge is derived from a secret of this process, the attempt and the
+//!    time, so this node need not remember it.
+//! 2. `Enter` makes this member add the server to the catalog, the cluster's replicated config. The
+//!    server repeats the request until a majority has stored that edit. An attempt makes only one
+//!    edit, however often its request is repeated.
+//! 3. `Page` fetches the catalog, one page at a time.
+//!
+//! Two other requests use the same frames: `Known` asks whether the sender is still a member, and
+//! `Ask` is a query to the program that runs this node.
+//!
+//! This file also records the new address of a member that has moved (`record_address_changes`).
 
 mod recovery;
 mod rejoin;
@@ -145,7 +155,8 @@ impl ReplicaManager {
         std::array::from_fn(|at| hash.as_bytes()[at])
     }
 
-    /// Lets a server into the cluster, or returns how far its attempt has come.
+    /// Lets a server into the cluster, or returns how far its attempt has come. In a refusal,
+    /// `again` is true if a new attempt may succeed later.
     fn admit_server(
         &mut self,
         base: &mut LowerLayers,
@@ -223,7 +234,7 @@ impl ReplicaManager {
             self.join_edits(base, &id, value, previous)
         };
         if let Some(previous) = previous {
-            // If that server votes, the voters have to agree (R9).
+            // If the replaced server votes, the other voters have to agree to its removal.
             edits.push(Edit::RemoveServer { id: previous.id.clone() });
         }
         if let Some(correction) = correction {
@@ -236,9 +247,9 @@ impl ReplicaManager {
         JoinResponse::Wait
     }
 
-    /// Returns whether a member that seems to run has the id or the address of a joining server,
-    /// and has not answered since the attempt began. It may have died a moment ago, so a refusal
-    /// for good has to wait.
+    /// Returns whether a join has to wait for a *rival*: a member that seems to run, and has either
+    /// the id or the address of the joining server. The rival may have died a moment ago. So it is
+    /// pinged, and the join is refused for good only if the rival answers after the attempt began.
     fn awaits_sign_of_life(
         &mut self,
         base: &mut LowerLayers,
@@ -254,6 +265,7 @@ impl ReplicaManager {
             return false;
         }
         let mut candidates = by_id.into_iter().chain(by_addr);
+        // `Some(false)` means that the server seems to be up, and that this is not about to change.
         let rival = candidates
             .find(|server| *server != cx.config.me && members.may_be_up(cx, *server) == Some(false));
         let Some(rival) = rival else { return false };
@@ -282,8 +294,9 @@ impl ReplicaManager {
             return;
         }
 
-        // Files of one version may differ, and each server knows only its own. So with a conflict,
-        // the address is written even if this server's file has it.
+        // Servers may run different config files of one version. With such a conflict, the address
+        // is written even if this server's own file has it, because the files of the others may
+        // not.
         let here = base.cx.local_addr();
         let has_moved = base.members.removal.address_changed
             && replica.write_error.is_none()
@@ -318,8 +331,8 @@ impl ReplicaManager {
         mut value: Map<String, Value>,
         previous: Option<&Server>,
     ) -> Vec<Edit> {
-        // A request has one address, but the file may give the server a host name or a second
-        // network.
+        // A request has a single address. If the config file gives this server a host name or
+        // several addresses, the file's `ip` is kept.
         let key = CatalogKey::Server(id.into());
         if let Some(replica) = &self.replica
             && let Some(text) = replica.catalog.file().value(&key)
@@ -341,8 +354,10 @@ impl ReplicaManager {
             let votes = inherits_vote || (!listed && has_room);
             value.insert(VOTES.into(), votes.into());
 
-            // Other members may admit servers at the same time. Voters that agree on their set take
-            // only as many spare ones as they need.
+            // Mark the server as a spare, which gets a vote when one is needed. Other members may
+            // admit servers at the same time, and each may see room for a voter. So where the
+            // voters agree on their set, even a server that is to vote is only a spare, and they
+            // take as many spares as they need.
             if !listed && !inherits_vote && (!votes || !base.cx.voting.is_legacy()) {
                 edits.push(Edit::SetNote { name: catalog::spare_vote_note(id), text: Some("true".into()) });
             }
@@ -411,7 +426,8 @@ pub(super) fn is_join(requester: u64) -> bool {
     (FIRST_JOIN_REQUESTER..file_merge::STARTUP_REQUESTER).contains(&requester)
 }
 
-/// Returns whether all members are stopping, so that only a joining server could take their seats.
+/// Returns whether all members are stopping, so that only a joining server could take over their
+/// votes.
 pub(super) fn needs_successor(base: &LowerLayers) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
     let has_said_goodbye = members.leaving.as_ref().is_some_and(|leaving| leaving.unacknowledged.is_some());
@@ -419,8 +435,9 @@ pub(super) fn needs_successor(base: &LowerLayers) -> bool {
     cx.config.forget_after.is_some() && members.has_quorum && all_stop && !has_said_goodbye
 }
 
-/// Answers a joining server that the config names already: an operator has added it, or it has lost
-/// its state dir. Returns none if its entry has to get the new address.
+/// Answers a joining server that the config names already, because an operator has added it, or it
+/// has lost its state dir. Returns none if the server has moved, so that its entry has to get the
+/// new address.
 fn answer_known_server(base: &LowerLayers, known: &Server, addr: SocketAddr) -> Option<JoinResponse> {
     let LowerLayers { cx, members, .. } = base;
     let id = &known.id;
@@ -429,7 +446,8 @@ fn answer_known_server(base: &LowerLayers, known: &Server, addr: SocketAddr) -> 
     // A member that rejoins may answer from a new address, which its entry does not have yet.
     let answers_there = position.is_some_and(|at| members.is_up_and_responsive(at) && cx.addr_of(at) == addr);
     if known.addr == addr || answers_there {
-        // Without a quorum, its entry may be from an earlier attempt that no majority has stored.
+        // Without a quorum, only a server that has really been a member is let in. Any other entry
+        // may be from an earlier attempt that no majority has stored.
         let was_voter = cx.voting.set().is_some_and(|set| set.involves(id));
         let is_member = position.is_some_and(|at| {
             was_voter || cx.config.voters.contains(&at) || members.view.get(at).generation > 0
@@ -471,8 +489,8 @@ fn stored_address(catalog: &Catalog, id: &str) -> Option<SocketAddr> {
     entry_address(&serde_json::from_str(&entry).ok()?)
 }
 
-/// Returns the edit for a server that answers from another address than its entry has. It records
-/// that itself, unless it cannot: with a full disk, for example.
+/// Returns the edit that corrects the entry of a server which answers from another address. That
+/// server normally makes this edit itself, but may be unable to, for example with a full disk.
 fn correct_address(base: &LowerLayers, server: &Server) -> Option<Edit> {
     let at = base.cx.config.servers.with_id(&server.id)?;
     let addr = base.cx.addr_of(at);
@@ -480,13 +498,16 @@ fn correct_address(base: &LowerLayers, server: &Server) -> Option<Edit> {
     has_moved.then(|| Edit::set_server_address(&server.id, addr))
 }
 
-/// Returns none if a joining server may replace this one at its address: a quorum knows that it has
-/// left or is down. Otherwise, returns whether that may change soon.
+/// Returns none if a joining server may replace `server` at its address, because a quorum knows
+/// that `server` has left or is down. Otherwise returns `Some(again)`, where `again` is true if a
+/// later attempt may succeed.
 fn keeps_address(base: &LowerLayers, server: &Server) -> Option<bool> {
     let LowerLayers { cx, members, gossip, .. } = base;
     let Some(at) = cx.config.servers.with_id(&server.id) else { return Some(true) };
 
-    // A host name may soon resolve to another address. An unclean item needs an operator (R10).
+    // A server with a host name is not replaced, because the name may soon resolve to another
+    // address. Nor is a server with an unclean item (its `down` hook failed), which needs an
+    // operator.
     let may_go = members.is_gone(at)
         && members.has_quorum
         && server.host.is_none()

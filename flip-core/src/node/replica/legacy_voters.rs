@@ -1,6 +1,15 @@
-//! Changes of the voters beside older releases (rule R9): one server at a time, and only with the
-//! consent of the previous voters. This module can go when support for a547dcd ends; all other
+//! Changes of the voters while a member runs an older release (rule R9). The voters are then those
+//! that the config lists. The list changes by one server at a time, and only with the consent of
+//! the previous voters. This module can go when support for release a547dcd ends; all other
 //! clusters use [`crate::node::voters`].
+//!
+//! 1. An edit that changes the voters is put aside as a *proposal* (`start_proposal`).
+//! 2. The proposer asks the present voters until a majority has accepted, or its time is up
+//!    (`drive_proposal`, `on_propose`).
+//! 3. The edit is queued again, and written like any other (`commit_proposal`).
+//!
+//! A *promotion* is such an edit that this node makes by itself, to give a new server the vote that
+//! was promised to it.
 //!
 //! # Why this is safe
 //!
@@ -201,6 +210,8 @@ impl ReplicaManager {
         }
 
         let up = voters.iter().filter(|voter| **voter == cx.config.me || members.view.is_up(**voter)).count();
+        // The new server is needed if the voters that are up would be no majority of the larger
+        // list.
         let needs_it = up < quorum::majority(voters.len() + 1);
         let grants_at = members.view.get(server).since
             + quarantine_duration(max_requested_lease(&cx.config))
@@ -265,7 +276,8 @@ impl ReplicaManager {
             return self.answer_edit(base, proposal.request.requester, Err(why.into()));
         }
 
-        // Voters that agree on their set need no consent for its goal.
+        // With an agreed voter set, an edit only says who should vote, and the voters agree on the
+        // change later. So the edit needs no consent.
         if base.cx.voting.set().is_some() {
             return self.commit_proposal(base);
         }
@@ -276,7 +288,8 @@ impl ReplicaManager {
         }
 
         let since = *proposal.first_sent.get_or_insert(base.cx.now);
-        // The other half of the time is for the disks.
+        // A voter's acceptance counts for `PROPOSAL_TTL`. The proposer gives up after half of that,
+        // and leaves the other half for writing the change to the disks.
         let is_stale = base.cx.voting.is_legacy() && base.cx.now.since(since) >= limits::PROPOSAL_TTL / 2;
         if is_stale || base.cx.now >= proposal.request.deadline {
             let requester = proposal.request.requester;
@@ -322,8 +335,8 @@ impl ReplicaManager {
         }
 
         let vote = AcceptedProposal { voters_hash, proposer, id: propose.id, at: base.cx.now };
-        // A write under way may contain such a change, and a node that cannot run its catalog would
-        // not vote by this one.
+        // This voter refuses if its list may be out of date: a write under way may change the
+        // voters, and a node that cannot apply its catalog still runs an older list.
         let behind = replica.storing.is_some() || replica.config_error.is_some();
         let refused = if voters_hash != propose.electorate || behind || !base.cx.voting.may_consent() {
             OTHER_VOTER_SET
@@ -373,7 +386,7 @@ impl ReplicaManager {
     fn commit_proposal(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &mut self.replica else { return };
         let Some(proposal) = replica.voter_changes.proposal.take() else { return };
-        // It comes before all requests that wait.
+        // The consent expires, so the edit goes before all requests that wait.
         replica.queued.requests.push_front(EditRequest { voters_agreed: true, ..proposal.request });
         self.write_next(base);
     }

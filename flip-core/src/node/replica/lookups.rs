@@ -1,13 +1,12 @@
-//! Lookups of the host names in the config. The driver does them
-//! ([`Node::poll_lookup`](crate::node::Node::poll_lookup)), and this decides when.
+//! Decides when the host names in the config are looked up. The driver does the lookups
+//! ([`Node::poll_lookup`](crate::node::Node::poll_lookup)).
 //!
-//! ```text
-//!  start, or a server does not answer ──► lookup ──► other addresses: a config with them
-//!                   ▲                                │
-//!                   └───── after a growing pause ────┘ while the server does not answer
-//! ```
+//! 1. Each name is looked up after the start.
+//! 2. A name is looked up again, with growing pauses, while its server does not answer, or answers
+//!    from another address than the name resolves to.
+//! 3. If a lookup brings other addresses, the node adopts a config with those.
 //!
-//! Nothing waits for a lookup. A failed one changes nothing: the last answer stays in use. But a
+//! Nothing waits for a lookup. A failed lookup changes nothing: the last answer stays in use. But a
 //! server whose name never resolved was never contacted either, so its silence proves nothing, and
 //! this node takes no items without a quorum
 //! ([`Ctx::knows_all_addresses`](crate::node::channel::ctx::Ctx::knows_all_addresses)).
@@ -79,6 +78,7 @@ impl ReplicaManager {
 
         for (name, needs_lookup) in names {
             let lookup = by_name.entry(Arc::clone(&name)).or_default();
+            // All is well. Reset the backoff, so that the next silence causes a lookup at once.
             if lookup.resolved && !needs_lookup {
                 lookup.next_at = cx.now;
                 lookup.backoff = Duration::ZERO;

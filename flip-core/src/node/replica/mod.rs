@@ -1,20 +1,29 @@
 //! The node's replica of the catalog: which changes it accepts, when they take effect, and which
-//! servers have stored them. The *catalog* is the cluster's replicated config: the config file plus
-//! the edits made at runtime. It is *complete* if it is known to contain every acknowledged edit.
-//! Its *floor* is the counter up to which all servers have all entries, so older tombstones can be
-//! purged.
+//! servers have stored them. `node::parts` passes it commands, messages, timers and the results of
+//! disk writes.
 //!
-//! ```text
-//!  edits, files ───┐             ┌─ refused: Done                     ┌─► the node runs it
-//!  others' entries ┴─► a batch ──┴─► StoreCatalog ─► Stored ─► merged ┼─► sent to the others; Done
-//!                      (one at a time)                                │   when a majority has it
-//!                                                                     └─► EntriesAck to the sender
-//! ```
+//! - The *catalog* is the cluster's replicated config: the config file plus the edits made at
+//!   runtime.
+//! - A catalog is *complete* if it is known to contain every acknowledged edit.
+//! - A removal leaves a *tombstone*. The *floor* is the stamp counter up to which all servers have
+//!   all entries, so that older tombstones can be purged.
+//! - A *push* sends this node's new entries to the others. A *pull* fetches the entries that this
+//!   node lacks, after a *digest* (a hash of a catalog) has shown a difference.
+//! - An item's *home* is the server to which the item belongs when all is well.
 //!
-//! No change takes effect or is acknowledged here before it is on this node's disk. Changes that
-//! come while a batch is being written wait for the next one, so all of them cost one write and one
-//! new config. The node runs the stored catalog at once. It waits for a pause only if there are
-//! many items and some of them change shortly after others.
+//! Every change takes these steps:
+//!
+//! 1. Edits, config files and the entries of other servers wait in `QueuedChanges`.
+//! 2. `write_next` turns all of them into one *batch*, refuses the invalid requests, and has the
+//!    driver write the batch to disk. Only one batch is written at a time.
+//! 3. `on_stored` merges the written batch into the catalog.
+//! 4. The node runs the resulting config. That is at once, unless the config is large and has
+//!    changed a moment ago (`apply`).
+//! 5. `replicate_batch` acknowledges the entries of other servers, and pushes this node's own. A
+//!    request is answered when a majority of the voters has stored its entries.
+//!
+//! So no change takes effect or is acknowledged here before it is on this node's disk. Changes that
+//! come during a write wait for the next batch, and share one write and one new config.
 
 pub(crate) mod adoption;
 pub(crate) mod agreement;
@@ -109,6 +118,7 @@ pub(crate) struct Replica {
     pulls: PullSchedule,
     /// Servers that were seen to have the same catalog since it last changed.
     in_sync: BTreeSet<ServerHash>,
+    /// A higher floor that waits for absent servers.
     pending_floor: Option<tombstones::PendingFloor>,
     /// Servers whose last digest showed another catalog.
     out_of_sync: BTreeSet<ServerHash>,
@@ -123,9 +133,10 @@ pub(crate) struct Replica {
     composed: Option<ComposedConfig>,
     /// True if the stored catalog has not been applied yet.
     apply_pending: bool,
-    /// True if it has another config file or other local settings than the running config.
+    /// True if the stored catalog has another config file or other local settings than the running
+    /// config.
     has_new_file: bool,
-    /// How urgently it must be applied.
+    /// How urgently the stored catalog must be applied.
     urgency: ApplyUrgency,
     /// When a config was last applied.
     last_applied: Option<Time>,
@@ -161,10 +172,12 @@ type SyncSources = BTreeMap<ServerHash, Option<FullSyncProgress>>;
 #[derive(Default)]
 pub(crate) struct QueuedChanges {
     entries: Vec<CatalogEntry>,
+    /// Another server's config file that replaces the present one, with its sender.
     file: Option<(FileLayer, ServerHash)>,
     /// Servers with a complete catalog from which this one has everything once these changes are
     /// stored.
     synced_from: SyncSources,
+    /// The pushes to acknowledge once these changes are stored, each as its sender and its id.
     acks: Vec<(ServerHash, u64)>,
     requests: VecDeque<EditRequest>,
     /// The homes and notes of a rebalance.
@@ -181,6 +194,8 @@ impl QueuedChanges {
 
 /// A request to change the catalog.
 pub(crate) struct EditRequest {
+    /// The number to which the answer goes: that of a command of the driver, or from
+    /// `FIRST_JOIN_REQUESTER` on that of a joining server or of this node itself.
     requester: u64,
     change: RequestedChange,
     /// True if the answer is due as soon as this server has stored the change.
@@ -350,13 +365,13 @@ impl ReplicaManager {
         self.replica.as_mut().is_some_and(|replica| std::mem::take(&mut replica.has_new_file))
     }
 
-    /// Returns none in a daemon.
+    /// Returns the settings that only a member of the library has; none in a daemon.
     pub(crate) fn library_settings(&self) -> Option<LibrarySettings> {
         self.replica.as_ref()?.local.library
     }
 
-    /// Returns whether the catalog of this member differs, so that its other config may only mean
-    /// that a change is on its way.
+    /// Returns whether a member's last digest showed another catalog. If that member runs another
+    /// config, the reason may then only be that a change is on its way.
     pub(crate) fn catalog_differs(&self, cx: &Ctx, server: usize) -> bool {
         let peer = cx.hash_of(server);
         self.replica.as_ref().is_some_and(|replica| replica.out_of_sync.contains(&peer))
@@ -392,7 +407,8 @@ impl ReplicaManager {
         replica.save_loaded(&mut base.cx);
         self.replica = Some(replica);
 
-        // The replica has to be back by now, because it records a refusal of the startup merge.
+        // `self.replica` must be put back before this, because `answer_edit` records there that the
+        // merge of the config file at the start was refused.
         for (requester, result) in answers {
             self.answer_edit(base, requester, result.map_err(CommandFailure::from));
         }
@@ -422,6 +438,7 @@ impl ReplicaManager {
         replica.push_pending = true;
         replica.agreement.is_forced |= batch.forces_voters;
         replica.file_may_be_damaged = false;
+        // The catalog changes, so earlier comparisons with other servers no longer count.
         if !batch.entries.is_empty() || batch.file.is_some() {
             replica.in_sync.clear();
             replica.matching_incomplete.clear();
@@ -442,7 +459,8 @@ impl ReplicaManager {
         for (key, record) in batch.entries {
             let is_merged = replica.catalog.merge(key.clone(), record);
             if !is_merged && let Some(composed) = &mut replica.composed {
-                // The floor has risen since, so the record is not merged and must not take effect.
+                // The floor has risen during the write, so the catalog has refused the record. The
+                // config that was composed with that record must be corrected.
                 composed.outdate([key]);
             }
         }
@@ -482,9 +500,10 @@ impl ReplicaManager {
 
         // A part of the batch may be on disk.
         replica.file_may_be_damaged = true;
-        // The batch may have had this server's new address.
+        // The batch may have had this server's new address, which then has to be recorded again.
         base.members.removal.address_changed |= replica.local.has_moved();
-        // The later pages of a pull do not make up for the lost ones.
+        // The batch may have had pages of a pull. The later pages do not make up for the lost ones,
+        // so no pull counts as finished, and the pulls start again.
         replica.agreement.pulled_at.clear();
         replica.pulls.retry_after_failed_write(&base.cx);
         replica.queued.synced_from.clear();
@@ -574,8 +593,8 @@ impl Replica {
             }
         }
 
-        // A disk elsewhere may still delay the acknowledgement of a push from an earlier
-        // generation, so no number is used twice.
+        // The generation (the number of this run) is in the upper bits, so no id is used twice. A
+        // slow disk elsewhere may still acknowledge a push of an earlier run.
         let next_id = generation << 16 | 1;
 
         Self {
@@ -641,7 +660,9 @@ impl Replica {
         Some(self.last_applied? + 2 * pause)
     }
 
-    /// Returns the write for the batch that was begun. It appends to the file, or replaces it.
+    /// Returns the write for the batch that was begun. It appends to the file, or replaces the
+    /// whole file if that may be damaged, has purged records, or consists mostly of overwritten
+    /// records.
     fn next_write(&mut self) -> Option<StateWrite> {
         let batch = self.storing.as_ref()?;
         let bytes = catalog::disk::frame(batch.file.as_ref(), &self.catalog, batch.entries.clone());

@@ -1,5 +1,6 @@
-//! Refuses a change with a key that some member's release cannot read. That member would go on with
-//! its previous config, and place items differently.
+//! Refuses an edit or a config file with a key that some member's release cannot read. That member
+//! would go on with its previous config, and place items differently. The check runs before a
+//! request is queued, and `--force` overrides it.
 
 use crate::catalog::Edit;
 use crate::config::releases::{NewKey, NewKeys, new_keys};

@@ -1,7 +1,9 @@
 //! Keeps a member of the library in the systems that its program has declared.
 //!
-//! A server's entry is one record. Another member may overwrite it with an older copy, when it
-//! records a new address or a late request to join.
+//! A server's entry in the catalog (the cluster's replicated config) is one record, which includes
+//! its `systems`. Another member may overwrite the entry with an older copy, when it records a new
+//! address or handles a late request to join. So this member notes its systems before each change
+//! of the config, and afterwards makes an edit that restores those that are missing.
 
 use std::collections::BTreeSet;
 
@@ -39,8 +41,8 @@ impl ReplicaManager {
                 continue;
             }
 
-            // An earlier run under this id may have served another version than the program does
-            // now.
+            // A system is not restored if this member now takes part in another version of it. An
+            // earlier run under this id may have served a version that the program no longer has.
             let is_replaced =
                 config.other_versions(system).iter().any(|version| config.takes_part(config.me, *version));
             if !is_replaced {

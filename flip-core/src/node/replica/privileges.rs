@@ -1,11 +1,12 @@
-//! Changes for which a daemon lacks a privilege, because at its start it dropped those that its
-//! config did not need.
+//! Checks whether the daemons still have the privileges that a change of the config needs. At its
+//! start, a daemon drops the privileges that its config does not need, and only a restart brings
+//! them back.
 //!
-//! This daemon knows only what it kept itself. Another one has probably kept what the running
-//! config needs there, but it may have started with an earlier config that needed more. So an edit
-//! is refused if this daemon lacks something, or if no daemon is likely to have it. Otherwise the
-//! answer names the servers to restart. Until then they are unfit for the items that they cannot
-//! serve.
+//! This daemon knows only what it has kept itself. Another daemon has probably kept what the
+//! running config needs on its server, but may have started with an earlier config that needed
+//! more. So an edit is refused if this daemon lacks a privilege, or if no daemon is likely to have
+//! it. Otherwise the edit is made, and its answer names the servers to restart. Until their
+//! restart, these servers get none of the items that they cannot serve.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +49,8 @@ struct ServerPrivileges<'a> {
 }
 
 impl ServerPrivileges<'_> {
-    /// Returns the capabilities that this change needs and that the daemon gave up.
+    /// Returns the capabilities that this change newly needs and that the daemon gave up. Those
+    /// that the running config needs already are not blamed on the change.
     fn lacks(&self) -> Vec<Capability> {
         let mut lacks = self.retained.lacks(&self.needed);
         lacks.retain(|capability| self.before.lacks(&self.needed).contains(capability));

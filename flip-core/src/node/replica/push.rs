@@ -1,7 +1,14 @@
-//! Sends the entries that this node has made to the other servers, and acknowledges theirs.
+//! Sends the catalog entries that this node has made to the other servers, and acknowledges theirs.
+//! The catalog is the cluster's replicated config.
 //!
-//! A *push* is repeated until the servers that are up acknowledge it, or its attempts run out. Its
-//! requesters are answered once a majority of the voters has stored it.
+//! 1. When an edit is on this node's disk, `push_own_entries` sends its entries to the servers that
+//!    are up, as one *push*.
+//! 2. A receiver queues the entries (`on_entries`), and acknowledges them once they are on its
+//!    disk. If it has a later edit of the same entry, it answers that the push is *beaten* instead.
+//! 3. The *waiters*, the requesters of the edit, are answered once a majority of the voters has
+//!    acknowledged the push (`check_push`), or when their deadline has passed.
+//! 4. The push is repeated until all servers have acknowledged it, or its attempts run out. A
+//!    server that has missed it pulls the entries later (`exchange`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -175,8 +182,8 @@ impl ReplicaManager {
         let voters = &base.cx.config.voters;
         let acks = voters.iter().filter(|voter| has_acked(**voter)).count();
 
-        // A majority of the previous voters has to store it as well. Under rule R9 the push names
-        // them, and otherwise the voter set does.
+        // If the voters change, a majority of the previous voters has to store the push as well.
+        // Beside older releases (rule R9) the push names them, and otherwise the voter set does.
         let missing_by_push = push.former_voters.as_ref().map_or(0, |former| {
             let former_acks = former.intersection(&push.acked_by).count();
             quorum::majority(former.len()).saturating_sub(former_acks)
@@ -190,7 +197,9 @@ impl ReplicaManager {
     pub(crate) fn check_push(&mut self, base: &mut LowerLayers, id: u64) {
         let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
 
-        // An older server may be unable to apply it, and only its acknowledgement shows that.
+        // A server with an older release may be unable to apply the entries, and only its
+        // acknowledgement shows that. So the answer waits for those servers, until the first
+        // retransmission.
         let mut older = base.members.up_others(&base.cx);
         older.retain(|server| base.members.may_lack_catalog_features(*server));
         if push.attempts <= 1 && older.iter().any(|server| !push.acked_by.contains(&base.cx.hash_of(*server)))
@@ -208,13 +217,16 @@ impl ReplicaManager {
         let Some(replica) = &mut self.replica else { return };
         let Some(push) = replica.pushes.get_mut(&id) else { return };
         let waiters = if acks >= needed { std::mem::take(&mut push.waiters) } else { Vec::new() };
-        // A removed voter may have to store it as well, and the requesters wait for that.
+        // Even if all servers of the new config have acknowledged, the waiters may still need the
+        // acknowledgement of a removed voter.
         if is_acked_by_all && push.waiters.is_empty() {
             replica.pushes.remove(&id);
         }
 
         for mut waiter in waiters {
             waiter.description += &format!(" (saved on a majority of {voters} voters){caveats}");
+            // An operator's change of the voters is answered only when the voters have agreed on
+            // it. Joining servers and this node's own requests do not wait for that.
             if changes_voters && waiter.requester < join::FIRST_JOIN_REQUESTER {
                 self.await_voters(waiter);
             } else {
@@ -319,8 +331,9 @@ impl ReplicaManager {
             return;
         }
 
-        // The others may have raised the floor without a removed server, and would drop its older
-        // entries. So these are not acknowledged, unless they are its removal.
+        // A removed (`retired`) server is not waited for when the others purge their records of
+        // removals. They would then refuse its entries with older stamps. So such a push is not
+        // acknowledged, unless it has the sender's own removal.
         let catalog = &replica.catalog;
         let sender = &base.cx.config.servers[server];
         if sender.retired
@@ -331,7 +344,8 @@ impl ReplicaManager {
         }
 
         let beaten = is_beaten(catalog, &entries);
-        // Only the new entries are stored. A patch log that loses may still have keys to merge.
+        // Only the new entries are stored. The exception is a patch log (an entry's list of changed
+        // keys): even if it loses, it may have changes to merge.
         entries.retain(|(key, record)| {
             catalog.wants(key, record) || (key.is_patch_log() && catalog.get(key) != Some(record))
         });
@@ -368,8 +382,8 @@ fn is_beaten(catalog: &Catalog, entries: &[CatalogEntry]) -> bool {
         return false;
     }
 
-    // Homes are derived from other edits. A push that loses only entries stored as homes (any
-    // `HomeKey`) still succeeds, unless it contains nothing else.
+    // Helper entries such as an item's home (any `HomeKey`) mostly follow from the real edit. A
+    // push that loses only such entries still succeeds, unless it contains nothing else.
     let loses_only_homes = lost.iter().all(|(key, _)| matches!(key, CatalogKey::Home(..)));
     !loses_only_homes || lost.len() == entries.len()
 }

@@ -1,13 +1,13 @@
 //! Evens out homes after concurrent changes of a system's members, such as joins through different
-//! servers.
+//! servers. An item's *home* is the server to which it belongs when all is well.
 //!
-//! Each of those changes assigns homes without knowing the others, and leaves a note for which
-//! members it did so. If the note that wins names other members than the system has, one server
-//! rebalances the homes and corrects the note. Only a change of the members outdates the note, so
-//! this cannot loop.
+//! Each of those changes assigns homes without knowing the other changes. It also leaves a note in
+//! the catalog (the cluster's replicated config) that says for which members it did so. If the note
+//! that wins names other members than the system has, one server rebalances the homes and corrects
+//! the note. Only a change of the members outdates the note, so this cannot loop.
 //!
-//! The items of programs are left to the [`balancer`](super::balancer), unless all voters run an
-//! older release.
+//! The items of programs that embed flip are left to the [`balancer`](super::balancer), unless all
+//! voters run an older release.
 
 use std::time::Duration;
 

@@ -1,8 +1,15 @@
-//! Decides when the tombstones of the catalog are purged: once no server can still need them.
+//! Decides when the tombstones of the catalog, the cluster's replicated config, are purged.
+//! A *tombstone* is the record of a removal, and must stay until every server has it. Purging
+//! raises the *floor*, the stamp counter up to which tombstones are gone. `purge_tombstones` runs
+//! whenever another server reports the same catalog.
 //!
-//! With `forget_after`, some member may be missing at any moment. The tombstones that all others
-//! have had are then purged as soon as those that were missing at that time are removed, or have
-//! caught up.
+//! Normally the floor rises once all servers have reported the same catalog. But with
+//! `forget_after`, members come and go, and some member may be missing at any moment. Then:
+//!
+//! 1. When all present servers have the same catalog, the floor that would be possible is noted,
+//!    together with the absent servers (`PendingFloor`).
+//! 2. The floor rises to that value once each of those servers has been removed or has caught up,
+//!    even if other servers are absent by then.
 
 use std::collections::BTreeSet;
 
@@ -45,9 +52,10 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns the servers that get all digests in a large cluster whose members come and go.
-    /// Otherwise none would hear from all others between two changes. One would not do, because it
-    /// is often replaced before its floor is due.
+    /// Returns the voters to which every member sends its digest, in a large cluster whose members
+    /// come and go. Without them, no server would hear from all others between two changes, so no
+    /// floor would rise. A single collector would not do, because it is often replaced before its
+    /// floor is due.
     pub(super) fn tombstone_collectors(&self, base: &LowerLayers) -> Vec<usize> {
         let LowerLayers { cx, members, .. } = base;
         let has_tombstones =
@@ -59,8 +67,8 @@ impl ReplicaManager {
         cx.other_voters().filter(|voter| members.view.is_up(*voter)).take(MAX_AUTO_VOTERS).collect()
     }
 
-    /// Returns the servers that are not `in_sync`, if `forget_after` is going to remove all of
-    /// them.
+    /// Returns the servers that are not `in_sync`, if all of them are gone and `forget_after` is
+    /// going to remove them. Returns none if the purge has to wait for some other server.
     ///
     /// A removed server counts while it is up or votes: it has yet to learn of its removal, or may
     /// have acknowledged edits.

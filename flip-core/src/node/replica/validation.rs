@@ -1,5 +1,6 @@
-//! Lets the scripts of a system refuse an edit (`validate_config`). The core runs no script, so its
-//! driver passes a function that does.
+//! Lets the scripts of a system refuse a change of the config, by their `validate_config` hook. The
+//! core runs no script, so its driver passes a function that does. `batch` calls `validate_systems`
+//! before it accepts a request.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ impl ReplicaManager {
 }
 
 impl Replica {
-    /// Returns an error if a change gives a script a new reason to refuse its system. A reason that
-    /// it had before blocks nothing: it may take several edits to end it.
+    /// Returns an error if a change gives a script a new reason to refuse its system. An error that
+    /// the script had before the change blocks nothing, because it may take several edits to fix.
     pub(super) fn validate_systems(&self, running: &Config, wanted: &Config) -> Result<(), String> {
         let Some(AssertUnwindSafe(validate)) = &self.validator else { return Ok(()) };
 
@@ -51,7 +52,8 @@ fn has_news_for_scripts(before: &System, after: &System) -> bool {
         return true;
     }
 
-    // Both have their items in the same order.
+    // Both systems have their common items in the same order. So one iterator over the old items
+    // serves all searches, and each `any` continues where the previous one stopped.
     let mut earlier = before.items.iter();
     let are_all_known = after
         .items

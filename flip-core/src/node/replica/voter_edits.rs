@@ -1,4 +1,9 @@
-//! Tells what an edit means for the voters: which of them it changes, and whether it has to wait.
+//! Tells what an edit of the config means for the voters: which of them it changes, and whether it
+//! has to wait for their consent. `batch` asks this for each request.
+//!
+//! A cluster changes its voters in one of two ways. Normally the voters agree on each new set, and
+//! `agreement.founding` identifies that sequence of sets. Beside older releases there is no
+//! founding: the config lists the voters, and may change only one vote at a time (`legacy_voters`).
 
 use std::collections::BTreeSet;
 
@@ -14,7 +19,8 @@ fn voter_ids(config: &Config) -> BTreeSet<&str> {
 }
 
 /// Returns the ids of the servers that vote in only one of two configs. If the voters stay and only
-/// their quorum changes, that counts as the change of one vote.
+/// a custom quorum changes, that counts as the change of one vote, and the result has an arbitrary
+/// voter.
 pub(crate) fn changed_voters(before: &Config, after: &Config) -> Vec<String> {
     let (old, new) = (voter_ids(before), voter_ids(after));
     let has_custom_quorum = |config: &Config| config.quorum != quorum::majority(config.voters.len());
@@ -41,8 +47,8 @@ pub(crate) fn former_voters(before: &Config, after: &Config) -> Option<BTreeSet<
 }
 
 impl Replica {
-    /// Returns the servers that are to get a vote, ascending: those that were promised one, and
-    /// others that have joined if too few are left that vote.
+    /// Returns the positions of the servers that are to get a vote, ascending: those that were
+    /// promised a vote, and the spare voters if too few servers vote.
     pub(crate) fn pending_voters(&self, config: &Config) -> Vec<usize> {
         let too_few = config.voters.len() < limits::AUTO_VOTER_TARGET;
         let mut pending = Vec::new();
@@ -94,13 +100,13 @@ impl Replica {
         }
 
         match change {
-            // An edit of a vote is recorded for one founding, so it waits for the first. The entry
-            // of a new server has no such record.
+            // An operator's choice of a vote is recorded with the id of the founding, so it has to
+            // wait until there is one. The entry of a new server has no such record.
             RequestedChange::Edits(edits) => edits.iter().any(|edit| {
                 !matches!(edit, Edit::SetServer { new: true, .. }) && self.catalog.vote_in(edit).is_some()
             }),
-            // A file travels apart from the list that keeps the votes. A server that has only the
-            // file would count all members as founders.
+            // A new file is replicated separately from the list that says which members vote. A
+            // server that has received only the file would count all members as initial voters.
             RequestedChange::File(..) => {
                 after.voters.len() < after.servers.len() && !self.catalog.file().lists_voters()
             }

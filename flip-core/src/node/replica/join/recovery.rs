@@ -1,17 +1,18 @@
-//! Recovery of a server that does not know the members: it lost its state dir, or they were
-//! replaced while it was away. It would refuse their greetings, and found a second cluster or ask
-//! for `--force`. So it fetches the catalog of an unknown sender with the cluster's key, by the
-//! [join protocol](crate::wire::join).
+//! Recovery of a server that does not know the members of its cluster: it lost its state dir, or
+//! they were replaced while it was away. It would refuse their greetings, and bootstrap a second
+//! cluster or ask for `--force`. So it fetches the catalog (the cluster's replicated config) of an
+//! unknown sender that has the cluster's key, by the [join protocol](crate::wire::join):
 //!
-//! ```text
-//!  datagram of an unknown sender ──► challenge ──► pages ─┬─► merged: it names both servers
-//!                                        │           │    └─► ignored: the sender was removed
-//!                                        └───────────┴─► no answer: the next greeting starts again
-//! ```
+//! 1. A datagram of an unknown sender makes this server ask that address for a challenge
+//!    (`on_unknown_sender`). If no answer comes, a later datagram starts again.
+//! 2. With the challenge, it fetches the pages of the sender's catalog (`on_recovery_response`).
+//! 3. If the two catalogs together name both servers, the fetched one is merged. Otherwise one of
+//!    the two servers was removed, and the address is ignored for a minute.
 //!
-//! Members greet about every two seconds, so this ends within the quarantine of rule R4. The
-//! datagram may be a replay from any address. It only causes a request for a challenge, and these
-//! requests are never longer than the datagrams that caused them (P10).
+//! Members greet about every two seconds, so this ends while a voter that has just started still
+//! grants no leases (rule R4). The datagram may be a replay from any address. To rule out
+//! amplification, this server never sends more bytes of requests for a challenge than it has
+//! received from unknown senders (`credit`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -45,10 +46,11 @@ const MAX_FETCHES: usize = 8;
 #[derive(Default)]
 pub(super) struct Recovery {
     fetches: BTreeMap<SocketAddr, CatalogFetch>,
-    /// Bytes that unknown senders have sent since the last request. A greeting of release a547dcd
-    /// is shorter than a request, so it takes two.
+    /// Bytes that unknown senders have sent since the last request, up to the length of a request.
+    /// A greeting of release a547dcd is shorter than that, so a request takes two greetings.
     credit: usize,
-    /// The highest floor of the catalogs that were merged.
+    /// The highest floor of the catalogs that were merged. A floor is the stamp counter up to which
+    /// a catalog has purged its records of removals.
     floor: Option<u64>,
 }
 
@@ -82,15 +84,17 @@ impl Recovery {
 }
 
 impl ReplicaManager {
-    /// Returns the replica if it may lack members: its disk was lost, or those that it has are no
-    /// quorum.
+    /// Returns the replica if it may lack members: its disk may have been lost, or the members that
+    /// it knows and reaches are no quorum.
     fn recovering_replica(&self, base: &LowerLayers) -> Option<&Replica> {
         let replica = self.replica.as_ref()?;
         if base.cx.is_federation || base.members.leaving.is_some() || self.is_replaced() {
             return None;
         }
 
-        // Seeds that have founded a cluster meet another one by rule V18, which mixes no servers.
+        // An empty catalog is normal for seeds that have just bootstrapped a cluster. If they meet
+        // another cluster, one of the two yields as a whole (rule V18), and their catalogs are not
+        // merged.
         let has_bootstrapped = replica.local.joins && base.cx.voting.set().is_some();
         let may_be_lost =
             (replica.count_at_start == 0 && !has_bootstrapped) || !replica.catalog.is_complete();
@@ -116,7 +120,8 @@ impl ReplicaManager {
 
     /// Handles a datagram with a valid header MAC whose sender is not in the config.
     pub(crate) fn on_unknown_sender(&mut self, base: &mut LowerLayers, from: SocketAddr, data: &[u8]) {
-        // It has just joined, and the pulls from the other members bring its entry.
+        // The sender has most likely just joined, and the pulls from the other members bring its
+        // entry.
         if base.cx.is_large_cluster() && base.members.has_quorum {
             return;
         }
@@ -135,8 +140,9 @@ impl ReplicaManager {
         }
     }
 
-    /// Fetches the catalog of a member that has purged more tombstones than the recovered one. That
-    /// may have come from a removed server, with entries that were removed since.
+    /// Fetches the catalog of a member whose floor is higher than that of the recovered catalog.
+    /// The recovered catalog may have come from a removed server, and have entries that were
+    /// removed since.
     pub(crate) fn verify_recovery(&mut self, cx: &mut Ctx, server: usize, theirs: CatalogDigest) {
         if self.joins.recovery.floor.is_some_and(|floor| theirs.complete && theirs.floor > floor)
             && self.replica.as_ref().is_some_and(|replica| !replica.catalog.is_complete())
@@ -178,7 +184,8 @@ impl ReplicaManager {
         // another short id.
         let sender = server_with_short_id(&theirs, short_id);
         if replica.is_busy() && sender.as_ref().is_none_or(|id| cx.config.servers.with_id(id).is_none()) {
-            // What is being stored may name the sender, or have removed it.
+            // The entries that are being stored may name the sender, or remove it. So the decision
+            // is left to a later fetch.
             self.joins.recovery.fetches.remove(&from);
         } else if let Some(sender) = sender.filter(|sender| replica.shares_cluster_with(sender, &theirs)) {
             self.merge_recovered(base, &sender, &theirs);
@@ -192,12 +199,13 @@ impl ReplicaManager {
     fn merge_recovered(&mut self, base: &mut LowerLayers, sender: &str, theirs: &Catalog) {
         let Some(replica) = &mut self.replica else { return };
 
-        // If none of this holds, this server has only missed a join, and its catalog stays
-        // complete.
+        // The catalog becomes incomplete if it is blank, or too old to have seen all removals.
+        // Otherwise this server has only missed a join, and a complete catalog stays complete.
         let is_blank = replica.count_at_start == 0 && !replica.has_synced;
         if is_blank || !replica.catalog.is_complete() || theirs.floor() > replica.known_count() {
             replica.set_complete(false);
-            // It was not the only voter, so it may have accepted a proposal before its start.
+            // This server was not the only voter after all, so it may have accepted a change of the
+            // voters before its start.
             self.sole_voter_hash = None;
             self.joins.recovery.floor = self.joins.recovery.floor.max(Some(theirs.floor()));
             if theirs.is_complete() {

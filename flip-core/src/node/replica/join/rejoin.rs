@@ -1,12 +1,16 @@
-//! Takes a running server into a cluster that has forgotten it, or to which its own has yielded
-//! (rule V18).
+//! Takes a running server into a cluster that does not know it. There are two causes: the cluster
+//! has removed this server by `forget_after`, or two clusters have met, and this server's cluster
+//! has *yielded* to the other one (rule V18 in `rules::voters`).
 //!
-//! ```text
-//!  ask a member to admit it ─► fetch the catalog ─► add the own items ─► store it ─► run it
-//! ```
+//! 1. `rejoin` asks a member to admit this server.
+//! 2. `on_rejoin_response` fetches that member's catalog, the cluster's replicated config.
+//! 3. `store_fetched_catalog` adds this server's own systems and items to the fetched catalog, and
+//!    writes it over the previous catalog on the disk.
+//! 4. `switch_catalog` continues with a new replica of that catalog.
 //!
 //! The node does not stop for that. It holds no lease meanwhile, because it hears none of its
-//! voters.
+//! voters. A *founding* is the sequence of voter sets that began with one bootstrap, and identifies
+//! a cluster here.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -29,12 +33,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(in crate::node::replica) struct Rejoin {
-    /// True from the moment that this server's cluster has yielded until it has the other one's
-    /// catalog.
+    /// True from the moment that this server's cluster has yielded until this server has the other
+    /// cluster's catalog.
     is_replaced: bool,
     /// The founding to which the catalog belongs, if that has yielded.
     yielded_founding: Option<u64>,
-    /// True from a recovery of the quorum until this server is known to be part of it.
+    /// True from the moment that other members may have recovered a lost quorum without this
+    /// server, until this server is known to have the same catalog as they have.
     has_missed_recovery: bool,
     attempt: Option<Attempt>,
     /// The member's catalog, while it waits for the disk.
@@ -79,13 +84,15 @@ impl ReplicaManager {
         }
     }
 
-    /// Records whether others may have recovered the quorum without this member of the library.
-    /// They may lack edits that it has acknowledged, and take these for removed ones once they have
-    /// forgotten it.
+    /// Records whether the others may have recovered a lost quorum without this member of the
+    /// library. They may then lack edits that this member has acknowledged. In a rejoin, these
+    /// edits must be carried over, and not be taken for removed entries.
     pub(crate) fn set_missed_recovery(&mut self, has_missed: bool) {
         self.joins.rejoin.has_missed_recovery = has_missed && self.library_settings().is_some();
     }
 
+    /// Returns whether this server's catalog is only behind the cluster's (`Shared`), or may have
+    /// edits that the cluster has never seen (`Separate`).
     pub(in crate::node::replica) const fn history(&self) -> History {
         let Rejoin { is_replaced, has_missed_recovery, .. } = self.joins.rejoin;
         if is_replaced || has_missed_recovery { History::Separate } else { History::Shared }
@@ -132,13 +139,15 @@ impl ReplicaManager {
 
         let Some(mut entry) = self.own_entry(cx) else { return };
         if self.history() == History::Separate {
-            // The other cluster may not have them yet.
+            // The other cluster may not have these systems yet. Step 3 adds them to the entry
+            // again.
             entry.remove("systems");
         }
 
         let joiner = Joiner::new(&cx.config, &entry, cx.rng.random());
-        // Once it is admitted, the members would send it entries of the catalog that it is about to
-        // fetch.
+        // Once this server is admitted, the members send it entries of their catalog. With a
+        // separate history, those must not be merged into the present catalog, so the exchange
+        // stops.
         self.joins.rejoin.is_replaced = self.history() == History::Separate;
         let attempt = Attempt { joiner, member, ask_at: None, expires: cx.now };
         self.joins.rejoin.attempt.insert(attempt).ask(cx);
@@ -192,7 +201,7 @@ impl ReplicaManager {
         catalog.set_file(catalog.file().localized(&replica.local));
         let systems = catalog.carry_over(&replica.catalog, history, &replica.local);
 
-        // It may have been removed again while it fetched the catalog.
+        // This server may have been removed again while it fetched the catalog.
         let config = catalog::config(&catalog, &replica.local);
         if !config.is_ok_and(|config| config.me < config.servers.len()) {
             return;

@@ -1,6 +1,9 @@
 //! Stores ballots. A ballot is a voter's statement, based on its own pings, that a member (the
 //! subject) is up or down. A quorum of recent `Down` ballots about one generation of the subject is
 //! a verdict.
+//!
+//! A *generation* is the number of one run of a server's daemon. `node::membership` records the
+//! ballots that it casts and receives here, and counts those that `standing` returns.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -113,7 +116,8 @@ impl BallotBox {
     }
 }
 
-/// Returns the ballots of a verdict in the form of its message.
+/// Returns the ballots of a verdict in the form of its message. Each voter is given by its short id
+/// and its generation.
 #[must_use]
 pub fn evidence(voters: impl Iterator<Item = (u16, u64)>) -> Vec<MemberId> {
     voters.map(|(id, generation)| MemberId { id, generation }).collect()

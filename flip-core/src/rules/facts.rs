@@ -1,7 +1,19 @@
-//! Facts: the state that each member publishes about itself, such as the items that it holds and
-//! the items whose health checks fail there. A member's facts are versioned by its generation and a
-//! sequence number. A newer version replaces the older one as a whole, or follows from it by a
-//! delta.
+//! Stores the *facts* of all members: the state that each member publishes about itself, such as
+//! the items that it holds and the items whose health checks fail there. `node::gossip` fills this
+//! store, and placement reads it.
+//!
+//! A member's facts are versioned by its *generation* (the number of the daemon's run) and a
+//! sequence number. A newer version replaces the older one as a whole, or follows from it by
+//! a *delta*, which lists only the items whose states have changed. *Standby* is the state of an
+//! item that is not on that member, and is normally left out.
+//!
+//! On the wire, each item has one byte:
+//!
+//! ```text
+//! low 4 bits    the position of the state in STATES, or 0x0f for standby
+//! high 4 bits   0 if the member is fit for the item, else one flag: 0x20, 0x40 or 0x80
+//! 0x1f          special value: the host has the item outside of flip
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -134,7 +146,7 @@ fn age_ms(since: Time, now: Time) -> u32 {
     u32::try_from(now.since(since).as_millis()).unwrap_or(u32::MAX)
 }
 
-/// The items that an update changed, with their states before and after.
+/// The items that an update changed, as `(item, state before, state after)`. `None` is standby.
 pub type ItemStateChanges = Vec<(ItemId, Option<ItemState>, Option<ItemState>)>;
 
 impl FactStore {
@@ -231,7 +243,8 @@ impl FactStore {
         Some(self.replace(server, new))
     }
 
-    /// Applies a delta if it follows the known facts of the server. Returns what changed.
+    /// Applies a delta, and returns what changed. Returns none if the delta is not the direct
+    /// successor of the known facts of the server, or makes them too long.
     pub(crate) fn apply_delta(
         &mut self,
         server: usize,
@@ -269,7 +282,8 @@ impl FactStore {
     }
 
     /// Returns the deltas that lead from the known facts of a server to `new`, one for each
-    /// datagram. There are none if more than the states of items has changed.
+    /// datagram. The result is empty if more has changed than a delta can express: it has only the
+    /// states of items and `departing`.
     pub(crate) fn deltas(&self, server: usize, new: &MemberFacts, now: Time) -> Vec<FactsDelta> {
         let old = self.of(server);
         if old.generation != new.generation || old.unfit != new.unfit || old.host_has != new.host_has {
@@ -290,7 +304,7 @@ impl FactStore {
 
         let mut parts: Vec<_> = changes.chunks(limits::FACTS_PER_DATAGRAM).collect();
         if parts.is_empty() {
-            // Only `departing` may have changed.
+            // No item has changed, but an empty delta still carries `departing`.
             parts.push(&[]);
         }
         let MemberFacts { generation, departing, .. } = *new;
@@ -348,8 +362,8 @@ impl FactStore {
         }
     }
 
-    /// Returns the facts of a server for the wire. The list of items is missing if it is too long
-    /// for a datagram and `by_stream` is false.
+    /// Returns the facts of a server for the wire. If the list of items is too long for a datagram
+    /// and `by_stream` is false, the list is left out, and the receiver fetches it over TCP.
     #[must_use]
     pub fn to_wire(&self, server: usize, now: Time, by_stream: bool) -> FactsMessage {
         let facts = self.of(server);

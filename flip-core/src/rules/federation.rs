@@ -1,16 +1,30 @@
-//! Sites that join a federation, and how one site adds another.
+//! The rules by which a site joins or leaves a federation. The daemon's `federation` module does
+//! the I/O.
 //!
-//! A site is a cluster of flip. A federation is a cluster as well, whose servers are sites: this
-//! module only defines how a site gets into its config.
+//! A *site* is a cluster of flip. A *federation* is a cluster as well, whose servers are sites.
+//! A *global item* is held by one site of the federation at a time. Each site has a
+//! `SiteMembership`:
 //!
-//! ```text
-//!                 invite                      config names it
-//!  standalone ──────────────► invited ───────────────────────► member ──► leaving ──► standalone
-//!      ▲  │                      │                              ▲  │
-//!      │  └── founds a federation ──────────────────────────────┤  │ review
-//!      └───── over, or undone ───┘                              │  ▼
-//!                                     over, or undone ── candidate-review
-//! ```
+//! | state | transition | next state |
+//! | --- | --- | --- |
+//! | standalone | `Found` | member |
+//! | standalone | `Invite` | invited |
+//! | invited | `Admitted` | member |
+//! | invited | `Over`, or the timeout | standalone |
+//! | member | `Review` | candidate-review |
+//! | candidate-review | `Over`, or the timeout | member |
+//! | member | `Leave` | leaving |
+//! | leaving | `Admitted` | member |
+//! | any | `Left` | standalone |
+//!
+//! A `SiteAddition` coordinates the addition of a new site, the *candidate*:
+//!
+//! 1. It invites the candidate.
+//! 2. It puts each member under *review*, in which the member refuses edits of items and other
+//!    additions.
+//! 3. It adds the candidate to the federation's config, and waits until the candidate is up. If
+//!    that wait fails, it removes the candidate again.
+//! 4. It sends `Over` to each member, and after a failure also to the candidate.
 //!
 //! Nothing here needs to be undone by hand: invitations and reviews expire.
 
@@ -24,7 +38,7 @@ use crate::catalog::Edit;
 pub const ADDITION_TIMEOUT_MS: u64 = 60_000;
 
 /// The state of one site. Times are in milliseconds since 1970, because the state outlives the site
-/// leader.
+/// leader, the server that acts for the site in the federation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "kebab-case")]
 pub enum SiteMembership {

@@ -3,6 +3,11 @@
 //!
 //! A program reads the [`HostNetwork`] (`flip_systems::internal::host`) and shows the [`findings`],
 //! as `flip check`, the daemon's log and `flip status` do.
+//!
+//! The checks find addresses outside of their interface's subnets, duplicate IPv6 addresses,
+//! disabled IPv6, unsuitable ARP settings, and a server address that is behind NAT. An item with a
+//! virtual MAC address (`mac`) gets a *macvlan link* of its own on top of its interface, which
+//! needs certain sysctls and firewall rules.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -123,6 +128,8 @@ pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
     let mut checked_nics = BTreeSet::new();
     let mut reported_sysctls = false;
     for ItemAddress { position, system, part } in possible_addresses(config) {
+        // `HANDLERS[0]` is the pair of handlers with which flip itself adds addresses to an
+        // interface.
         if system.alive != HANDLERS[0].0 {
             continue;
         }
@@ -229,8 +236,8 @@ fn matches_macvlan(name: &str) -> bool {
 /// Name prefix of the macvlan links that flip creates for items with a virtual MAC address.
 pub const MACVLAN_NAME_PREFIX: &str = "flip";
 
-/// Returns the networks of an interface. Only the host's own addresses count, because items come
-/// and go.
+/// Returns the networks of an interface. Only the host's own addresses count, and not the `items`,
+/// which come and go. A /32 or /128 is no network.
 fn own_networks<'a>(nic: &'a Nic, items: &'a BTreeSet<IpAddr>) -> impl Iterator<Item = IpNet> + 'a {
     let own = nic.addresses.iter().map(|address| address.net);
     own.filter(|net| !items.contains(&net.addr()) && net.prefix_len() < net.max_prefix_len())
@@ -380,6 +387,7 @@ fn check_subnet(
         return Some(Problem { text, help: "choose another address".into() });
     }
 
+    // An item with routes, rules or `via` need not be in a subnet of its interface.
     if is_routed {
         return None;
     }
@@ -421,8 +429,8 @@ fn check_subnet(
     Some(Problem { text, help })
 }
 
-/// Reports ARP flux: another interface in the same subnet also answers for the items of the first
-/// one.
+/// Reports ARP flux: another interface is in the same subnet as `nic`, and also answers ARP
+/// requests for the items on `nic`.
 fn check_arp_flux(host: &HostNetwork, nic: &Nic, ip: IpAddr, items: &BTreeSet<IpAddr>) -> Option<Problem> {
     let holds = |nic: &Nic| nic.has_neighbours && is_on_link(nic, ip, items);
     if !ip.is_ipv4() || !holds(nic) {

@@ -1,15 +1,15 @@
 //! The client side of joining: a server that is not in the cluster asks any member to admit it, and
-//! gets the catalog. After that it starts like every other server.
+//! gets the catalog, the cluster's replicated config. After that it starts like every other server.
 //!
-//! ```text
-//!  request ──► challenge ──► request with it ──► wait ─┐
-//!                                     ▲  ▲──────────────┤
-//!                    another attempt ─┘                 ├─► refused
-//!                                                       └─► admitted ──► page ──► page ──► joined
-//! ```
+//! 1. The first request gets a *challenge*, which all later requests repeat to prove that they are
+//!    no replay.
+//! 2. The server asks to enter, and repeats that while the member answers `Wait`. After a refusal
+//!    it may begin another attempt.
+//! 3. Once admitted, it fetches the catalog page by page.
 //!
-//! It does no I/O. The caller sends [`Joiner::question`] to a member and passes the response to
-//! [`Joiner::answer`].
+//! This module does no I/O. The caller sends [`Joiner::question`] to a member and passes the
+//! response to [`Joiner::answer`]. `ProgramQuery` uses the same frames for a question to the
+//! program that runs a node.
 
 mod bootstrap;
 
@@ -62,7 +62,8 @@ pub struct Joiner {
     /// The bucket and key after which the next page begins; none for the first page.
     cursor: Option<(u16, Option<CatalogKey>)>,
     catalog: Catalog,
-    /// None before the first page; then true if the catalogs of all senders were complete.
+    /// None before the first page. After that, true if every page came from a complete catalog: one
+    /// that is known to have every acknowledged edit.
     complete: Option<bool>,
 }
 
@@ -153,7 +154,7 @@ impl Joiner {
         })
     }
 
-    /// Adds a page to the catalog, and returns that after the last one.
+    /// Adds a page to the catalog. Returns the whole catalog after the last page.
     fn on_page(&mut self, page: CatalogExchange) -> Result<JoinStep, InvalidResponse> {
         if !page.entries.iter().all(Catalog::is_sound) {
             return Err(InvalidResponse);
@@ -167,8 +168,9 @@ impl Joiner {
         for (key, record) in page.entries {
             self.catalog.merge_from_snapshot(key, record);
         }
-        // Removals that happen during the transfer are remembered by all servers until this one
-        // knows them too.
+        // The floor is the stamp counter up to which the records of removals are purged. Only the
+        // first page's floor is adopted. An entry may be removed after its page was sent, and a
+        // later floor could make this server miss that removal.
         if is_first_page {
             self.catalog.raise_floor(page.brief.floor);
         }

@@ -1,31 +1,28 @@
 //! Monitors the client network with ARP and NDP probes, to detect that this server is cut off from
-//! it.
+//! it. The driver (`ip::arp::lan` in flip-systems) calls `LanWatch::work` when it is due, sends the
+//! probes, and passes the answers back.
 //!
 //! A carrier only shows that the next switch is on. Behind it the VLAN may be missing, or a cloud
-//! may drop the packets of an address that it does not know. So this server periodically probes a
-//! neighbour for its MAC address, as the kernel does before it sends a packet. The items that it
-//! holds take turns as the source address, because clients use those addresses.
-//!
-//! ```text
-//!               no answer             three times in a row     another server gets answers there
-//!  Answered ───────────────▶ Doubted ─────────────────▶ Silent ─────────────────────▶ CutOff
-//!     ▲                        │                          │                             │
-//!     └────────────────────────┴──────── any answer ──────┴─────────────────────────────┘
-//!
-//!               neighbours answer, but not an item           for 15 s, and no server sees it
-//!  Answered ─────────────────────────────────────▶ Unanswered ──────────────────────────▶ Dropped
-//! ```
+//! may drop the packets of an address that it does not know. So this server periodically asks
+//! a *neighbour*, any other host on that network, for its MAC address. The probes that are sent
+//! together are a *round*. The items (floating addresses) that this server holds take turns as the
+//! source address, because clients use those addresses.
 //!
 //! Silence alone proves nothing: all hosts may be off, or never answer, or the whole network may be
-//! down. So it counts only if an indirect probe succeeds: another server gets an answer from a host
-//! that does not answer this one.
+//! down. So there are two findings, each with its own proof:
+//!
+//! - This server is *cut off*. After three silent rounds in a row, it asks the other servers for
+//!   an *indirect probe* of the silent neighbours. If one of them gets an answer, and that
+//!   neighbour stays silent here for two more rounds, the fault is here. Any answer ends this
+//!   state.
+//! - An item is *dropped* by the network. Probes from the item's address get no answer for 15 s,
+//!   although those from another address of this server do, and no other server reaches the item.
 //!
 //! A switch may block a port for half a minute after link-up (spanning tree). So after each start
 //! and each loss of the carrier, items that are elsewhere wait for a first answer. If nobody
-//! answers any server, they wait no longer than it takes to find that out.
+//! answers any server, they wait for 5 s at most.
 //!
-//! A server probes every 2 s, or every 10 s while it holds nothing in that network. If nobody
-//! answers any server after a link-up, items wait for 5 s at most.
+//! A server probes every 2 s, or every 10 s while it holds nothing in that network.
 
 #[cfg(test)]
 mod tests;
@@ -90,9 +87,10 @@ pub struct LanWatch {
     neighbour_cursor: usize,
     last_indirect_probe: Option<Time>,
     indirect_neighbour: Option<IndirectNeighbour>,
-    /// The items that were the source address in this cycle.
+    /// The items that have had their turn as the source address. The set is cleared when all have.
     probed_items: BTreeSet<IpAddr>,
-    /// The items that get no answers although this server does.
+    /// The items whose probes get no answers, although those from another address of this server
+    /// do.
     unanswered_items: BTreeMap<IpAddr, UnansweredItem>,
 }
 
@@ -118,12 +116,13 @@ struct IndirectNeighbour {
 struct UnansweredItem {
     since: Time,
     rounds: u32,
-    /// Another server sees it, so it is not dropped.
+    /// True if another server reaches the item, so that it does not count as dropped.
     seen_by_peer: bool,
     dropped: bool,
     /// How often it was dropped here in a row.
     drop_count: u32,
-    /// When it left this server, or when another server last answered for it since.
+    /// When the item left this server, or when another server last answered for it since; none
+    /// while the item is here.
     left_at: Option<Time>,
 }
 
@@ -178,7 +177,8 @@ impl LanWatch {
         self.due
     }
 
-    /// Resets the state after link-up, because earlier answers prove nothing.
+    /// Resets the state after link-up, because earlier answers prove nothing. The neighbour to ask
+    /// first and the state of the unanswered items are kept.
     pub fn begin_anew(&mut self) {
         *self = Self {
             last_responder: self.last_responder,
@@ -239,6 +239,8 @@ impl LanWatch {
         self.due = now + if is_starting { PROBE_TIMEOUT } else { IDLE_PROBE_INTERVAL };
 
         let Some(asker) = self.next_item(here.items).or(here.own) else { return actions };
+        // While all is well, one unicast probe goes to the neighbour that answered last. After a
+        // silent round, the probes are broadcast, and go to other neighbours too.
         let (targets, at) = match self.last_responder {
             Some((known, mac)) if self.silent_rounds == 0 => (vec![known], Some(mac)),
             _ => (self.next_neighbours(&neighbours()), None),
@@ -252,16 +254,16 @@ impl LanWatch {
             sources.push((control, false));
         }
 
-        // Send two probes at most, because each packet delays low-priority announcements. The
-        // source addresses alternate towards the first neighbour.
+        // Send two probes at most, because each packet delays low-priority announcements. From
+        // round to round, the two source addresses take turns in probing the first neighbour.
         let turns = sources.iter().cycle().skip(self.silent_rounds as usize % 2);
         let pairs = turns.zip(targets.iter().cycle()).take(sources.len().max(targets.len()));
         for (&(asker, _), &neighbour) in pairs {
             actions.questions.push(LanProbe { asker, neighbour, at });
         }
 
-        // An answer for a dropped item shows that another server serves it, and restarts its
-        // backoff.
+        // Also probe for a dropped item that has left this server. An answer shows that another
+        // server serves the item, and restarts the item's backoff here.
         let dropped =
             self.unanswered_items.iter().filter(|(_, state)| state.dropped && state.left_at.is_some());
         if let Some((item, _)) = dropped.min_by_key(|(_, state)| state.left_at) {
@@ -283,8 +285,8 @@ impl LanWatch {
         actions
     }
 
-    /// Returns a second source address if `asker` may get no answer. It shows whether anybody would
-    /// answer at all.
+    /// Returns a second source address if `asker` may get no answer. An answer to the second
+    /// address shows that only `asker` is affected.
     fn control_source(&self, asker: IpAddr, here: LanAddresses<'_>) -> Option<IpAddr> {
         let is_healthy = self.silent_rounds == 0 && !self.unanswered_items.contains_key(&asker);
         if is_healthy {
@@ -364,11 +366,13 @@ impl LanWatch {
             state.drop_count += 1;
         }
 
+        // The item's turn ends only when its case is decided. Until then the rounds come faster.
         if state.dropped || state.seen_by_peer {
             self.probed_items.insert(item);
         } else {
             self.due = round.started_at + UNANSWERED_PROBE_INTERVAL;
         }
+        // Another server is asked once, after the first unanswered round.
         (state.rounds == 1).then_some(item)
     }
 
@@ -419,7 +423,8 @@ impl LanWatch {
         });
     }
 
-    /// Returns the item whose turn it is.
+    /// Returns the item whose turn it is to be the source address. Items with fewer unanswered
+    /// rounds come first.
     fn next_item(&mut self, items: &[IpAddr]) -> Option<IpAddr> {
         if self.probed_items.len() >= items.len() {
             self.probed_items.clear();
@@ -429,8 +434,8 @@ impl LanWatch {
         unprobed.min_by_key(|item| self.unanswered_items.get(item).map_or(0, |state| state.rounds))
     }
 
-    /// Returns the neighbours to probe if nobody has answered: the one that did before, and others
-    /// in turn.
+    /// Returns the neighbours to probe if nobody has answered. The first is the neighbour that
+    /// answers another server, or else the one that answered here last. The others take turns.
     fn next_neighbours(&mut self, all: &[IpAddr]) -> Vec<IpAddr> {
         let seen = self.indirect_neighbour.as_ref().map(|indirect| indirect.neighbour);
         let first = seen.or(self.last_responder.map(|(known, _)| known));

@@ -1,4 +1,5 @@
-//! Pings in flight, and the loss that they reveal.
+//! Tracks the pings in flight, and estimates from them the packet loss and the round-trip time to
+//! each peer. `node::membership` reports each ping and each pong here.
 //!
 //! A case (the probing of a suspect member) must last long enough to tell a failure from random
 //! packet loss. With a round-trip loss of `p`, `m` pings in a row are lost with probability `p^m`.
@@ -32,7 +33,8 @@ pub enum PingPurpose {
     Probe,
     /// To probe the suspect member of a case.
     Case,
-    /// To find out during a case about this server whether others still answer.
+    /// To find out whether other servers still answer, during a case about the server at this
+    /// position.
     Contact(usize),
 }
 
@@ -199,7 +201,9 @@ pub(crate) fn update_loss(loss: &mut f64, lost: u32) {
     }
 }
 
-/// Returns how many pings in a row must be lost to rule out random loss, at this round-trip loss.
+/// Returns how many pings in a row must be lost to rule out random loss: the smallest `m` with `p^m
+/// <= MAX_FALSE_POSITIVE_RATE`, where `p` is the round-trip `loss` with a margin. The result is
+/// between `at_least` and `MAX_CASE_PINGS`.
 #[must_use]
 pub fn pings_needed(loss: f64, at_least: u32) -> u32 {
     if loss < NEGLIGIBLE_LOSS {

@@ -1,4 +1,8 @@
-//! The fact by which a member of the library announces itself.
+//! The fact by which a member of the library announces itself. A *fact* is a named value that a
+//! server publishes to all others.
+//!
+//! The value is the member's longest *warm-up*: the time that its handlers may take to prepare an
+//! item before they serve it. `node::replica::balancer` reads it to pace its moves.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Protocols as state machines. They do not depend on the node, and get all they need as arguments.
+//! Protocols as state machines and pure functions. They do not depend on the node, do no I/O, and
+//! get all they need as arguments, including the time.
 
 pub mod ballot;
 pub mod facts;

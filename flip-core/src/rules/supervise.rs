@@ -1,18 +1,19 @@
 //! Decides which sd_notify(3) messages to send to the service manager. This is a pure state machine
-//! beside the node, which runs once in each turn of the loop.
+//! beside the node. The daemon calls `Supervisor::turn` once in each *turn* (iteration) of the
+//! event loop.
 //!
-//! ```text
-//!            node is ready             asked to leave
-//!  Starting ───────────────▶ Running ─────────────────▶ Stopping
-//!     │      READY, STATUS      │ STATUS when it changes    ▲ EXTEND_TIMEOUT while turns go on
-//!     │                         │ WATCHDOG while in time    │
-//!     └─────────────────────────────────────────────────────┘
-//! ```
+//! | message | is sent |
+//! | --- | --- |
+//! | `READY` | once, when the node is ready, unless it is stopping by then |
+//! | `STATUS` | whenever the status line has changed |
+//! | `STOPPING` | once, when the node is asked to leave |
+//! | `EXTEND_TIMEOUT_USEC` | every 5 s while the node is stopping |
+//! | `WATCHDOG` | after each third of the watchdog's period |
 //!
-//! **Only progress feeds the watchdog.** A turn feeds it only if the turn came in time: the node's
-//! next deadline after the last turn was not overdue by more than a third of the watchdog's period.
-//! So neither a hung event loop nor one that is always late feeds it. After a single late turn, as
-//! after a suspend, the next one feeds again.
+//! **Only progress feeds the watchdog.** A turn feeds it only if the turn came in time: the
+//! deadline that the node had after the previous turn is not overdue by more than a third of the
+//! watchdog's period. So neither a hung event loop nor one that is always late feeds it. After a
+//! single late turn, as after a suspend, the next turn feeds it again.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::base::time::Time;
 
 /// Interval between updates of the status line.
 const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while the node starts.
+/// The same interval while the node starts. It is short, because `READY` is sent with an update.
 const STARTUP_STATUS_INTERVAL: Duration = Duration::from_millis(50);
 /// The additional time that each request during a stop asks for.
 const STOP_EXTENSION_PERIOD: Duration = Duration::from_secs(15);

@@ -1,13 +1,18 @@
 //! The SWIM layer: wraps the crate `foca`, and keeps it from declaring members down on its own.
+//! `node::membership` feeds it datagrams and timeouts, and takes its outputs.
 //!
 //! foca disseminates updates and probes members, but never decides. For foca, one accuser is
-//! enough. In flip, it takes a quorum. Three things ensure that:
+//! enough. In flip, a suspicion only opens a *case*, in which each voter pings the suspect itself,
+//! and it takes a quorum of them to declare a member down (a *verdict*). Three things ensure that:
+//!
 //! - `Timer::ChangeSuspectToDown` never reaches foca. Instead, the failed probe behind it opens a
 //!   case. (foca 2.0.0 also fires this timer for a suspicion that was refuted in time. With
 //!   `notify_down_members`, it then tells a healthy node that it is dead.)
-//! - The codec turns every `Down` into a suspicion unless a quorum has agreed on it, and does not
-//!   know `TurnUndead`.
+//! - The codec turns every `Down` into a suspicion unless the *gate* (`VerdictGate`) knows that a
+//!   quorum has agreed on it. The codec does not know `TurnUndead` either.
 //! - A `Down` on which a quorum has agreed comes from the node, by [`Swim::declare_down`].
+//!
+//! A member's identity includes its *generation*, the number of its daemon's run.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroUsize};
@@ -50,7 +55,7 @@ pub enum SwimOutput {
     Up(Peer),
     /// This member did not answer its direct probe in time. The probe was sent at the given time.
     ProbeFailed(Peer, Time),
-    /// Another member suspects this one.
+    /// Gossip reports that some member suspects this peer.
     Suspected(Peer),
 }
 
@@ -64,11 +69,12 @@ pub struct Swim {
 #[derive(Default)]
 struct GatedRuntime {
     now: Time,
-    /// Sorted by time, then by order of submission.
+    /// foca's timers, each with the time at which it was submitted. The key is the due time and a
+    /// serial number, which keeps the order of submission.
     timers: BTreeMap<(Time, u64), (Timer<Peer>, Time)>,
     submitted: u64,
-    /// The timer of the periodic gossip, with its time and period. It waits here while there are no
-    /// updates to spread, so that it causes no wake-ups.
+    /// The timer of the periodic gossip, with its due time and period. It is parked here while
+    /// there are no updates to spread, so that it causes no wake-ups.
     gossip: Option<(Timer<Peer>, Time, Duration)>,
     outputs: Vec<SwimOutput>,
 }
@@ -94,6 +100,7 @@ impl Runtime<Peer> for &mut GatedRuntime {
     }
 
     fn submit_after(&mut self, event: Timer<Peer>, after: Duration) {
+        // This timer would make foca declare the suspect down, so it is dropped.
         if matches!(event, Timer::ChangeSuspectToDown { .. }) {
             return;
         }
@@ -121,7 +128,8 @@ impl GatedRuntime {
 }
 
 impl Swim {
-    /// Returns the SWIM layer for `me` in a cluster with these timings.
+    /// Returns the SWIM layer for `me` in a cluster with these timings. `everybody_probed` is true
+    /// if the node itself pings all servers, as it does in a small cluster.
     #[must_use]
     pub fn new(me: Peer, timing: &Timing, everybody_probed: bool, rng: StdRng) -> Self {
         let gate = VerdictGate::default();
@@ -142,6 +150,8 @@ impl Swim {
             && entry.key().0 <= now
         {
             let (timer, submitted) = entry.remove();
+            // foca sets this timer with each direct probe, for the moment at which the answer is
+            // due.
             if let Timer::SendIndirectProbe { probed_id, .. } = &timer {
                 self.runtime.outputs.push(SwimOutput::ProbeFailed(*probed_id, submitted));
             }
@@ -220,8 +230,9 @@ impl Swim {
         self.gate.agree(*self.foca.identity());
         let _ = self.foca.change_identity(me, &mut self.runtime);
 
-        // foca has stopped probing, and begins again when it applies updates. None may ever arrive,
-        // and this node would never notice that it is cut off.
+        // After the change, foca has stopped probing, and begins again only when it applies
+        // updates. None may ever arrive, and this node would never notice that it is cut off. So an
+        // empty update restarts the probes.
         let _ = self.foca.apply_many(std::iter::empty(), false, &mut self.runtime);
         self.collect_outputs();
     }

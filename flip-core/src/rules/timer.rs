@@ -1,4 +1,9 @@
-//! Deadlines by key. Each key has at most one, and the earliest is always known.
+//! The timers of a node: deadlines by key. Each key has at most one deadline, and the earliest is
+//! always known.
+//!
+//! `by_key` has the valid deadlines, and a heap orders them. A heap cannot remove an element from
+//! its middle, so a deadline that was moved or cancelled stays there until it reaches the front, or
+//! the heap is rebuilt.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};

@@ -1,16 +1,17 @@
-//! The state of each server, as this node sees it.
+//! The *view*: the state of each server, as this node sees it. `node::membership` updates the view,
+//! and placement decides from it which servers get items.
 //!
 //! ```text
-//!            first message                 verdict (quorum)
-//!  Unknown ───────────────────────▶ Up ───────────────────────▶ Down
-//!     │                            ▲  │ leave message             │
-//!     │ verdict on "never seen"    │  └──────────▶ Left           │
-//!     └──────────────▶ Down        └──── a newer generation ──────┘
+//! Unknown     ──► Up     a first sign of life
+//! Unknown, Up ──► Down   a verdict: a quorum of voters has declared the server down
+//! any state   ──► Left   a leave message: the server has stopped in order
+//! Down, Left  ──► Up     a sign of life of a newer generation
 //! ```
 //!
-//! A verdict and a leave message are irrevocable for their generation, so both only grow, and all
-//! views converge by exchanging them. A server of which nothing is known yet counts as live: no
-//! other server takes its items before a quorum has agreed that it is not there.
+//! A *generation* is the number of one run of a server's daemon. A verdict and a leave message are
+//! irrevocable for their generation, so knowledge only grows, and all views converge by exchanging
+//! them. A server of which nothing is known yet counts as live: no other server takes its items
+//! before a quorum has agreed that it is not there.
 
 use std::sync::OnceLock;
 
@@ -117,8 +118,8 @@ impl MembershipView {
         &self.records[server]
     }
 
-    /// Returns the number of servers that the config names. They come first; the others are
-    /// retired.
+    /// Returns the number of servers that the config names. They come first. The others are
+    /// retired: they were removed, and are kept until they are no longer needed.
     #[must_use]
     pub const fn named(&self) -> usize {
         self.configured_count
@@ -201,7 +202,9 @@ impl MembershipView {
     pub fn verdict(&mut self, server: usize, verdict: Verdict, now: Time) -> bool {
         let record = &mut self.records[server];
         let generation = verdict.about.generation;
-        // Generation zero stands for a server that was never seen.
+        // A verdict about generation zero is about a server that was never seen.
+        // `last_ended_generation` is zero too while nothing has ended, so the first such verdict
+        // needs this exception.
         let is_first_never_seen = generation == 0
             && record.life == Liveness::Unknown
             && record.verdict.is_none()
@@ -216,7 +219,7 @@ impl MembershipView {
         true
     }
 
-    /// Applies a leave message. Returns true if the server had not left before.
+    /// Applies a leave message. Returns true if that changes the server's state to `Left`.
     pub fn left(&mut self, server: usize, generation: u64, now: Time) -> bool {
         let record = &mut self.records[server];
         if generation <= record.left {

@@ -1,17 +1,24 @@
-//! Founding by seeds (rule V9): servers with the same file, of which none is in a cluster, choose
-//! the founders by single-decree Paxos. Each founder then starts with a catalog that names them
-//! all, as if they had a file with `servers`. Everybody else joins, and so does a founder that
-//! learns of it late.
+//! Bootstraps a new cluster from seeds (rule V9 in `rules::voters`). The *seeds* are the addresses
+//! in the key `join` of a config file. If none of them is in a cluster yet, they choose
+//! the *founders*, the first members, by single-decree Paxos. Each founder then starts with a
+//! catalog (the cluster's replicated config) that names all founders, as if it had a file with
+//! `servers`. Everybody else joins, and so does a founder that learns of the choice late.
 //!
-//! ```text
-//!  lookup ─► query ─► prepare ─► accept ─► chosen, and this server is a founder ─► start
-//!    ▲         ├─► a seed may be a member ─► join ─► start
-//!    └─────────┴─ no quorum, a rival, files that differ, or no founder ─► wait
-//! ```
+//! `lifecycle::bootstrap` runs rounds of these steps:
+//!
+//! 1. Look up the addresses of the seeds (`begin_round`).
+//! 2. Query all seeds. If one may be a member already, join through it instead.
+//! 3. Prepare: ask the seeds to promise a proposal number (phase 1 of Paxos).
+//! 4. Accept: ask them to accept a list of founders (phase 2).
+//! 5. If this server is among the chosen founders, start.
+//!
+//! A round ends with a wait if there is no quorum, if a rival proposer gets ahead, if the files of
+//! the seeds differ, or if this server is no founder.
 //!
 //! If `join` lists addresses, a quorum is a majority of the seeds. A DNS name may show only some of
 //! them, so a quorum then is all addresses of one lookup, except for a minority that has been
-//! silent for long. Either way, two quorums share a seed (assumption A7).
+//! silent for long. Either way, two quorums share a seed (assumption A7 in
+//! `docs/internals/guarantees.md`).
 //!
 //! Each waiting seed is proposer and acceptor, and asks itself like the others. It stores its vote
 //! before it answers. It does not vote while it sees something that may be a member, nor once it
@@ -38,7 +45,8 @@ pub struct Bootstrap<'a> {
     file: Cow<'a, JoinConfig>,
     settings: Cow<'a, BootstrapSettings>,
     rng: StdRng,
-    /// This server's response, and the nonce of its own request.
+    /// This server's identity and vote, as it sends them in a response. `nonce` is that of this
+    /// server's own latest request.
     own: SeedMessage,
     /// True if none of the last responses came from something that may be a member.
     may_vote: bool,
@@ -51,10 +59,11 @@ pub struct Bootstrap<'a> {
     /// True if the last query has shown that the seeds lack most of the founders for which this
     /// server voted.
     lacks_founders: bool,
-    /// The founders for which it has withdrawn its vote. It refuses them while they are missing,
-    /// or seeds that withdraw at different times would keep passing that vote to each other.
+    /// The founders for which this server has withdrawn its vote. It refuses them while they are
+    /// missing. Otherwise seeds that withdraw at different times would keep passing that vote to
+    /// each other.
     rejected_founders: Option<Vec<Founder>>,
-    /// The vote that its request asks for. Its round is zero in a query.
+    /// The vote that this server's latest request asks for. Its round is zero in a query.
     proposal: SeedVote,
     /// The highest round that it has used or seen.
     round: u64,
@@ -154,8 +163,9 @@ impl<'a> Bootstrap<'a> {
         }
     }
 
-    /// Returns the response to a frame, and the vote to store, which is empty unless this server
-    /// has voted. The vote must be on the disk before this or any later response leaves.
+    /// Handles a request of another server. Returns `(response, vote to store)`, or none if the
+    /// frame is invalid. The vote is empty unless this server has just voted. It must be on the
+    /// disk before this or any later response leaves.
     pub fn serve(&mut self, frame: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
         let config = &self.file.config;
         let Config { key, cluster_id, .. } = config;
@@ -177,6 +187,8 @@ impl<'a> Bootstrap<'a> {
         let may_vote = self.may_vote && !self.is_listening && !is_rejected;
 
         let mut stored = Vec::new();
+        // A request for a vote names the session (the random id of this process) that the proposer
+        // has learned from its query. A query has session 0, and so changes nothing.
         if may_vote && session == self.own.session && vote.promised >= self.own.vote.promised {
             self.own.vote.promised = vote.promised;
             if vote.accepted.is_some() {
@@ -237,8 +249,8 @@ impl<'a> Bootstrap<'a> {
         }
     }
 
-    /// Returns whether too few of these founders can be among the seeds. A lookup without this
-    /// server shows nothing.
+    /// Returns whether the seeds cannot include a majority of these founders, even if all silent
+    /// seeds are founders. A lookup that does not list this server itself proves nothing.
     fn are_unlisted(&self, founders: &[Founder], waiting: &Responses) -> bool {
         let waiting_founders = waiting.values().filter(|seed| founders.contains(&seed.sender)).count();
         let unknown_seeds = self.seeds.len().saturating_sub(waiting.len());
@@ -262,8 +274,8 @@ impl<'a> Bootstrap<'a> {
         self.ask(SeedVote { promised, accepted: None }, sessions(waiting))
     }
 
-    /// Ends a phase of Paxos. After the first, it proposes the highest accepted founders, or else
-    /// its own choice.
+    /// Ends a phase of Paxos. After phase 1, it proposes the founders of the highest proposal that
+    /// any seed has accepted, or else its own choice. After phase 2, the founders are chosen.
     fn on_votes(&mut self, waiting: &Responses) -> BootstrapStep {
         let SeedVote { promised, accepted } = self.proposal.clone();
         let votes = waiting.values().map(|response| &response.vote);
@@ -285,8 +297,8 @@ impl<'a> Bootstrap<'a> {
         self.ask(SeedVote { promised, accepted: Some((promised, founders)) }, sessions(waiting))
     }
 
-    /// Returns as many of the waiting seeds as are expected. They are not those with the lowest
-    /// addresses, which often share a machine.
+    /// Returns as many of the waiting seeds as are expected. They are picked by a hash of their
+    /// ids, because the seeds with the lowest addresses often share a machine.
     fn choose_founders(&self, waiting: &Responses) -> Vec<Founder> {
         let mut founders: Vec<_> = waiting.values().map(|seed| seed.sender.clone()).collect();
         if founders.len() > self.settings.expect {
@@ -296,6 +308,8 @@ impl<'a> Bootstrap<'a> {
         founders
     }
 
+    /// Returns how many seeds must agree: a majority, and with a DNS name in `join` also as many as
+    /// are not known to be dead.
     fn quorum(&self) -> usize {
         let is_listed = self.file.members.iter().all(|seed| seed.host.parse::<IpAddr>().is_ok());
         let awaited = if is_listed { 0 } else { self.seeds.difference(&self.dead).count() };

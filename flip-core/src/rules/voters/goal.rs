@@ -1,5 +1,10 @@
-//! The voters that the catalog asks for, and the next step towards them (rule V12). The safety of
-//! leases does not depend on anything here: a step takes effect only if the voters agree on it.
+//! The *goal*: the voters that the catalog (the cluster's replicated config) asks for, and the next
+//! step from the present voters towards them (rule V12 in the parent module). `node::voters`
+//! proposes that step. A *spare* is a server that votes only if it is needed, and a *seat* is a
+//! place in the voter set.
+//!
+//! The safety of leases does not depend on anything here: a step takes effect only if the voters
+//! agree on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,9 +16,10 @@ use crate::base::voter_set::{Voter, is_majority};
 /// The servers that are to vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VoterGoal {
-    /// These get a vote.
+    /// The servers that must get a vote.
     pub(crate) voters: BTreeSet<String>,
-    /// These keep their votes, and get one while there are fewer than three voters.
+    /// The spares, each with its zone or subnet. A spare keeps a vote that it has, and gets one
+    /// while there are fewer than three voters.
     pub(crate) spares: BTreeMap<String, FailureDomain>,
     /// True if the number of voters follows that of the members, between three and five.
     pub(crate) is_autoscaled: bool,
@@ -46,9 +52,9 @@ impl VoterGoal {
         self.voters.iter().map(String::as_str).filter(|name| current.iter().all(|voter| voter.name != *name))
     }
 
-    /// Returns the voters after the next step, which adds, removes or swaps one. `ready` returns a
-    /// server as a voter if it is up, has the catalog and can grant leases. No step leaves a set
-    /// without a majority of such servers.
+    /// Returns the voters after the next step, which adds, removes or swaps one voter. `ready`
+    /// returns a server as a voter if it is up, has the catalog and can grant leases. Returns none
+    /// if there is nothing to do, or if the new set would lack a majority of ready servers.
     pub(crate) fn step(
         &self,
         current: &[Voter],
@@ -69,7 +75,9 @@ impl VoterGoal {
     }
 }
 
-/// Returns the voters with their present disks, if any of them has a new one (V13).
+/// Returns the voters with their present disks, if any of them has a new one. A voter is identified
+/// by its name and the id of its disk, so one that has lost its state counts again only after this
+/// change.
 pub(crate) fn with_new_disks(current: &[Voter], ready: impl Fn(&str) -> Option<Voter>) -> Option<Vec<Voter>> {
     let mut next = current.to_vec();
     for voter in &mut next {

@@ -1,7 +1,17 @@
-//! Passes on the seats of voters that stop or are down (rule V13).
+//! Passes on the seats of voters that stop or are down (rule V13 in the parent module). A *seat* is
+//! a place in the voter set, and a *spare* is a server that may get one. `node::voters` proposes
+//! the result of `hand_over`, which has these steps:
 //!
-//! All such seats change in one step, so that a server that stops waits for one lease, however many
-//! stop with it. Leases do not depend on the size of a step (V4).
+//! 1. Each vacant seat goes to a server that is ready and has no seat, if there is one.
+//! 2. If the number of voters follows that of the members, unfilled seats above three are given up
+//!    (`shrink`).
+//! 3. If a voter is stopping, all seats of voters that do not stay are given up, provided that this
+//!    lowers the quorum.
+//! 4. The seats of voters that stopped long ago are given up in any case.
+//!
+//! All these seats change at once, so that a server that stops waits for one lease, however many
+//! stop with it. Leases are safe whatever the size of a change, because they need a majority of
+//! both the old and the new set (V4).
 
 use super::goal::VoterGoal;
 use crate::base::limits::AUTO_VOTER_TARGET;
@@ -27,8 +37,9 @@ impl VoterGoal {
     /// Returns the voters after a hand-over; none if it changes nothing, or would leave no majority
     /// that is `ready` (as in [`Self::step`]) and stays.
     ///
-    /// Without a spare, seats are given up only if that lowers the quorum. So one of three keeps
-    /// its seat through a restart, and the second one to stop leaves the third as the only voter.
+    /// Without a spare, seats are given up only if that lowers the quorum. So the first of three
+    /// voters to stop keeps its seat through a restart, because two voters would still need a
+    /// quorum of two. If a second one stops, the third becomes the only voter.
     pub(crate) fn hand_over(
         &self,
         current: &[Voter],
@@ -42,9 +53,11 @@ impl VoterGoal {
         for (seat, voter) in current.iter().enumerate() {
             let is_vacant = match presence(&voter.name) {
                 Presence::Staying => false,
-                // One that the config names may be back soon, and would get a further seat then.
+                // A voter that the config asks for may be back soon. It would then get an
+                // additional seat, so it keeps the one that it has.
                 Presence::Down => !self.voters.contains(&voter.name),
-                // It gets its vote back when it returns, so each restart would add a voter.
+                // Such a voter also gets its vote back after a restart, so each replacement would
+                // add a voter. It is replaced only if fewer than three voters stay.
                 Presence::Leaving if self.voters.contains(&voter.name) => {
                     count_staying(&next) < AUTO_VOTER_TARGET
                 }
@@ -54,7 +67,8 @@ impl VoterGoal {
                 continue;
             }
 
-            // The failure domain of a voter that is gone has room again.
+            // Only the voters that stay count for the spread, so the zone or subnet of a voter that
+            // is gone has room again.
             let others: Vec<_> = next.iter().filter(|voter| stays(&voter.name)).cloned().collect();
             if let Some(spare) = self.unseated(&others).filter(|name| stays(name)).find_map(&ready) {
                 next[seat] = spare;

@@ -13,6 +13,10 @@
 //!
 //! An acceptor has one answer to everything: its stored state. So repeated, late and reordered
 //! requests need no rules of their own.
+//!
+//! This file has the state of the two roles. `node::voters::consensus` sends the messages, stores
+//! the acceptor, and decides whether the answers are a quorum. A voter is identified by its name
+//! and the id of its disk, because a server that has lost its disk has forgotten its promises.
 
 use std::collections::BTreeMap;
 

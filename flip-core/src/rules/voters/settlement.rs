@@ -1,9 +1,16 @@
-//! Decides when a new voter set may do without the former one (rule V6).
+//! Decides when a new voter set is *settled*, so that leases and edits no longer need a majority of
+//! the former set as well (rule V6 in the parent module). `node::voters` passes the reports of the
+//! voters in. A set is settled when both of these hold:
 //!
-//! A former voter that has stored the new set grants no more claims under the old one, and reports
-//! when its last such promise ends. Once that time has passed for a quorum, no lease of the old set
-//! is left. Edits that the old set has acknowledged must not be lost either, so a majority of the
-//! new voters fetches the catalogs of such a quorum.
+//! 1. No lease of the former set is left. A former voter that has stored the new set grants nothing
+//!    more under the former set, and reports when its last grant ends. That time must have passed
+//!    for a quorum of the former voters.
+//! 2. No edit that the former set has acknowledged can be lost. A quorum of the new voters must
+//!    have *caught up*: fetched the catalogs (the replicated config) of a quorum of the former
+//!    voters, after these had stored the new set.
+//!
+//! Each report names the reporter's disk, because a voter that has lost its disk does not count
+//! towards a majority.
 
 use std::collections::BTreeMap;
 
@@ -24,13 +31,15 @@ struct StoreReport {
     disk: DiskId,
     received: Time,
     promises_end: Time,
-    /// True if this server has had everything in the reporter's catalog since.
+    /// True if this server has fetched everything that the reporter's catalog had at the time of
+    /// the report.
     is_fetched: bool,
 }
 
 impl Settlement {
-    /// Records that a server has stored the set. Its first report counts, because a restart makes
-    /// later ones more cautious than necessary.
+    /// Records that a server has stored the set. Its first report counts, because after a restart
+    /// it reports a later `promises_end` than necessary. A report from another disk replaces the
+    /// first one, unless the catalog of the first disk has been fetched.
     pub(crate) fn on_stored(&mut self, name: &str, disk: DiskId, promises_end: Time, now: Time) {
         let report = StoreReport { disk, received: now, promises_end, is_fetched: false };
         if self.reports.get(name).is_none_or(|known| known.disk != disk && !known.is_fetched) {

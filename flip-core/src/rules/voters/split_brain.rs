@@ -1,6 +1,11 @@
-//! Decides which of two clusters with one name and key goes on when they meet (rule V18).
+//! Decides which of two clusters with one name and key goes on when they meet (rule V18 in the
+//! parent module). `node::discovery` calls `Side::meet` when it learns the voter set of
+//! a *stranger*, a server that may belong to another cluster. The cluster that *yields* adopts the
+//! other cluster's voter set, and its members join that cluster.
 //!
-//! Both sides compare the same two sets by the same order, so at most one of them yields.
+//! Voter sets are numbered, and each chooses the next. A *founding* is the sequence of sets that
+//! began with one bootstrap. Both sides compare the same two sets by the same order, so at most one
+//! of them yields.
 
 use crate::base::voter_set::{VoterSet, names};
 
@@ -8,6 +13,7 @@ use crate::base::voter_set::{VoterSet, names};
 #[derive(Clone, Copy)]
 pub(crate) struct Side<'a> {
     pub(crate) set: &'a VoterSet,
+    /// True if the member sees a majority of this set, so that its cluster can grant leases.
     pub(crate) has_majority: bool,
 }
 
@@ -16,7 +22,7 @@ pub(crate) struct Side<'a> {
 pub(crate) enum Encounter {
     /// The stranger has the same set, or one that can do no harm.
     Harmless,
-    /// The stranger's set has followed this one.
+    /// This member's set is out of date: the stranger's set has followed or replaced it.
     Outdated,
     /// Both may have holders, and the stranger's cluster has to yield.
     Prevails,
@@ -25,6 +31,7 @@ pub(crate) enum Encounter {
 }
 
 impl Side<'_> {
+    /// Returns how this member's cluster relates to the stranger's.
     pub(crate) fn meet(self, theirs: Self) -> Encounter {
         if self.set.founding == theirs.set.founding {
             return self.meet_in_same_founding(theirs);
@@ -51,8 +58,9 @@ impl Side<'_> {
             return Encounter::Harmless;
         }
 
-        // Two sets of one founding have majorities only if a disk went back to a snapshot. Its
-        // server may have chosen sets since, so the number alone does not decide.
+        // Two different sets of one founding both have a majority only if a disk was restored from
+        // a snapshot. The restored side may have chosen further sets since, so the higher number
+        // alone does not show which set is right.
         if self.rank() > theirs.rank() {
             Encounter::Prevails
         } else if is_newer {
@@ -65,6 +73,8 @@ impl Side<'_> {
         }
     }
 
+    /// Returns the order of two sets of one founding: more voters win, then the higher number, then
+    /// the names.
     fn rank(&self) -> impl Ord {
         (self.set.voters.len(), self.set.number, names(&self.set.voters))
     }

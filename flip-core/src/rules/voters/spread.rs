@@ -1,8 +1,11 @@
-//! Chooses the spares that vote, so that one failure takes as few voters as possible (rule V12).
+//! Chooses the spares that vote, so that one failure takes as few voters as possible (rule V12 in
+//! the parent module). A *spare* is a server that votes only if it is needed, and a *seat* is a
+//! place in the voter set. A *failure domain* is a group of servers that may fail together: the
+//! zone that a member names, or else its subnet.
 //!
-//! A seat goes to the failure domain that has the fewest. Within it, the servers are ordered by a
-//! hash of their names, not alphabetically. A member's domain is the zone that it names, or else
-//! its subnet.
+//! A free seat goes to the domain that has the fewest seats. Within a domain, the servers are
+//! ordered by a hash of their names, not alphabetically. If the number of voters follows that of
+//! the members, `improve` also grows the set to five, and moves seats out of crowded domains.
 
 use std::net::IpAddr;
 
@@ -55,7 +58,7 @@ impl VoterGoal {
         ranked.into_iter().map(|(_, _, name)| name).collect()
     }
 
-    /// Returns the spares with which the set would tolerate more, the best first.
+    /// Returns the spares with which the set would tolerate more failures, the best first.
     pub(crate) fn useful_spares(&self, current: &[Voter]) -> Vec<&str> {
         if !self.is_autoscaled {
             return Vec::new();
@@ -67,10 +70,11 @@ impl VoterGoal {
     }
 
     /// Returns five voters in place of fewer, or else voters that are spread better; none if
-    /// `ready` (as in [`Self::step`]) lacks the servers for that.
+    /// `ready` (as in [`Self::step`]) lacks the servers for that. `proposer` is this server.
     ///
-    /// Voters may disagree about an address or a zone, and would undo each other's spreading for
-    /// good. So only the first of them by name is a `proposer` of that, and it keeps its own seat.
+    /// Voters may disagree about an address or a zone, and would then undo each other's spreading
+    /// forever. So only the first voter by name proposes a better spread, and it keeps its own
+    /// seat.
     pub(crate) fn improve(
         &self,
         current: &[Voter],
@@ -122,7 +126,8 @@ impl VoterGoal {
         movable.max_by_key(|seat| count(&seated, seated[*seat]))
     }
 
-    /// Returns the spares that would spread the seats more evenly, if they had this one.
+    /// Returns the spares that would spread the seats more evenly if they took over `seat`. Their
+    /// domain must have at least two seats fewer, or the move would only shift the imbalance.
     fn replacements(&self, current: &[Voter], seat: usize) -> Vec<&str> {
         let seated = self.domains_of(current);
         let seats = count(&seated, seated[seat]);

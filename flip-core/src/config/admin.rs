@@ -1,5 +1,8 @@
 //! The key `admin`: the TCP listener of the daemon's HTTP API, in addition to its Unix socket, with
 //! its tokens and certificates. The key is local to each server and is not replicated.
+//!
+//! The loader (`parsed`) calls `read` with the value of that key. Each row of `settings!` declares
+//! one key; `rows.rs` explains the syntax.
 
 use std::net::SocketAddr;
 
@@ -64,7 +67,10 @@ impl AdminConfig {
 pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<AdminConfig> {
     let fields = node.fields("an object with the key `listen`", &["admin"], problems)?;
     let (admin, given) = AdminConfig::parse(&fields, problems);
+    // A missing or invalid `listen` has been reported by its row.
     let listen_at = given.at("listen")?;
+    // These flags test whether a key is written, not whether its value is valid. So an invalid
+    // value is not reported a second time as missing.
     let has_token = fields.get("token_file").is_some();
     let has_read_token = fields.get("read_token_file").is_some();
     let has_tls = fields.get("tls").is_some();

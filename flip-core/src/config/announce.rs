@@ -1,8 +1,15 @@
 //! The settings for announcements of addresses in `ip` systems: `announce`, `announce_rate`,
-//! `arp_cache` and `notify` in a `config`, and `announce` of one item.
+//! `arp_cache` and `notify` in a `config`, and `announce` of one item. An announcement is a
+//! gratuitous ARP or an unsolicited neighbour advertisement, by which the network learns which
+//! server has a floating IP now.
 //!
-//! The rows check each value at its location in the file. The daemon reads the merged settings with
-//! [`AnnounceSchedule::read`] and [`NotifySettings::read`], which therefore cannot fail.
+//! These keys are read twice:
+//!
+//! 1. When the config is loaded, the rows of `settings!` (see `rows.rs`) check each value, and
+//!    report errors at its location in the file.
+//! 2. The daemon gets the merged settings of cluster, system and server as plain JSON, and reads
+//!    them with [`AnnounceSchedule::read`] and [`NotifySettings::read`]. These functions report no
+//!    errors, because the first step has rejected invalid values.
 
 use std::time::Duration;
 
@@ -72,6 +79,8 @@ impl AnnounceSchedule {
     /// there is no such announcement.
     #[must_use]
     pub fn due(&self, n: u32) -> Option<Duration> {
+        // The burst of `count` announcements comes first, then the repeats of `again_after`, then
+        // the refreshes. With the defaults: 0, 100 ms, 200 ms; 1 s, 5 s; 65 s, 125 s, and so on.
         let burst_end = self.interval * (self.count - 1);
         if n < self.count {
             return Some(self.interval * n);
@@ -143,12 +152,13 @@ impl NotifySettings {
     /// shortest interval.
     #[must_use]
     pub fn together(self, other: &Self) -> Self {
-        // Zero means never, so it applies only if both have it.
+        // Zero means never, so the result is zero only if both systems have zero.
         let arp_cache = if self.arp_cache.is_zero() || other.arp_cache.is_zero() {
             self.arp_cache.max(other.arp_cache)
         } else {
             self.arp_cache.min(other.arp_cache)
         };
+        // `known` and `nets` come from `self`, because the first system's `notify` applies.
         Self { rate: self.rate.min(other.rate), arp_cache, ..self }
     }
 }

@@ -1,4 +1,6 @@
-//! The limits of values in a config.
+//! The limits of values in a config. The loader rejects values outside of them, and the generated
+//! config reference prints them. A `usize` is a maximum, and a range has all valid values of the
+//! key that its comment names.
 
 use std::ops::RangeInclusive;
 
@@ -44,7 +46,7 @@ pub const INTERFACE: usize = 15;
 pub const PASSPHRASE: usize = 4096;
 /// `port`.
 pub const PORT: RangeInclusive<u64> = 1..=65_535;
-/// `bootstrap_expect`: all founders vote.
+/// `bootstrap_expect`, the number of servers that start a new cluster. All of them become voters.
 pub(super) const BOOTSTRAP_EXPECT: RangeInclusive<u64> = 1..=31;
 /// `priority`.
 pub const PRIORITY: RangeInclusive<u64> = 0..=u32::MAX as u64;
@@ -73,7 +75,8 @@ pub const PARALLEL: RangeInclusive<u64> = 1..=1000;
 pub const PROBE: RangeInclusive<u64> = 0..=500;
 /// `finish` of an `ip` system, in milliseconds; 0 for never.
 pub const FINISH: RangeInclusive<u64> = 0..=86_400_000;
-/// `mature`, in milliseconds; 0 for no wait.
+/// `mature` (the hold-down of a server that has returned) and `start_delay`, in milliseconds; 0 for
+/// no wait.
 pub const MATURE: RangeInclusive<u64> = 0..=600_000;
 /// `announce.count`.
 pub const ANNOUNCE_COUNT: RangeInclusive<u64> = 1..=50;
@@ -97,8 +100,8 @@ pub const NOTIFY_BITS: u8 = 12;
 /// tens of milliseconds. The longest is a minute, because nobody holds a dead server's items for
 /// that time.
 pub const LEASE: RangeInclusive<u64> = 300..=60_000;
-/// The shortest lease for systems whose hooks release items, because a `down` hook gets a quarter
-/// of it.
+/// The shortest lease, in milliseconds, for systems whose hooks release items. A `down` hook gets
+/// only a quarter of the lease to finish.
 pub const MIN_HOOK_LEASE_MS: u64 = 3_000;
 /// `forget_after`, in milliseconds: at most 30 days.
 pub(super) const FORGET_AFTER: RangeInclusive<u64> = 1_000..=2_592_000_000;

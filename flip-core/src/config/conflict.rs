@@ -1,5 +1,9 @@
-//! The settings of an `ip` system for conflicts with hosts outside of the cluster: `conflict` and
-//! `probe`.
+//! The settings of an `ip` system for a host outside of the cluster that uses one of its floating
+//! IPs. `conflict` is the response to such a host, and `probe` is how long a server looks for one
+//! before it takes an address in a planned move.
+//!
+//! The functions here read these settings from the JSON that the ip handler gets. The loader has
+//! checked the values before (`ip::IpSettings`).
 
 use std::time::Duration;
 

@@ -1,6 +1,15 @@
-//! Placement constraints of an item: `prefer` (preferred servers; the first is the item's home),
-//! `servers` (allowed servers) and `apart` (anti-affinity). [`ConstraintResolver`] turns the names
-//! in these keys into server positions and item ids.
+//! The keys that restrict on which servers an item (such as a floating IP) is placed:
+//!
+//! - `prefer`: servers in order of preference. The first is the item's *home*, the server that
+//!   holds it when all is well.
+//! - `servers`: the only servers that may hold the item. An item without this key inherits it from
+//!   its system.
+//! - `apart`: items that must not share a server with this item (anti-affinity).
+//!
+//! While the config is loaded, `resolve` creates one [`ConstraintResolver`] for each system. It
+//! turns the names in these keys into positions in `Config::servers` and into item ids. A name that
+//! refers to nothing, such as that of a removed server, is usually only a warning
+//! (`warn_dangling`).
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -136,6 +145,7 @@ impl<'p> ConstraintResolver<'p> {
         let home = if next.is_empty() { None } else { Some(next.remove(0)) };
         let apart = self.resolve_anti_affinity(item, problems);
 
+        // Items that add nothing to the constraints of their system share one allocation.
         let is_as_system = own_ids.is_none() && next.is_empty() && apart.is_empty();
         let constraints = if is_as_system {
             self.system_constraints.clone()
@@ -157,6 +167,8 @@ impl<'p> ConstraintResolver<'p> {
             return Some(ids);
         }
 
+        // Here `servers` is a setting for the item's script. If it lists only ids of servers, the
+        // author probably meant it as a constraint.
         if ids.iter().all(|id| self.is_server(id)) {
             let message = "`servers` is passed to the item's script and does not restrict placement";
             let help = "to restrict placement, add `servers` to the system as well";
@@ -200,6 +212,8 @@ impl<'p> ConstraintResolver<'p> {
     pub(super) fn is_server_constrained(&self, item: &ParsedItem) -> bool {
         let Some(ids) = &item.constraints.servers else { return false };
         let is_enabled = self.system.servers.is_some() || !self.has_user_handler();
+        // In an `ip` system the key is always a constraint. In other systems, a list with any name
+        // that is no server id is left to the hooks as a setting.
         ip::is_ip(self.system) || (is_enabled && ids.iter().all(|id| self.is_server(id)))
     }
 
@@ -246,7 +260,9 @@ impl<'p> ConstraintResolver<'p> {
         let help = suggest(&id.value, "servers", self.parsed.server_ids());
 
         // An item in array form may begin with its home, as in ["node2", "10.0.0.1"]. An unknown
-        // name in that place may be a mistyped address, so it is an error.
+        // name in that place may be a mistyped address, so it is an error. The parser has stored
+        // that name as `prefer`, so the form is recognized by the key path, such as
+        // `cluster.system.ip.data[3][0]`.
         let path = &id.at.path;
         let is_in_key = path.contains(".prefer") || path.contains(".servers");
         let is_array_form =
@@ -271,7 +287,9 @@ impl<'p> ConstraintResolver<'p> {
                 None => {
                     let message = format!("`apart` has no effect: system `{system}` has no item \"{name}\"");
                     problems.warning(&name.at, message, "run `flip status` to list the system's items");
-                    // With a script, the value may be a setting for it rather than an item's name.
+                    // With a built-in handler the name is kept, although no item has it now. With a
+                    // script it is dropped, because it may be a setting for the script rather than
+                    // an item's name.
                     if !self.has_user_handler() {
                         apart.push(ItemId::of(&system.value, &name.value));
                     }

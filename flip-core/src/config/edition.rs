@@ -1,7 +1,16 @@
-//! The key `edition`, which selects better defaults without changing what a released config means.
+//! The key `edition`. As with Rust's editions, a config file names a year to opt in to better
+//! defaults, and a file without the key keeps the meaning that it had in earlier releases. There
+//! are the editions 2027 and 2028.
 //!
-//! Each default that differs is one call of [`Edition::set_default`] in this file. After loading,
-//! nothing asks for the edition.
+//! The parser first fills in the old defaults. Then it calls `apply_to_check` for each health
+//! check, and `apply` for the whole file. For each key that the file leaves out, these call
+//! [`Edition::set_default`], which does one of two things:
+//!
+//! - If the file's edition is new enough, it replaces the old default.
+//! - Otherwise it only records a line that describes the change. `flip check` prints these lines
+//!   (`edition_changes`).
+//!
+//! A loaded `Config` has no edition, only the resulting values.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,7 +39,7 @@ const MIN_DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Edition {
     /// Zero if the file has none.
     year: u64,
-    /// The defaults of the newest edition that would change this file.
+    /// One line for each default of a newer edition that would change this file.
     changes: BTreeSet<&'static str>,
 }
 
@@ -42,13 +51,14 @@ impl Edition {
         Self { year: year.unwrap_or_default(), changes: BTreeSet::new() }
     }
 
-    /// Applies a default of the first edition to a key that the file lacks, and returns whether
-    /// that changed the field. For a file without that edition, it only records the `change`.
+    /// Sets `field` to `newest`, its default since the first edition (2027), and returns whether
+    /// that changed the field. For a file without an edition, it only records the text `change`.
+    /// Call it only for a key that the file lacks.
     fn set_default<T: PartialEq>(&mut self, field: &mut T, newest: T, change: &'static str) -> bool {
         self.set_default_since(FIRST_EDITION, field, newest, change)
     }
 
-    /// Like [`Self::set_default`], for the default of a later edition.
+    /// Like [`Self::set_default`], for a default that came with the edition `year`.
     fn set_default_since<T: PartialEq>(
         &mut self,
         year: u64,
@@ -69,8 +79,8 @@ impl Edition {
         true
     }
 
-    /// Returns whether a `quorum` below the majority counts only while there are two voters. It is
-    /// meant for a pair, and is easily forgotten when a third server joins.
+    /// Returns whether a `quorum` below the majority counts only while there are two voters. Such a
+    /// quorum is meant for a pair of servers, and is easily forgotten when a third server joins.
     pub(super) const fn limits_quorum_to_pairs(&self) -> bool {
         self.year >= 2028
     }
@@ -83,6 +93,7 @@ pub fn edition_changes(source: &ConfigSource) -> Vec<&'static str> {
     let root = JsonNode::root(&root);
     let mut problems = Problems::new(source);
 
+    // Parsing records the changes as a side effect. Its result and its problems are not needed.
     parsed::read(&root, &[], &mut problems);
     problems.edition.changes.into_iter().collect()
 }
@@ -101,6 +112,8 @@ pub(super) fn apply_to_check(check: &mut Check, node: &JsonNode, fields: &Fields
         problems.edition.set_default(&mut http.status, vec![(200, 399)], "a redirect passes an http check");
     }
 
+    // A role check is one that only one server passes at a time. Without an edition, a word such as
+    // "primary" in the URL or command makes a check a role check. Editions do not guess.
     let is_guessed_role = check.passes_on.is_none() && check.looks_for_role() && !check.asks_for_one();
     if is_guessed_role {
         let change = "a word such as \"primary\" makes no role check; set `passes_on`";
@@ -117,7 +130,8 @@ pub(super) fn apply_to_check(check: &mut Check, node: &JsonNode, fields: &Fields
     }
 }
 
-/// Sets all other defaults. Call it after those of `isolated`.
+/// Sets all defaults of the edition except those of checks. Call it after the defaults of
+/// `isolated` are set, because the default of `when_all_fail` depends on `isolated`.
 pub(super) fn apply(
     root: &JsonNode,
     parsed: &mut ParsedConfig,
@@ -130,6 +144,8 @@ pub(super) fn apply(
     }
 
     let rules = &mut parsed.timings.rules;
+    // The option spreads the items of several systems, so it is not recorded as a change for a file
+    // that has no edition and only one system.
     if root.child("spread_systems").is_none()
         && (edition.year >= FIRST_EDITION || parsed.cluster.systems.len() > 1)
     {
@@ -142,7 +158,8 @@ pub(super) fn apply(
 
     for system in &mut parsed.cluster.systems {
         let is_routed = ip::is_routed(&parsed.cluster.config, system);
-        // If all checks fail, withdrawing a route is safer than keeping it on an unhealthy server.
+        // A routed system has its addresses on `lo`, and a routing daemon announces them. If all
+        // checks fail, withdrawing a route is safer than keeping it on an unhealthy server.
         if !is_routed {
             apply_when_all_fail(system, edition);
         }
@@ -168,15 +185,16 @@ fn apply_when_all_fail(system: &mut ParsedSystem, edition: &mut Edition) {
     }
 }
 
-/// Returns whether an item has checks, and may stay on a server that fails them. For an item that
-/// has a lease or follows a role, having no holder is safer.
+/// Returns whether an item has checks, and may stay on a server that fails them. Having no holder
+/// is safer for an item that needs a lease (`"isolated": "drop"`), or that has a role check.
 fn may_stay_unhealthy(item: &ParsedItem, system_checks: &[Check]) -> bool {
     let has_checks = !system_checks.is_empty() || !item.checks.is_empty();
     let follows_role = system_checks.iter().chain(&item.checks).any(Check::looks_for_role);
     has_checks && !follows_role && item.policy.isolated != IsolationPolicy::Drop
 }
 
-/// Turns failback off for the items of `flip run`.
+/// Turns failback off for the items of `flip run`, so that a running job is not stopped only to
+/// move it back to its preferred server.
 fn apply_failback_of_jobs(system: &mut ParsedSystem, scripts: &[NamedScript], edition: &mut Edition) {
     let is_job =
         system.kind == SystemKind::Shard && handlers::is_run_handler(&handlers::alive_name(system), scripts);
@@ -219,6 +237,8 @@ fn apply_to_hooks(system: &mut ParsedSystem, scripts: &[NamedScript], edition: &
 
 /// Turns `tickle` on, unless the system or the `shared` settings of all systems have the key.
 fn apply_tickle(shared: &[ParsedSetting], system: &mut ParsedSystem, edition: &mut Edition) {
+    // `tickle` is a JSON setting and not a field, so `set_default` works on a flag for the key's
+    // presence. If it sets the flag, the key is added below.
     let mut has_tickle = shared.iter().chain(&system.config).any(|setting| setting.key.value == IP_TICKLE);
     let change = "clients' connections are reset after a move (`tickle`)";
     let is_changed = edition.set_default(&mut has_tickle, true, change);

@@ -1,5 +1,9 @@
-//! This cluster as a site of a federation: the key `federation`. Each server has it in its own
-//! file, because any of them may become the site leader.
+//! The key `federation`, which makes this cluster a *site* in a federation, a group of clusters
+//! that fail items over between each other.
+//!
+//! The key names one floating IP of this cluster. The server that holds this address is the *site
+//! leader*, and talks to the other sites. Each server has the key in its own file, because any
+//! server may become the site leader. `rows.rs` explains the syntax of `settings!`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -74,6 +78,8 @@ pub(super) fn warn(parsed: &ParsedConfig, problems: &mut Problems) {
     let Some(LocatedValue { value, at }) = &parsed.local.federation else { return };
     let address = value.address.ip();
     let is_item = parsed.items().flat_map(|item| &item.addresses).any(|part| part.net.addr() == address);
+    // A file without systems is exempt, because a server that joins gets the items from its
+    // cluster.
     if !is_item && !parsed.cluster.systems.is_empty() {
         let message = format!("no item has the address {address}, so site {} has no leader", value.site);
         problems.warning(at, message, "add the address to `data` in an ip system");

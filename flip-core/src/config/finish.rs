@@ -1,5 +1,8 @@
-//! The setting `finish` of an `ip` system: how long the former holder of an address drains open
-//! connections after a planned move.
+//! The setting `finish` of an `ip` system: for how long the former holder of a floating IP keeps
+//! serving its open TCP connections ("drains" them) after a planned move.
+//!
+//! The loader calls `check_system` for each `ip` system. The ip handler later gets the value with
+//! `read_finish`.
 
 use std::time::Duration;
 
@@ -15,10 +18,14 @@ pub fn read_finish(value: &Value) -> Option<Duration> {
     value.as_u64().filter(|millis| bounds::FINISH.contains(millis)).map(Duration::from_millis)
 }
 
-/// Rejects `finish` in a system whose items must never be on two servers: a draining connection
-/// could still write to the old holder while the new one is active. Warns where it has no effect.
-/// `shared` are the settings of all systems.
+/// Warns of `finish` in a system whose addresses are routed, where it has no effect. Rejects it in
+/// a system whose items must never be on two servers (`"isolated": "drop"`), because a draining
+/// connection could still write to the old holder while the new holder is active.
+///
+/// `shared` are the settings in `cluster.config`, which all systems inherit.
 pub(super) fn check_system(shared: &[ParsedSetting], system: &ParsedSystem, problems: &mut Problems) {
+    // The last match wins, so the system's own setting overrides the inherited one. Either of them
+    // promises a draining that does not happen, so either gets the warning.
     let effective = shared.iter().chain(&system.config).rfind(|setting| setting.key.value == IP_FINISH);
     if let Some(effective) = effective
         && effective.value.value != 0
@@ -28,6 +35,8 @@ pub(super) fn check_system(shared: &[ParsedSetting], system: &ParsedSystem, prob
         problems.warning(&effective.key.at, message, "remove `finish`: a move breaks their open connections");
     }
 
+    // Only the system's own setting is an error. An inherited `finish` may be meant for the other
+    // systems, and does no harm here, because the ip handler never drains an item that is `drop`.
     let own = system.config.iter().find(|setting| setting.key.value == IP_FINISH);
     if let Some(own) = own
         && own.value.value != 0

@@ -1,8 +1,13 @@
-//! Commands that run before an address is added: the key `first`.
+//! The key `first` of a floating IP: shell commands that run on a server before it adds the
+//! address, each with an optional command that undoes it after the address is removed.
 //!
 //! ```text
 //! "first": [{"start": "mount /srv/db", "stop": "umount /srv/db"}, {"start": "systemctl start db", …}]
 //! ```
+//!
+//! The key affects two others. `isolated` defaults to `drop`, which means that a server holds the
+//! item only while a majority grants it a lease. And `lease` must then leave time for the `stop`
+//! commands. `rows.rs` explains the syntax of `settings!`.
 
 use std::sync::Arc;
 
@@ -70,6 +75,7 @@ pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig) {
                 && !is_explicit
             {
                 item.policy.isolated = IsolationPolicy::Drop;
+                // Later messages about `drop` need a location in the file, and point at `first`.
                 item.given_keys.add("isolated", first.at.clone());
             }
         }

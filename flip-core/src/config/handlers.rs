@@ -1,6 +1,14 @@
 //! Validates the handlers of a system. `alive` names the handler that brings an item up, and `down`
 //! the handler that takes it down. Both must be of one kind: a built-in (native) pair such as
 //! `ip_up` and `ip_down`, Lua scripts, or paths of programs.
+//!
+//! A system that omits these keys gets the handlers `<name>_up` and `<name>_down`, so a system
+//! named `ip` needs neither key. While the config is loaded, `resolve` calls `check` for each
+//! system. The caller of the loader has looked for the script files before, and passes the results
+//! as `scripts`.
+//!
+//! A script that is named explicitly but is missing on this server is only a warning
+//! (`warn_dangling`). The config stays valid, and this server holds no items of that system.
 
 use super::nearest::nearest;
 use super::parsed::{ParsedConfig, ParsedSystem};
@@ -25,8 +33,8 @@ pub(super) fn down_name(system: &ParsedSystem) -> String {
     system.down.as_ref().map_or_else(|| format!("{}_down", system.name.value), |down| down.name.clone())
 }
 
-/// Returns whether this handler is a user's script or program. Its items may have settings with any
-/// name.
+/// Returns whether this handler is a user's script or program. The items of such a handler may have
+/// settings with any name.
 pub(crate) fn is_user_defined(alive: &str) -> bool {
     HANDLERS.iter().chain([&SITE_HANDLERS]).all(|(native, _)| *native != alive)
 }
@@ -36,8 +44,9 @@ pub(super) fn is_native(name: &str) -> bool {
     HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name))
 }
 
-/// Returns whether `alive` is the handler of `flip run`. A script of that name has precedence,
-/// because configs that are older than the handler may use one.
+/// Returns whether `alive` is the built-in handler of `flip run`, which runs a command on one
+/// server. A script named `run_up` has precedence, because configs that are older than the built-in
+/// handler may use such a script.
 pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
     alive == RUN_HANDLERS.0 && !is_script(alive, scripts)
 }
@@ -51,14 +60,16 @@ pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig, scripts: &[Name
         }
 
         system.policy.isolated = IsolationPolicy::Drop;
+        // Later messages about `drop` need a location in the file, and point at the system's name.
         system.given_keys.add("isolated", system.name.at.clone());
+        // The items have inherited the system's policy before this default was set.
         for item in system.items.iter_mut().filter(|item| item.given_keys.at("isolated").is_none()) {
             item.policy.isolated = IsolationPolicy::Drop;
         }
     }
 }
 
-/// Returns whether a name under `alive` is a native handler or a valid script.
+/// Returns whether a name under `alive` is a program, a native handler or a valid script.
 pub(super) fn is_known(alive: &str, scripts: &[NamedScript]) -> bool {
     let script = scripts::find(alive, scripts);
     is_program(alive)
@@ -162,8 +173,8 @@ fn report_unknown_handler(system: &ParsedSystem, scripts: &[NamedScript], proble
     }
 }
 
-/// Checks scripts: if the name under `alive` is a script, the one under `down` must be too, and
-/// each must have its function.
+/// Checks a system whose `alive` is a script: `down` must be a script too. A script is either the
+/// plain body of one hook, or returns functions, of which one must have the name of the key.
 fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
     let roles = [("alive", alive_name(system), &system.alive), ("down", down_name(system), &system.down)];
     for (role, name, given) in roles {
@@ -178,6 +189,7 @@ fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut 
                 problems.error(at, message, format!("add the function, or use another script for `{role}`"));
             }
             Some(ScriptFileStatus::Wrong(why)) => problems.plain_error(at, why.to_owned()),
+            // The caller has found the script of `alive`, so the missing script is that of `down`.
             Some(ScriptFileStatus::Missing(_)) | None => {
                 report_missing_down_script(system, scripts, problems)
             }
@@ -226,6 +238,8 @@ fn reject_handler(handler: &ParsedHandler, role: &str, scripts: &[NamedScript], 
     let names = format_names(known);
     let message = format!("found \"{}\", expected a handler for `{role}`: {names}", abbreviate(found));
 
+    // This test comes first, so that a typo in a built-in name is an error, and not only a warning
+    // about a missing script.
     if let Some(near) = nearest(found, known) {
         problems.error(at, message, format!("did you mean \"{near}\"?"));
         return;
@@ -239,6 +253,7 @@ fn reject_handler(handler: &ParsedHandler, role: &str, scripts: &[NamedScript], 
         _ if found.contains('/') => {
             problems.error(at, message, "to run a program, specify its absolute path")
         }
+        // The caller of the loader has not looked for a file with this name.
         None if !is_native(found) => {
             let help = format!("if `{}` is a new script, run `flip reload` to load it", abbreviate(found));
             problems.warn_dangling(at, message, help);

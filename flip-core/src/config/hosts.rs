@@ -1,13 +1,14 @@
 //! Servers that the config names by a host name, and the addresses to which these names resolve.
 //!
-//! ```text
-//!  unresolved ─► an answer ──► known ──► a lookup fails ──► the old answer stays in use
-//!                                ▲                                    │
-//!                                └──────────── an answer ◄────────────┘
-//! ```
+//! This file does no lookups. It stores their results:
 //!
-//! All servers have the same names, but each resolves them itself. So nothing that servers compare
-//! may depend on a DNS answer.
+//! 1. After loading, such a server has the placeholder address `UNRESOLVED_IP`.
+//! 2. `ResolvedHosts::set` stores each DNS answer. A failed lookup changes nothing, so the previous
+//!    answer stays in use.
+//! 3. `ResolvedHosts::apply` chooses one address for each server, and writes it into a `Config`.
+//!
+//! All servers have the same names, but each server resolves them itself. So nothing that servers
+//! compare may depend on a DNS answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -45,8 +46,8 @@ impl HostName {
     }
 }
 
-/// Returns whether a text has the form of a host name. One that ends with a number is a mistyped
-/// address.
+/// Returns whether a text has the form of a host name. A text whose last label is a number, such as
+/// `10.0.0.300`, is a mistyped address instead.
 #[must_use]
 pub fn is_host_name(text: &str) -> bool {
     let text = text.strip_suffix('.').unwrap_or(text);
@@ -70,13 +71,14 @@ pub(super) fn has_host_name_characters(text: &str) -> bool {
 }
 
 impl Server {
-    /// Returns its host name or its address, as written in the config.
+    /// Returns the server's host name or address, as written in the config.
     #[must_use]
     pub fn written(&self) -> String {
         self.host.as_ref().map_or_else(|| self.addr.ip().to_string(), |host| host.name.to_string())
     }
 
-    /// Returns its host name or address with its port, as written in the config.
+    /// Returns the server's host name or address with its port. After a host name, the default port
+    /// is left out.
     #[must_use]
     pub fn place(&self) -> String {
         match &self.host {
@@ -97,7 +99,7 @@ impl Server {
         std::iter::once(&self.addr).chain(&self.more).map(SocketAddr::ip)
     }
 
-    /// Returns whether this is its address, or another one to which its host name resolves.
+    /// Returns whether `addr` is the server's address, or another address of its host name.
     pub(crate) fn has_address(&self, addr: SocketAddr) -> bool {
         self.addr == addr || self.other_addresses().any(|other| other == addr)
     }
@@ -114,8 +116,8 @@ impl Server {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvedHosts {
     by_name: BTreeMap<String, Vec<IpAddr>>,
-    /// The address of this host, if the config has a host name for it. A host's own name may
-    /// resolve to a loopback address.
+    /// The address at which this server listens. It replaces the DNS answer for this server's own
+    /// host name, because a host's own name may resolve to a loopback address.
     local_ip: Option<IpAddr>,
 }
 
@@ -132,7 +134,7 @@ impl ResolvedHosts {
         all
     }
 
-    /// Returns the answers that a config was made with.
+    /// Returns the DNS answers that have been applied to a config.
     #[must_use]
     pub fn in_config(config: &Config) -> Self {
         let mut all = Self::default().at(config.my().addr.ip());
@@ -178,11 +180,13 @@ impl ResolvedHosts {
         self.by_name.retain(|name, _| names.contains(name.as_str()));
     }
 
-    /// Sets the address of each server that has a host name.
+    /// Sets the address of each server that has a host name. A server without a usable address gets
+    /// `UNRESOLVED_IP`.
     ///
-    /// All servers must choose the same one of an IPv4 and an IPv6 address, whatever the order of
-    /// the answers: the family of the first server that has a written address, else IPv4. Two
-    /// servers never get one address, or messages for one would reach the other.
+    /// If a name has IPv4 and IPv6 addresses, all servers must choose the same family, whatever the
+    /// order of the answers. They take the family of the first server that has a literal address,
+    /// else IPv4. Two servers never get the same address, because messages for one of them would
+    /// then reach the other.
     pub fn apply(&self, config: &mut Config) {
         // Most configs have no host names. Returning early keeps their list of servers shared
         // between clones.
@@ -203,11 +207,13 @@ impl ResolvedHosts {
                 _ => self.of(&host.name),
             };
 
+            // A floating IP moves between servers, so it cannot be the address of one server.
             let mut usable: Vec<_> = answer
                 .iter()
                 .copied()
                 .filter(|ip| is_routable(ip) && !floating_ips.contains_key(ip))
                 .collect();
+            // The other family is used only if the name has no address in the preferred family.
             if usable.iter().any(|ip| ip.is_ipv6() == prefer_v6) {
                 usable.retain(|ip| ip.is_ipv6() == prefer_v6);
             }
@@ -235,6 +241,8 @@ impl ResolvedHosts {
         let first = answer.first()?;
         let subject = format!("{name} of server {}", spec.id);
 
+        // `apply` rejects an address for three reasons: it is a floating IP, another server has it,
+        // or it is not routable. They are tested in this order.
         let floating_ips = item_addresses(config);
         for ip in answer {
             if let Some(item) = floating_ips.get(ip) {
@@ -286,8 +294,8 @@ fn item_addresses(config: &Config) -> BTreeMap<IpAddr, String> {
     addresses
 }
 
-/// Returns whether another host may be reached at an address. Debian gives a host's own name the
-/// address 127.0.1.1.
+/// Returns whether other hosts can reach a host at this address. DNS answers need this test:
+/// Debian, for example, resolves a host's own name to 127.0.1.1.
 #[must_use]
 pub fn is_routable(ip: &IpAddr) -> bool {
     let link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());

@@ -1,8 +1,18 @@
 //! Maps positions in one config to positions in the next. A node refers to servers, systems and
 //! items by their index in the config, so it must reindex its state when the config changes.
+//! `node::replica::adoption` then builds an `IndexMap`, and passes it to each part of the node.
 //!
-//! Each `reindex` function destructures its type and names every field, also those without a
-//! position. So a new field does not compile before somebody has decided what becomes of it.
+//! ```text
+//! old servers [a, b, c], new servers [a, c, d]:   0 -> Some(0)   1 -> None   2 -> Some(1)
+//! ```
+//!
+//! A server's *short id*, the 16-bit hash of its id that messages carry, can change too. If two
+//! servers have the same hash, the later server in the list gets another short id, so the result
+//! depends on the list.
+//!
+//! By convention, the `reindex` function of each part destructures its type and names every field,
+//! also those without a position. So a new field does not compile before somebody has decided how
+//! to reindex it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,13 +28,14 @@ pub struct IndexMap {
     keeps_items: bool,
     /// The new short id for each old one that changes.
     new_short_ids: BTreeMap<ShortId, ShortId>,
-    /// The short ids of dropped servers that others have now.
+    /// The short ids of dropped servers that belong to other servers in the new config.
     reused_short_ids: BTreeSet<ShortId>,
-    /// The new positions of the servers that have had to give their short id to another one.
+    /// The new positions of the servers whose old short id belongs to another server now.
     displaced: Vec<usize>,
     /// Number of servers in the new config.
     server_count: usize,
-    /// Number of those that are not retired.
+    /// Number of servers in the new config that are not *retired*. A retired server was removed
+    /// from the config, but the node still keeps it at the end of the list.
     named_server_count: usize,
 }
 
@@ -48,6 +59,7 @@ impl IndexMap {
         let mut reused_short_ids = BTreeSet::new();
         let mut displaced = Vec::new();
         for (before, after) in old.servers.iter().zip(&servers) {
+            // `after` is the server's new position; none if the new config has dropped the server.
             match *after {
                 Some(at) if new.servers[at].short != before.short => {
                     new_short_ids.insert(before.short, new.servers[at].short);
@@ -109,12 +121,13 @@ impl IndexMap {
         self.new_short_ids.keys().chain(&self.reused_short_ids).copied()
     }
 
+    /// Returns the new positions of the servers whose old short id belongs to another server now.
     pub(crate) fn displaced_servers(&self) -> impl Iterator<Item = usize> {
         self.displaced.iter().copied()
     }
 
-    /// Returns the new short id of a server; none if it was dropped and another one has its short
-    /// id.
+    /// Returns the new short id for an old one; none if its server was dropped and another server
+    /// has that short id now. A dropped server's short id that nobody uses is returned unchanged.
     pub(crate) fn short_id(&self, before: ShortId) -> Option<ShortId> {
         if self.reused_short_ids.contains(&before) {
             return None;

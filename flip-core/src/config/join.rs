@@ -1,7 +1,18 @@
-//! The config file of a server that joins a running cluster. It has the server's id, the address at
-//! which the others reach it, and its local settings. The cluster provides everything else. With
-//! `bootstrap_expect`, the file also describes the cluster that its seeds bootstrap if there is
-//! none.
+//! Loads the config file of a server that joins a running cluster. Such a file has `bind` instead
+//! of `servers`:
+//!
+//! ```text
+//! {"id": "web3", "bind": "10.0.0.3", "join": ["10.0.0.1"], "systems": ["ip"], "key_file": "key"}
+//! ```
+//!
+//! It has the server's id, the address at which the others reach it, and its local settings. The
+//! key `join` lists the *seeds*: the addresses at which the server looks for the cluster. The
+//! cluster provides everything else. With `bootstrap_expect`, that many seeds start (*bootstrap*) a
+//! new cluster if they find none, so the file may also have the systems and timings of that
+//! cluster.
+//!
+//! The entry is `load_join_config`. It treats the file as the config of a cluster of one server, so
+//! that the usual checks of `resolve` apply. `rows.rs` explains the syntax of `settings!`.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -136,6 +147,7 @@ pub fn join_config_of_unlisted(
     if !text.contains(JOIN_SYSTEMS) {
         return Ok(None);
     }
+    // `Ok(None)` means that the file is used as it is. The normal loader then reports any errors.
     let Some(Value::Object(mut root)) = super::to_json(text) else { return Ok(None) };
     let Some(systems) = root.remove(JOIN_SYSTEMS) else { return Ok(None) };
     let Some(Value::Object(servers)) = root.remove("servers") else { return Ok(None) };
@@ -151,6 +163,8 @@ pub fn join_config_of_unlisted(
         ));
     };
 
+    // Only the keys for this one server are kept, because the cluster provides the others. `reload`
+    // is dropped too, because a file for joining has nothing to merge into the cluster's config.
     root.retain(|key, _| key != "reload" && super::LOCAL_KEYS.contains(&key.as_str()));
     root.insert("id".into(), id.into());
     root.insert(BIND.into(), json!(bind));
@@ -161,6 +175,7 @@ pub fn join_config_of_unlisted(
 
 fn seed_of_server(server: &Value) -> Option<SeedAddress> {
     let ip = &server["ip"];
+    // `ip` is one address, or an array with one address for each network.
     let host = ip.get(0).unwrap_or(ip).as_str()?.to_owned();
     let port = server["port"].as_u64().and_then(|port| port.try_into().ok());
     Some(SeedAddress { host, port: port.unwrap_or(DEFAULT_PORT) })
@@ -243,11 +258,13 @@ fn read(
             );
         }
     } else {
-        // The cluster checks whether these systems exist.
+        // The file does not define the systems that it names, so `resolve` must not look for them.
+        // `entry` still lists them, and the cluster checks whether they exist.
         parsed.servers[0].member.systems.clear();
     }
 
-    // The server is `id`, even if the file names another one.
+    // The only server has the id that `read_own_id` chose. If `--id` overrides the key `id`,
+    // `resolve` would warn that the key names no server, so the key is cleared.
     parsed.local.id = None;
     let overrides = ConfigOverrides { id: Some(&id.value), ..*overrides };
     let config = resolve::resolve(root, &parsed, &overrides, key_origin, problems)?;

@@ -1,5 +1,8 @@
 //! Reads the cluster's key from `key` or `key_file`. 64 hexadecimal digits are used directly. Any
 //! other text is a passphrase, from which Argon2 derives the key.
+//!
+//! The loader works in two steps. `select_secret` finds the secret and reports its problems. The
+//! slow `derive` runs later, and only if no error has been found until then.
 
 use argon2::{Algorithm, Argon2, Error, Params, Version};
 
@@ -83,8 +86,9 @@ pub(super) fn derive(secret: ClusterSecret, cluster_id: &str) -> Result<ClusterK
         ClusterSecret::Passphrase(passphrase) => {
             let salt = blake3::derive_key("flip passphrase salt v1", cluster_id.as_bytes());
             let mut key = ClusterKey([0; 32]);
-            // These numbers are explicit, because a new default of the library would split a
-            // cluster in two.
+            // 19 MiB, two passes, one lane, and 32 bytes of output. These numbers are explicit,
+            // because a new default of the library would give upgraded servers another key, and
+            // split the cluster.
             let params = Params::new(19 * 1024, 2, 1, Some(32))?;
             let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
             argon2.hash_password_into(passphrase, &salt, &mut key.0)?;
@@ -99,7 +103,8 @@ fn read<'a>(text: &'a [u8], at: &SourceLocation, problems: &mut Problems) -> Clu
         return ClusterSecret::Key(key);
     }
 
-    // The mark stays a part of the passphrase: without it, a running cluster would get another key.
+    // A byte order mark stays a part of the passphrase, because stripping it would change the key
+    // of a running cluster.
     let has_mark = text.starts_with("\u{feff}".as_bytes());
     let found = if has_mark {
         "this key begins with an invisible byte order mark (U+FEFF)"
@@ -122,6 +127,7 @@ fn read<'a>(text: &'a [u8], at: &SourceLocation, problems: &mut Problems) -> Clu
 }
 
 fn from_hex(text: &[u8]) -> Option<ClusterKey> {
+    // Nothing is hashed here. This is only a parser for exactly 64 hexadecimal digits.
     blake3::Hash::from_hex(text).ok().map(|bytes| ClusterKey(bytes.into()))
 }
 

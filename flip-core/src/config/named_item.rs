@@ -1,5 +1,14 @@
-//! The entries of `data` of a system other than `ip`: a name, or an object with a name. Keys that
-//! flip does not know are settings for the item's hooks.
+//! Parses the entries of `data` of a system other than `ip`. Each entry is one item (a resource
+//! that fails over), written as a name or as an object with a name:
+//!
+//! ```text
+//! "backup"
+//! {"name": "backup", "isolated": "drop", "path": "/srv"}
+//! ```
+//!
+//! Keys that flip does not know, such as `path` here, are settings for the item's hooks: the
+//! scripts or programs that bring it up and down. If there is such a key, the hooks get the whole
+//! object.
 
 use jsonc_parser::ast::Value;
 
@@ -19,7 +28,7 @@ pub(super) fn is_hook_setting(key: &str) -> bool {
     LEGACY_SCRIPT_KEYS.contains(&key) || !reference::keys_at(&["items"]).contains(&key)
 }
 
-/// Reads one entry of a system with this policy.
+/// Reads one entry of `data`. `policy` is that of the system, which the item inherits.
 pub(super) fn read(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> Option<ParsedItem> {
     if matches!(node.value, Value::Object(_)) {
         return read_object(node, policy, problems);
@@ -48,12 +57,14 @@ fn read_object(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> 
         problems.warning(&node.at, message, help);
     }
 
-    // Earlier releases passed these keys to hooks too, so a value of another form is no error.
+    // Earlier releases passed these keys to hooks too. So a value that is no list of names is not
+    // an error, but is hidden from the parser and left to the hooks.
     for key in LEGACY_SCRIPT_KEYS {
         fields.remove_if(key, |node| !is_list_of_names(node.value));
     }
 
     let item = ParsedItem { hook_settings, ..ParsedItem::read(&fields, policy, problems) };
+    // A missing or invalid `name` has been reported above.
     item.given_keys.at("name").is_some().then_some(item)
 }
 

@@ -1,4 +1,6 @@
-//! Checks the names that a program gives to the library, which has no config file.
+//! Checks the names of systems and items that a program gives to the library flip-cluster, which
+//! has no config file. To get the same rules and messages as for a file, this module wraps each
+//! name in a made-up JSON node and calls the checks of the config parser.
 
 use jsonc_parser::ast::{StringLit, Value};
 use jsonc_parser::common::Range;

@@ -13,13 +13,14 @@ pub fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) -> Opti
     for name in known {
         let folded_name = name.to_ascii_lowercase();
         let name_length = folded_name.chars().count();
-        // A third of the letters may differ; in a name of two or three letters, one.
+        // A third of the letters may differ, but at least one letter and at most three.
         let allowed = (name_length.max(length) / 3).clamp(1, 3);
         if name == word || length.abs_diff(name_length) > allowed {
             continue;
         }
 
         let distance = edit_distance(&folded, &folded_name);
+        // With `distance == length`, no letter of the word would be left, which is no typo.
         if distance <= allowed && distance < length && best.is_none_or(|(least, _)| distance < least) {
             best = Some((distance, name));
         }

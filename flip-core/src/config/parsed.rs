@@ -1,6 +1,21 @@
 //! The first stage of loading: reads the JSON into a [`ParsedConfig`], which mirrors the file.
 //! Types and ranges of single values are checked here; `resolve` checks the references between
 //! them. `rows` explains the `settings!` macro.
+//!
+//! `read` is the entry. Each struct below stands for one object of the file:
+//!
+//! ```text
+//! ParsedConfig            the top level, with ParsedTimings and LocalKeys
+//!   servers.ID            ParsedServer
+//!   cluster               ParsedCluster
+//!     system.NAME         ParsedSystem: a list of items, and the handlers that bring them up
+//!       data[N]           ParsedItem: one resource that fails over, such as a floating IP
+//! ```
+//!
+//! A row such as `port: u16 = "port", PORT, "2201"` has the field, the key, the parser of the
+//! value, and an example. Its doc comment is the key's text in the user's reference. A field
+//! without a key is filled in by the functions below. An invalid value is added to `Problems` and
+//! the field keeps its default, so that one run finds all errors.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -82,6 +97,7 @@ settings! {
 
         timings: ParsedTimings, default ParsedTimings::defaults();
         local: LocalKeys, default LocalKeys::defaults();
+        // The locations of the whole file and of `servers`, for messages about no particular key.
         at: SourceLocation;
         servers_at: SourceLocation;
         /// True if the file has `quorum`, even with an invalid value.
@@ -98,6 +114,9 @@ settings! {
         /// Sets all timings at once. `turbo` is for up to {MAX_TURBO_SERVERS} servers on one LAN.
         profile: Option<LocatedValue<Profile>> = "profile", WithLocation(OneOf(&Profile::NAMES)), r#""fast""#,
             default_json "balanced";
+        // These defaults, for three servers, are those that the reference shows. When a file is
+        // read, `read_timings_and_local_keys` replaces them by those of its profile and number of
+        // servers.
         timing: Timing => flatten(Profile::Balanced.timing(3));
         rules: ClusterRules => flatten(ClusterRules::default());
         /// How long a server may hold an item with `"isolated": "drop"` before a majority must
@@ -367,6 +386,7 @@ pub(super) fn read(
     let (mut parsed, _) = ParsedConfig::parse(&fields, problems);
     parsed.read_timings_and_local_keys(root, &fields, problems);
 
+    // The defaults of `isolated` come first, because those of the edition depend on them.
     handlers::apply_default_isolation(&mut parsed, scripts);
     first::apply_default_isolation(&mut parsed);
     edition::apply(root, &mut parsed, scripts, &mut problems.edition);
@@ -441,6 +461,7 @@ fn read_quorum(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<
         return Some(node.spanned(value));
     }
 
+    // The value is no whole number, so this call only produces the error message.
     let quorum = node.integer("a number of voters", 1..=bounds::SERVERS as u64, problems)?;
     Some(node.spanned(quorum))
 }
@@ -592,6 +613,7 @@ fn read_items(node: &JsonNode, system: &ParsedSystem, problems: &mut Problems) -
 
 /// Returns the name of an entry of `data`.
 pub(super) fn item_name(node: &JsonNode, is_ip: bool, problems: &mut Problems) -> Option<String> {
+    // Only the name is wanted, so `true` (the system has a script) lets unknown keys pass.
     let item = if is_ip {
         ip::item::read(node, ItemPolicy::default(), true, problems)?
     } else {

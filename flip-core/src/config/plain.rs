@@ -1,4 +1,7 @@
 //! Configs that are built without a file, for simulations and tests. They have the defaults.
+//!
+//! This file also lets `Item` and `Config` dereference to the structs into which some of their
+//! public fields have moved, so that programs for earlier releases still compile.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use crate::base::id::ItemId;
 use crate::base::quorum;
 
 impl Config {
-    /// Returns the config of the first of these servers.
+    /// Returns a config with these servers and systems, as the first of the servers sees it.
     #[must_use]
     pub fn plain(servers: impl Into<Servers>, systems: Vec<System>) -> Self {
         let servers = servers.into();

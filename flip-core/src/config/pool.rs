@@ -1,5 +1,8 @@
-//! The key `pool`: an `ip` system can take further addresses from a list in etcd, or from a script.
-//! This module reads the etcd endpoints, the key prefix and the credentials.
+//! The key `pool`: an `ip` system can take further floating IPs from a list in etcd, or from a
+//! script. The addresses come and go with their entries in that list.
+//!
+//! This module only reads the settings: the etcd endpoints, the key prefix and the credentials, or
+//! the name of the script. `rows.rs` explains the syntax of `settings!`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -147,6 +150,7 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedPoo
     fields.get("etcd")?;
 
     Some(ParsedPool::Etcd(Box::new(EtcdPool {
+        // `ParsedSystem::etcd_pool` fills in the name.
         system: String::new(),
         etcd: keys.etcd,
         service: keys.service,
@@ -184,7 +188,8 @@ fn parse_etcd_url(text: &str) -> Result<String, &'static str> {
         return Err("specify only the host and port; use `service` to set the key prefix");
     }
 
-    // The parser fills in the port of the scheme, but the default here is that of etcd.
+    // The URL parser fills in port 80 or 443 if the text has none, but the default here is the port
+    // of etcd.
     let names_port = text.trim_end_matches('/').ends_with(&format!(":{}", url.endpoint.port));
     if !names_port {
         url.endpoint.port = DEFAULT_ETCD_PORT;

@@ -1,5 +1,6 @@
-//! The user and the privileges of the daemon: the keys `user` and `privileges`, and their
-//! consequences.
+//! Decides which user and which Linux capabilities the daemon keeps after its start: the keys
+//! `user` and `privileges`. The daemon starts as root, gets a `PrivilegePlan` from
+//! `Config::privilege_plan`, and carries it out. This file makes no system calls.
 //!
 //! | `user` | `privileges` | runs external programs | the daemon |
 //! | --- | --- | --- | --- |
@@ -11,6 +12,9 @@
 //! | – | `keep` | no or yes | keeps everything |
 //!
 //! `user` contradicts `keep`: both together are an error.
+//!
+//! A dropped capability cannot be regained. So when the config changes, `PrivilegePlan::lacks` and
+//! `PrivilegePlan::misses` compare the plan from the start with the plan for the new config.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -126,6 +130,7 @@ impl PrivilegePlan {
     #[must_use]
     pub fn misses(&self, now: &Self) -> Option<String> {
         let kept = self.keep.as_ref()?;
+        // The new plan keeps everything, whereas the running daemon has dropped something.
         let Some(needed) = &now.keep else {
             let why = now.programs.as_deref().unwrap_or("the config sets \"privileges\": \"keep\"");
             let kept = if kept.is_empty() { "nothing".into() } else { format_capabilities(kept) };
@@ -135,8 +140,9 @@ impl PrivilegePlan {
             ));
         };
 
-        // A check that lacks one of the other capabilities fails and reports that. A missing
-        // real-time priority would go unnoticed.
+        // Of the capabilities that are not vital, only CAP_SYS_NICE is reported, because a missing
+        // real-time priority would go unnoticed. A check that lacks another one fails, and reports
+        // that by itself.
         let missing: Vec<_> = needed
             .iter()
             .copied()
@@ -215,6 +221,7 @@ impl Config {
 
     /// Returns the capabilities without which this server's daemon cannot work, ascending.
     fn required_capabilities(&self, server: usize) -> Vec<Capability> {
+        // `HANDLERS[0].0` is `ip_up`, the handler of floating IPs.
         let has_ip_system = self.systems_of(server).any(|system| system.alive == HANDLERS[0].0);
         // Scripts manage addresses with `flip.ip`.
         let manages_addresses = has_ip_system || self.reason_for_scripts(server).is_some();
@@ -225,6 +232,7 @@ impl Config {
         if manages_addresses {
             required.push(Capability::NetAdmin);
         }
+        // Announcements (ARP, NDP) and the pings to the witness need raw sockets.
         if manages_addresses || self.witness.is_some() {
             required.push(Capability::NetRaw);
         }
@@ -240,7 +248,8 @@ impl Config {
     fn capabilities_to_keep(&self, server: usize, stays_root: bool, vital: &[Capability]) -> Vec<Capability> {
         let mut keep: BTreeSet<_> = vital.iter().copied().collect();
 
-        // This is not vital, because some hosts allow pings to everybody.
+        // A ping check makes CAP_NET_RAW useful but not vital, because some hosts let every user
+        // ping.
         if self.checks_of(server).any(|(_, check)| matches!(check.kind, CheckKind::Ping { .. })) {
             keep.insert(Capability::NetRaw);
         }

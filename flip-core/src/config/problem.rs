@@ -42,7 +42,8 @@ pub struct ConfigProblem {
     pub caret: usize,
     /// Number of characters of `excerpt` that are marked, at least 1.
     pub width: usize,
-    /// True for a warning about a name that refers to nothing, such as that of a removed server.
+    /// True for a warning about a name that refers to nothing, such as that of a removed server. A
+    /// config with such a warning is valid, but the cluster refuses an edit that would add one.
     pub(crate) is_dangling_reference: bool,
 }
 
@@ -148,17 +149,19 @@ impl<'a> Problems<'a> {
         self.add(Severity::Warning, at, message.to_string(), Some(help.to_string()));
     }
 
-    /// Warns of a name that refers to nothing. The name is ignored, and the config stays valid.
+    /// Warns of a name that refers to nothing, or of a similar leftover of a removal, such as a
+    /// quorum above the number of voters. The config stays valid, but the cluster refuses an edit
+    /// that would add such a warning.
     pub(super) fn warn_dangling(&mut self, at: &SourceLocation, message: impl ToString, help: impl ToString) {
         let known = self.warnings.list.len();
         self.warning(at, message, help);
-        // Beyond the limit, the warning has only been counted.
+        // The new warning is at index `known`, unless the list was full and it was only counted.
         if let Some((_, problem)) = self.warnings.list.get_mut(known) {
             problem.is_dangling_reference = true;
         }
     }
 
-    /// Adds a help text to the last error, if that is at this location and has none.
+    /// Adds a help text to the last error, if that error is at this location and has no help yet.
     pub(super) fn add_help(&mut self, at: &SourceLocation, help: &str) {
         if let Some((offset, error)) = self.errors.list.last_mut()
             && *offset == at.span.start
@@ -187,7 +190,8 @@ impl<'a> Problems<'a> {
         }
 
         let problem = self.text.problem(severity, at, message, help);
-        // Some objects are read twice: by their rows, and as plain JSON for hooks.
+        // An error is listed only once, although some objects are read twice: by their `settings!`
+        // rows, and as plain JSON for hooks.
         let entry = (at.span.start, problem);
         if severity == Severity::Warning || !problems.list.contains(&entry) {
             problems.list.push(entry);
@@ -201,6 +205,7 @@ impl<'a> Problems<'a> {
         let mut all: Vec<(usize, ConfigProblem)> = Vec::new();
         for (problems, what) in [(self.errors, "errors"), (self.warnings, "warnings")] {
             let ProblemList { mut list, omitted } = problems;
+            // The note about omitted problems borrows the location of the last listed problem.
             if let Some((offset, last)) = list.last()
                 && omitted > 0
             {

@@ -1,4 +1,7 @@
-//! Programs in place of scripts: absolute paths under `alive`, `down` and `notify`.
+//! Reads the external programs that a config names under `alive` and `down` (which bring an item up
+//! and take it down) and under `notify`. A program is written as an absolute path, or as an array
+//! of the path and its first arguments: `["/etc/flip/up.sh", "fast"]`. The leading slash tells a
+//! program from a Lua script or a built-in handler.
 
 use std::sync::Arc;
 
@@ -49,6 +52,7 @@ impl ParsedHandler {
     }
 }
 
+/// Reads the value of `alive` or `down`. `handlers::check` later tests whether the name exists.
 pub(super) fn read_handler(node: &JsonNode, problems: &mut Problems) -> Option<ParsedHandler> {
     let Executable { path: name, args } = match node.value {
         Value::Array(_) => read_executable(node, problems)?,
@@ -64,7 +68,7 @@ pub(super) fn for_system(system: &ParsedSystem) -> Option<HookPrograms> {
     Some(HookPrograms { alive, down })
 }
 
-/// The form of `notify`.
+/// The parser for the value of `notify`, with its description for the config reference.
 pub(super) const PROGRAM: Custom<&str, Arc<Executable>> =
     Custom("the path of a program, or an array containing the path and its arguments", |node, problems| {
         read_executable(node, problems).map(Arc::new)

@@ -1,6 +1,10 @@
 //! JSON with source positions. A [`JsonNode`] is a value and its location in the file; [`Fields`]
 //! are the keys of an object. Each reader (`text`, `integer`, …) returns the value, or reports
 //! "found …, expected …" to [`Problems`] and returns `None`.
+//!
+//! This is the lowest layer of the config loader. The parameter `expected` of a reader is the end
+//! of that message, such as "an array of checks". Since a reader has reported its error, callers
+//! only pass its `None` on with `?`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -155,7 +159,8 @@ impl<'t> JsonNode<'t> {
         Some(Fields { at: self.at.clone(), entries, misspelled: Vec::new() })
     }
 
-    /// Reads an object that may have the keys of these sections of the [`reference`].
+    /// Reads an object that may have the keys of these sections of the [`reference`], the table of
+    /// all known keys. Any other key is reported as an error, but the object is still returned.
     pub(super) fn fields(
         &self,
         expected: &str,
@@ -296,6 +301,7 @@ impl<'t> JsonNode<'t> {
         })
     }
 
+    /// Attaches the location of this node to a value that was read from it.
     pub(super) fn spanned<T>(&self, value: T) -> LocatedValue<T> {
         LocatedValue { value, at: self.at.clone() }
     }
@@ -383,7 +389,7 @@ impl<'t> Fields<'t> {
         Some(self.entries.remove(at).node)
     }
 
-    /// Reports an object that has only one of two keys.
+    /// Reports an object that has only one of two keys that need each other.
     pub(super) fn require_together(&self, one: &str, other: &str, problems: &mut Problems) {
         for (given, missing) in [(one, other), (other, one)] {
             if let (Some(node), None) = (self.get(given), self.get(missing)) {

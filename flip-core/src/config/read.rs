@@ -1,4 +1,10 @@
-//! Reads the text of a config file. The result is a [`Config`], or a list of all errors.
+//! The entry of the config loader: `load` turns the text of a config file into a [`Config`], or
+//! into a list of all errors. It parses the JSON (`raw`), reads the single values (`parsed`), and
+//! resolves the references between them (`resolve`).
+//!
+//! This crate does no I/O. So the caller first asks which other files the config needs
+//! (`key_file_path`, `script_names`), reads them, and passes them in `ConfigOverrides`. Such
+//! preliminary functions report no errors, because `load` does that afterwards.
 
 use std::net::IpAddr;
 
@@ -33,7 +39,7 @@ pub struct LoadedConfig {
     pub config: Config,
     /// Warnings, in the order of the file.
     pub warnings: Vec<ConfigProblem>,
-    /// The members that the key `join` names.
+    /// The addresses under the key `join`, at which this server looks for its cluster.
     pub members: Vec<SeedAddress>,
 }
 
@@ -71,6 +77,7 @@ pub fn find_local_server(
     host_name: &str,
     is_here: impl Fn(IpAddr) -> bool,
 ) -> Option<String> {
+    // There is no fallback if `id` or the host name selects a server, and then nothing is searched.
     fallback_server_id(source, host_name)?;
     let root = raw::try_parse(source.text)?;
     let servers = JsonNode::root(&root).child("servers")?;
@@ -115,8 +122,9 @@ pub fn load(source: &ConfigSource, overrides: &ConfigOverrides) -> Result<Loaded
     load_with(source, overrides, ClusterKeyOrigin::Derive(key::derive))
 }
 
-/// Reads a text whose key is known; the key in the text does not count. The text may be longer than
-/// a file, because it can come from a catalog.
+/// Like `load`, for a caller that has the cluster's key already; a key in the text is ignored. The
+/// text may be longer than a file, because it can be composed from the catalog, the config that a
+/// running cluster stores with all its edits.
 ///
 /// # Errors
 /// As [`load`].
@@ -160,7 +168,9 @@ pub(super) fn load_with(
     Ok(LoadedConfig { config, warnings, members })
 }
 
-/// Reads a text, turns its root value into a result with `read`, and adds the warnings.
+/// Parses a text as JSON, and turns its root value into a result with `read`. Returns the result
+/// with the warnings, or all problems if one of them is an error. `required_key` only selects the
+/// message for an empty file.
 pub(super) fn read_source<T>(
     source: &ConfigSource,
     max_bytes: usize,

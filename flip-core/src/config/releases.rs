@@ -1,15 +1,23 @@
-//! The release that brought each key. A member of an older release cannot read such a key, so it is
-//! refused during a rolling upgrade, and it prevents going back.
+//! Records which release of flip introduced each config key, and finds such keys in a config. A
+//! server with an older release cannot read them, which matters in two places:
+//!
+//! - During a rolling upgrade, the cluster refuses a change with a key that some member cannot read
+//!   (`node::replica::older_members`).
+//! - Before a downgrade, `flip check` lists the keys that prevent it.
+//!
+//! Releases are compared by their *feature version*, a number that servers announce to each other
+//! and that grows when a release accepts something new.
 
 use serde_json::{Map, Value};
 
 use super::edition::MERGING_EDITION;
 
-/// The releases to which a cluster can go back, with the feature versions that their servers state.
-/// Of the three that call themselves 0.1.0, this is the last one.
+/// The releases to which a cluster can be downgraded, each with its feature version. Three builds
+/// were released as 0.1.0, and this entry is the last of them.
 pub const EARLIER_RELEASES: [(&str, u16); 2] = [("0.1.0", 3), ("0.1.1", 4)];
 
-/// The keys that the first two releases lack: section of the reference, name and feature version.
+/// The keys that the first two builds of 0.1.0 lack. Each entry has the key's section in the config
+/// reference, its name, and the feature version that introduced it.
 const NEW_KEYS: [(&str, &str, u16); 21] = [
     ("first", "start", 3),
     ("first", "stop", 3),
@@ -48,11 +56,11 @@ pub fn version_of_key(section: &str, key: &str) -> u16 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NewKey {
-    /// The keys that lead to it, and its own, with dots between them.
+    /// The key's path, such as `cluster.system.ip.via`.
     pub path: String,
     /// The feature version that brought it.
     pub version: u16,
-    /// True if it concerns one server alone, so that the others never read it.
+    /// True if the key concerns one server alone, so that the other servers never read it.
     pub is_local: bool,
 }
 
@@ -66,7 +74,8 @@ pub fn new_keys(file: &Value) -> Vec<NewKey> {
     found.0
 }
 
-/// Collects the new keys of the parts of a config. Each path ends with a dot, or is empty.
+/// Collects the new keys in the parts of a config. The parameter `path` of each method is the
+/// prefix for the keys that it finds: empty, or ending with a dot.
 #[derive(Default)]
 pub(crate) struct NewKeys(pub(crate) Vec<NewKey>);
 
@@ -74,6 +83,7 @@ impl NewKeys {
     fn visit_root(&mut self, root: &Map<String, Value>) {
         self.visit("", &["cluster-wide", "timings", "local"], root);
 
+        // The key `edition` is older than its value 2028, which needs a later release.
         if root.get("edition").and_then(Value::as_u64) >= Some(MERGING_EDITION)
             && let Some(key) = self.0.iter_mut().find(|key| key.path == "edition")
         {
@@ -81,7 +91,8 @@ impl NewKeys {
         }
 
         if !root.contains_key("servers") {
-            // The file of a joining server has always had `join`.
+            // A file without `servers` is that of a joining server. Such a file has always had
+            // `join`, which is new only in a full config.
             self.0.retain(|key| key.path != "join");
             self.visit("", &["bootstrap"], root);
         }

@@ -1,4 +1,7 @@
-//! The key `reload`: what a changed config file does to the running config.
+//! The key `reload`: how a changed config file is applied to the config of the running cluster,
+//! which commands may have edited since the file was last read.
+//!
+//! The functions here read the mode from plain JSON, without loading the whole config.
 
 use serde_json::{Map, Value};
 
@@ -11,7 +14,8 @@ pub enum ReloadMode {
     /// The file with the highest `version` replaces the previous one.
     #[default]
     Replace,
-    /// The file changes what its author has changed in it.
+    /// Only the differences from the previously loaded file are applied, so other edits stay. This
+    /// is the default from edition 2028 on.
     Merge,
 }
 
@@ -26,7 +30,7 @@ impl ReloadMode {
             None => root.get("edition").and_then(Value::as_u64) >= Some(MERGING_EDITION),
         };
 
-        // A file for joining has nothing to merge.
+        // A file with `bind` only lets a server join a cluster, and has nothing to merge.
         if merges && !root.contains_key(BIND) { Self::Merge } else { Self::Replace }
     }
 

@@ -1,14 +1,26 @@
-//! Systems of the library that replace each other, such as one with more shards. They are
-//! *versions* of one system, and only one of them has holders at a time (rule R14).
+//! Finds the systems (named sets of items) that replace each other. A program that uses the library
+//! flip-cluster cannot change the number of shards of a system. Instead it declares a new system
+//! that `replaces` the old one:
+//!
+//! ```text
+//! orders (16 shards)  <--replaces--  orders-2 (32 shards)  <--replaces--  orders-3 (64 shards)
+//! ```
+//!
+//! The systems of such a chain are *versions* of one system. Voters grant leases for only one
+//! version at a time, so that two versions never run at once (rule R14 in
+//! `docs/internals/guarantees.md`). All results are positions in `Config::systems`.
 
 use std::collections::BTreeSet;
 
 use super::{Config, REPLACES, System};
 
 impl System {
-    /// Returns the name of the system that this one replaces. The config may lack that one.
+    /// Returns the name of the system that this system replaces. The config may no longer have the
+    /// replaced system.
     pub(crate) fn replaced_system(&self) -> Option<&str> {
         let replaced = self.config.get(REPLACES)?;
+        // In a system that the library has not declared, `replaces` is an ordinary setting for
+        // hooks.
         if self.is_embedded() { replaced.as_str() } else { None }
     }
 }
@@ -34,7 +46,8 @@ impl Config {
         versions
     }
 
-    /// Returns all versions of the system with a name, which the config may lack.
+    /// Returns all versions of the system called `name`, including that system if the config has
+    /// it.
     pub(crate) fn versions_of(&self, name: &str) -> Vec<usize> {
         let links = self.systems.iter().filter_map(|new| Some([new.name.as_str(), new.replaced_system()?]));
         let links: Vec<_> = links.collect();
@@ -47,10 +60,11 @@ impl Config {
         (0..self.systems.len()).filter(|system| names.contains(self.systems[*system].name.as_str())).collect()
     }
 
-    /// Returns the system that this one replaces, the one that was replaced by that, and so on.
+    /// Returns the predecessors of a system along its chain of replacements, newest first.
     pub(crate) fn earlier_versions(&self, system: usize) -> Vec<usize> {
         let mut earlier = Vec::new();
         let mut last = system;
+        // The last two conditions end the walk if the replacements form a cycle.
         while let Some(name) = self.systems[last].replaced_system()
             && let Some(replaced) = self.systems.iter().position(|other| other.name == name)
             && replaced != system

@@ -1,4 +1,6 @@
-//! The `settings!` macro: a struct for an object of the config, with one row for each key.
+//! The `settings!` macro, which declares the keys of the config file. It defines a struct for one
+//! JSON object of the file, with one *row* for each key. The same row serves to parse the key and
+//! to document it in the generated config reference.
 //!
 //! ```text
 //! settings! {
@@ -69,6 +71,7 @@ macro_rules! settings {
 
         impl $crate::config::rows::Settings for $name {
             fn defaults() -> Self {
+                // `@first` picks the first expression that is present.
                 Self { $($field: settings!(@first $($flattened,)? $($default,)? Default::default()),)+ }
             }
 
@@ -88,6 +91,8 @@ macro_rules! settings {
                     };
                     visitor.row(&row, &mut self.$field, &$form);
                 )?
+                // `$flatten` is always the word `flatten`. Capturing it tells the macro for which
+                // rows to repeat this line.
                 $(visitor.$flatten(&mut self.$field);)?
             )+}
         }
@@ -190,6 +195,7 @@ impl RowVisitor for RowReader<'_, '_, '_> {
 /// Describes the rows.
 impl RowVisitor for Vec<Key> {
     fn row<T>(&mut self, row: &Row, field: &mut T, form: &dyn ValueForm<T>) {
+        // The field's present value is described as the key's default.
         let value = row.default_json.map_or_else(|| form.write(field), |json| json());
         let default = match row.default_text {
             _ if row.required.is_some() => DefaultValue::Required,
@@ -232,6 +238,8 @@ impl GivenKeys {
     }
 
     pub(super) fn add(&mut self, key: &'static str, at: SourceLocation) {
+        // Some callers also add a key that the file lacks, when another key implies its value.
+        // Later checks then treat the key as given, and point at `at`.
         self.valid.push((key, at));
     }
 }

@@ -1,5 +1,14 @@
-//! The scripts of a config: their names and the settings for them. The caller reads the files: it
-//! looks for the names that [`script_names`] returns, and passes the results to [`super::load`].
+//! The Lua scripts that a config names, and the top-level settings for scripts.
+//!
+//! This crate reads no files, so loading a config with scripts has three steps:
+//!
+//! 1. [`script_names`] scans the text for the names of scripts.
+//! 2. The caller looks for each file, and describes what it finds as a `NamedScript`.
+//! 3. [`super::load`] gets these results. It checks that each script exists and has the function
+//!    that its use requires.
+//!
+//! A script is either the plain body of one hook, or returns a table of functions such as `alive`,
+//! `down` and `check`. `rows.rs` explains the syntax of `settings!`.
 
 use jsonc_parser::ast::Value;
 
@@ -186,6 +195,7 @@ pub(super) fn find_uses(root: &JsonNode) -> Vec<ScriptUse> {
     for property in &object.properties {
         let Some(system) = systems.child(property.name.as_str()) else { continue };
         push_use(&mut uses, system.child("post"), "post");
+        // A `via` script runs after an address was added, through its function `alive`.
         push_use(&mut uses, system.child("via"), "alive");
         push_use(&mut uses, system.descendant(&["pool", "script"]), "items");
         push_checks(&mut uses, &system);

@@ -1,5 +1,7 @@
 //! Finds the secrets in the text of a config: the cluster's key, and passwords and tokens in
-//! settings, URLs and commands. Messages hide them, and no other user should read a file with one.
+//! settings, URLs and commands. `spans` lets error messages hide them in quoted lines.
+//! `secret_paths` tells callers that a file has secrets, so that other users should not be able to
+//! read it.
 //!
 //! Settings of scripts have no schema, so secrets are recognized by their names.
 
@@ -70,6 +72,7 @@ fn search(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Ve
             }
         }
         Value::Array(array) => {
+            // In `["--token", "abc"]`, the option before an argument acts as the argument's name.
             let mut option = "";
             for (at, element) in array.elements.iter().enumerate() {
                 path.push(at.to_string());
@@ -85,7 +88,8 @@ fn search(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Ve
     }
 }
 
-/// Returns whether a text is a secret by its name. A file path is not a secret.
+/// Returns whether `text` is a secret, judging by its `name`. A value that begins with `/` or `$`
+/// only refers to a secret, as a file path or a variable.
 fn has_secret_name(name: &str, text: &str) -> bool {
     SECRET_SUFFIXES.iter().any(|suffix| ends_with_ignoring_case(name, suffix))
         && !text.is_empty()

@@ -1,4 +1,14 @@
-//! The list of servers, with indexes for fast lookups.
+//! The list of servers of a config, with indexes for fast lookups. `Servers` dereferences to a
+//! `Vec<Server>`. Each index is a sorted vector that is built on first use, and discarded when the
+//! list changes.
+//!
+//! A server can be looked up by its address, or by one of three identifiers:
+//!
+//! - Its *id* is its name in the config.
+//! - Its *hash* is a 64-bit hash of the id, which is the same in every config.
+//! - Its *short id* has 16 bits and is used in messages. Each id yields a sequence of candidates,
+//!   and a server gets the first candidate that no earlier server in the list has. So after a
+//!   collision, a server's short id may differ between two configs.
 
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -7,8 +17,8 @@ use std::sync::{Arc, OnceLock};
 use super::Server;
 use crate::base::id::{ServerHash, ShortId};
 
-/// How many of a server's candidates for a short id are recognized. It needs more only beside four
-/// others with the same hash.
+/// How many of a server's candidates for a short id `with_other_short` recognizes. A server needs a
+/// later candidate only if other servers have taken all four.
 const RECOGNIZED_SHORT_IDS: usize = 4;
 
 /// The servers of a cluster, in listed order.
@@ -46,8 +56,8 @@ impl Servers {
         find(self.0.by_short.get_or_init(|| sorted(&self.0.servers, |server| server.short)), short)
     }
 
-    /// Returns the positions of the servers that may have this short id in another config, but not
-    /// in this one.
+    /// Returns the positions of the servers that may have this short id in another config, but do
+    /// not have it in this config. The sender of a message may run such another config.
     pub(crate) fn with_other_short(&self, short: ShortId) -> impl Iterator<Item = usize> {
         let sorted = self.0.by_other_short.get_or_init(|| {
             let mut all = Vec::new();
@@ -63,10 +73,13 @@ impl Servers {
         sorted[first..].iter().take_while(move |(other, _)| *other == short).map(|(_, at)| *at as usize)
     }
 
-    /// Returns whether the server at a position has the same first short id as another one.
+    /// Returns whether the server at a position shares its first candidate for a short id with
+    /// another server.
     pub(crate) fn has_collision(&self, at: usize) -> bool {
         let short = self.hash_at(at).first_short_id();
         let sorted = self.by_hash();
+        // Hashes with the same first candidate are adjacent. The server itself is among them, so
+        // there is a collision if that run has a second entry.
         let first = sorted.partition_point(|(hash, _)| hash.first_short_id() < short);
         sorted.get(first + 1).is_some_and(|(hash, _)| hash.first_short_id() == short)
     }
@@ -104,8 +117,8 @@ impl Servers {
         find(self.by_addr(), addr)
     }
 
-    /// Returns the position of the server that sends from this address: the one that has it, or the
-    /// only one with that IP address, on any port.
+    /// Returns the position of the server that sends from this address: the server with exactly
+    /// this address, or else the only server with this IP address, because NAT may change the port.
     #[must_use]
     pub fn speaking_from(&self, addr: SocketAddr) -> Option<usize> {
         if let Some(at) = self.with_addr(addr) {
@@ -121,7 +134,7 @@ impl Servers {
 
     /// Returns the positions of the servers whose host names have never been resolved.
     pub(crate) fn unresolved(&self) -> impl Iterator<Item = usize> {
-        // The unspecified address is the lowest one.
+        // An unresolved server has the address 0.0.0.0, which sorts before all others.
         let first = self.by_addr().iter().take_while(|(addr, _)| addr.ip().is_unspecified());
         first.map(|(_, at)| *at as usize)
     }

@@ -1,5 +1,9 @@
-//! Locations in a config file: turns byte offsets into lines, columns and excerpts that hide
-//! secrets.
+//! Locations in a config file, for error messages. `SourceText::problem` turns a byte range into a
+//! line, a column and an excerpt of that line, in which secrets are replaced by `*`.
+//!
+//! In valid JSON, the module `secrets` finds the ranges to hide. After a syntax error there is no
+//! structure to search, so the scanners at the end of this file hide everything that might be a
+//! secret.
 
 use std::fmt;
 
@@ -83,7 +87,8 @@ impl<'a> SourceText<'a> {
     /// Hides all values in a text that is not JSON, where nothing tells which of them are secrets.
     pub(super) fn redact_likely_secrets(&mut self) {
         self.secrets.extend(quoted_values(self.text));
-        // The mistake may be a missing quote.
+        // The syntax error may be a missing quote, so the text after a word such as "password" is
+        // hidden even if it is not quoted.
         for name in SECRET_SUFFIXES {
             self.secrets.extend(values_after(name, self.text));
         }
@@ -112,6 +117,8 @@ impl<'a> SourceText<'a> {
         let before = self.text[line_start..start].chars().count();
         let marked = self.text[start..].char_indices().take_while(|(offset, _)| start + offset < at.span.end);
 
+        // A long line is cut at the front, so that the marked location is visible, and `…` takes
+        // the place of the skipped characters.
         let skipped =
             if length > MAX_EXCERPT_CHARS { before.saturating_sub(EXCERPT_CONTEXT_CHARS) } else { 0 };
         let ellipsis = usize::from(skipped > 0);
@@ -175,8 +182,8 @@ pub(super) fn is_secret(key: &str) -> bool {
     key != "key_file" && (named || nearest::edit_distance(&key, "key") == 1 || key == "kye" || key == "eky")
 }
 
-/// Finds the strings that no colon follows, in a file that may not be JSON. Each ends with its
-/// line.
+/// Finds the quoted strings that are values, not keys (no colon follows them), in a file that may
+/// not be JSON. A string without a closing quote ends with its line.
 fn quoted_values(text: &str) -> Vec<Span> {
     let bytes = text.as_bytes();
     let mut found = Vec::new();
@@ -200,14 +207,16 @@ fn quoted_values(text: &str) -> Vec<Span> {
     found
 }
 
-/// Finds the texts that follow a word with this ending, in a file that may not be JSON.
+/// Finds the texts that follow a word with this ending, such as `abc` in `db_password = abc`, in a
+/// file that may not be JSON. Each text ends at a quote or at the end of its line.
 fn values_after(ending: &str, text: &str) -> Vec<Span> {
     let bytes = text.as_bytes();
     let mut found: Vec<Span> = Vec::new();
     for (at, _) in text.to_ascii_lowercase().match_indices(ending) {
         let word_end = at + ending.len();
         let separators = bytes[word_end..].iter().take_while(|b| b" \t\r\n:=,\"'".contains(b)).count();
-        // A word within a hidden range would be scanned again and again.
+        // A match within the previous range is skipped, or a line with many matches would be
+        // scanned once for each of them.
         let is_hidden = found.last().is_some_and(|last| at < last.end);
         if separators == 0 || is_hidden {
             continue;

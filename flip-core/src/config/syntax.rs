@@ -7,6 +7,7 @@ use jsonc_parser::errors::{ParseError, ParseErrorKind as Kind};
 use super::problem::Problems;
 use super::source::{SourceLocation, Span};
 
+/// Adds the error for a config file that is not valid JSON to `problems`.
 pub(super) fn report(error: &ParseError, problems: &mut Problems) {
     let range = error.range();
     let mut span = Span::new(range.start, range.end);

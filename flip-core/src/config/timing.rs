@@ -1,8 +1,16 @@
 //! The timeouts and intervals of failure detection ([`Timing`]), and their presets ([`Profile`]).
 //!
-//! A server that leaves pings unanswered for a quarter of `ping_timeout` is suspected. The rest of
-//! that time is the *suspicion window*, in which it is pinged repeatedly. After that, voters vote
-//! it down.
+//! ```text
+//! first unanswered ping      suspected                                  ballot
+//! |---- ping_timeout / 4 ----|---- suspicion window: `case_pings` pings ----|
+//! |------------------------------ ping_timeout -----------------------------|
+//! ```
+//!
+//! A server that leaves pings unanswered for a quarter of `ping_timeout` is suspected: the code
+//! says that a *case* is opened. During the rest of that time, the *suspicion window*, the server
+//! is pinged repeatedly. If it stays silent, each voter casts a *ballot*, a vote that it is down.
+//!
+//! `rows.rs` explains the syntax of `settings!`.
 
 use std::time::Duration;
 
@@ -15,9 +23,8 @@ settings! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Timing {
         /// A server that is silent for less than this keeps its items.
-        // It is the time from the first unanswered ping until a voter casts a ballot, if nothing is
-        // lost. After a quarter of it the server is suspected, and the rest is the suspicion
-        // window.
+        // `ping_timeout` is the time from the first unanswered ping until a voter casts a ballot,
+        // if no datagram is lost.
         ping_timeout: Duration = "ping_timeout", Millis(bounds::PING_TIMEOUT), "1000";
         /// How often a server pings others.
         probe_interval: Duration = "gossip_interval", Millis(bounds::GOSSIP_INTERVAL), "500";
@@ -65,6 +72,7 @@ impl Timing {
     /// answer again soon after it is declared down.
     #[must_use]
     pub fn lease(&self) -> Duration {
+        // lease = 1.6 * ping_timeout, but at least 300 ms and at most 4 s.
         (self.ping_timeout * 8 / 5).clamp(Duration::from_millis(*bounds::LEASE.start()), DEFAULT_LEASE_TTL)
     }
 

@@ -1,5 +1,6 @@
-//! Estimates what a config's timings mean in practice, as a summary for the operator: how long a
-//! server may be silent, how long a failover takes, and how much traffic failure detection causes.
+//! Estimates what a config's timings mean in practice, as a summary that `flip check` prints: how
+//! long a server may be silent, how long a failover takes, and how much traffic failure detection
+//! causes. The numbers are approximations for the operator.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,8 +15,8 @@ pub struct TimingTradeoff {
     pub forgives: Duration,
     /// Median time for which no server holds a dead server's items.
     pub outage: Duration,
-    /// The same for addresses that are `drop`, if there are any. It is longer, because their lease
-    /// has to expire first.
+    /// The median outage for addresses with `"isolated": "drop"`, if there are any. It may be
+    /// longer than `outage`, because the dead server's lease has to expire first.
     pub leased: Option<Duration>,
     /// Number of datagrams that each server sends per second while nothing happens.
     pub datagrams: f64,
@@ -25,8 +26,9 @@ impl Timing {
     /// Returns the median time until a dead server is declared down, without loss.
     #[must_use]
     pub fn detection(&self, servers: usize) -> Duration {
-        // If all servers ping each other in turn, the first missed ping starts the suspicion.
-        // Otherwise a random ping does.
+        // `missed` is the time from the death until the first ping goes unanswered, as a fraction
+        // of `probe_interval`. If all servers ping each other in turn, that time shrinks with their
+        // number. Otherwise each server pings one random peer, and the time stays the same.
         let missed = if self.probes_everybody(servers) { 0.85 / servers.max(1) as f64 } else { 0.7 };
         self.ping_timeout + self.probe_interval.mul_f64(missed) + Duration::from_millis(3)
     }

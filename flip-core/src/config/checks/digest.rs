@@ -1,5 +1,6 @@
-//! Adds health checks to the digest of a config. The hashed bytes must never change for an existing
-//! config, because nodes of different releases compare them.
+//! Adds health checks to the digest of a config, the hash by which servers detect that their
+//! configs differ (see `config/hash.rs`). The hashed bytes must never change for an existing
+//! config, because nodes of different releases compare the digest.
 
 use super::{
     Check, CheckEndpoint, CheckKind, DatabaseLogin, DatabaseTlsMode, HttpCheck, PassesOn, PostgresRole,
@@ -8,7 +9,8 @@ use super::{
 use crate::config::hash::ConfigDigest;
 
 impl Check {
-    /// Adds all settings of the check to the hash of everything that must be equal on all servers.
+    /// Adds the settings of this check to the digest of everything that must be equal on all
+    /// servers.
     pub(in crate::config) fn digest(&self, digest: &mut ConfigDigest) {
         digest.text(self.kind.name());
         digest.duration(self.interval);
@@ -16,7 +18,8 @@ impl Check {
         digest.number(u64::from(self.rise));
         digest.number(u64::from(self.fall));
 
-        // Without the key, the hash equals that of releases which do not know it.
+        // A check without `passes_on` adds nothing, so its digest equals that of releases which do
+        // not know this key.
         match self.passes_on {
             None => {}
             Some(PassesOn::All) => digest.text("passes_on: all"),
@@ -47,6 +50,7 @@ impl Check {
             CheckKind::Pgbouncer { login, pool, max_waiting } => {
                 login.digest(digest);
                 digest_optional(pool.as_ref(), digest);
+                // `u64::MAX` stands for "no limit", so a given limit is kept below it.
                 digest.number(max_waiting.map_or(u64::MAX, |most| most.min(u64::MAX - 1)));
             }
             CheckKind::Ping { ip } => digest.text(&ip.to_string()),

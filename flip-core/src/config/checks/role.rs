@@ -1,6 +1,9 @@
-//! Role checks: checks that only one server passes at a time, such as "is the database primary".
-//! Failing such a check is normal for a standby. The key `passes_on` marks them; without it, they
-//! are recognized by their type, or by words such as "primary" in the URL or command.
+//! Role checks: health checks that only one server passes at a time, such as "is the database
+//! primary". For all other servers, the standbys, failing such a check is normal and no fault.
+//!
+//! The key `passes_on` marks a role check. Without that key, `Check::expected_passes` recognizes
+//! one by its type, or by words such as "primary" in its URL or command. The result decides the
+//! default of `failback`, and whether a failure is logged as an error.
 
 use super::{Check, CheckKind, PostgresRole};
 
@@ -8,11 +11,11 @@ use super::{Check, CheckKind, PostgresRole};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PassesOn {
-    /// All of them. A server that fails it has a problem.
+    /// All servers. A server that fails the check has a problem.
     All,
     /// One at a time, such as a primary or a leader. The others are standbys.
     One,
-    /// Only the holder of the item, because the service runs only there. The others do not run it.
+    /// Only the server that holds the item, because the checked service runs only there.
     Holder,
 }
 
@@ -23,7 +26,8 @@ impl PassesOn {
 }
 
 impl Check {
-    /// Returns whether at most one server of a healthy cluster passes the check.
+    /// Returns whether this is a `postgres` check with `"role": "primary"`, which by its nature at
+    /// most one server passes. Unlike `looks_for_role`, it ignores `passes_on` and guesses nothing.
     #[must_use]
     pub const fn asks_for_one(&self) -> bool {
         matches!(self.kind, CheckKind::Postgres { role: Some(PostgresRole::Primary), .. })
@@ -36,7 +40,7 @@ impl Check {
         self.expected_passes() == Some(PassesOn::One)
     }
 
-    /// Returns which servers should pass it; none if that is unknown.
+    /// Returns which servers of a healthy cluster should pass the check; none if that is unknown.
     pub(crate) fn expected_passes(&self) -> Option<PassesOn> {
         if self.passes_on.is_some() {
             return self.passes_on;
@@ -74,8 +78,8 @@ fn is_named_for_role(program: &str) -> bool {
     has_role_word(&normalize_words(name), name != "master")
 }
 
-/// Many processes and units are called "master", so that word counts only in the path of a URL, or
-/// in a command that queries the role.
+/// Returns whether an argument of a program mentions a role. Many processes and units are called
+/// "master", so that word counts only in the path of a URL, or in a command that queries the role.
 fn is_role_argument(argument: &str) -> bool {
     let words = normalize_words(argument);
     let queries_role = words.contains(" role ") || words.contains(" is master ");
@@ -94,6 +98,8 @@ fn url_path(word: &str) -> Option<&str> {
     Some(path)
 }
 
+/// Returns whether a result of `normalize_words` has the name of a role. The spaces around each
+/// name make it match whole words only.
 fn has_role_word(words: &str, master_counts: bool) -> bool {
     let roles = [" primary ", " leader ", " read write ", " isprimary ", " isleader ", " ismaster "];
     roles.iter().any(|role| words.contains(role)) || (master_counts && words.contains(" master "))

@@ -1,5 +1,5 @@
-//! Reads the URL of an `http` check: scheme, host, port and path (RFC 3986 §3). A check does not
-//! use the other parts.
+//! Reads the URL of an `http` check or of an etcd endpoint: scheme, host, port, and path with query
+//! (RFC 3986 §3). A URL with credentials or a fragment is rejected.
 
 use super::CheckEndpoint;
 

@@ -1,5 +1,9 @@
-//! Resolves the addresses of `ip` items for one server: fills in the settings that they inherit,
-//! and rejects an address that belongs to another item or to a server.
+//! Resolves the floating IPs of `ip` items for the server that loads the config: fills in the
+//! settings that they inherit (such as the interface), and rejects an address that belongs to
+//! another item or to a server.
+//!
+//! `resolve` passes all items of all `ip` systems through one `AddressAssignments`, so duplicates
+//! are found across systems. The same address may be listed twice if it is on different interfaces.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,7 +21,9 @@ use crate::config::{SystemKind, bounds};
 /// The interface that each address of the cluster gets on this server, to detect duplicates.
 #[derive(Default)]
 pub(in crate::config) struct AddressAssignments<'p> {
+    /// For each address, the interface and the location in the file of each use.
     seen: BTreeMap<IpAddr, Vec<(Option<Interface>, &'p SourceLocation)>>,
+    /// The number of addresses so far, including duplicates.
     count: usize,
 }
 
@@ -67,7 +73,8 @@ impl<'p> AddressAssignments<'p> {
         is_unique.then_some(IpItem { parts })
     }
 
-    /// Records an address on an interface. Returns false if it may be there already.
+    /// Records an address on an interface. Reports an error and returns false if an earlier use of
+    /// the address may be on the same interface.
     fn claim(
         &mut self,
         address: &'p ParsedAddress,
@@ -75,6 +82,8 @@ impl<'p> AddressAssignments<'p> {
         problems: &mut Problems,
     ) -> bool {
         self.count += 1;
+        // `auto` chooses the interface by the address's network, and all interfaces share the
+        // link-local network.
         if interface == Some(&Interface::Auto)
             && let IpAddr::V6(v6) = address.net.addr()
             && v6.is_unicast_link_local()
@@ -143,8 +152,8 @@ fn effective_setting<'p>(
     settings.find(|setting| setting.key.value == key).map(|setting| &setting.value.value)
 }
 
-/// Reports the address of a server's daemon among the items, because the daemon would remove it
-/// from its own host.
+/// Reports a floating IP that is also the fixed address of a server, because the server's daemon
+/// would remove that address from its own host.
 fn reject_server_address(
     address: IpAddr,
     at: &SourceLocation,
@@ -162,7 +171,9 @@ fn reject_server_address(
     if is_in_first_network {
         problems.error(at, message, help);
     } else {
-        // Edits that add it are rejected, but a released config that has it stays valid.
+        // An address in a further network is only a warning, so that a config which an earlier
+        // release accepted stays valid. This kind of warning still makes the cluster refuse an edit
+        // that adds such an address.
         problems.warn_dangling(at, message, help);
     }
 }

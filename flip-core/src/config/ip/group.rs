@@ -1,4 +1,6 @@
-//! The items of an `ip` system: addresses that move together.
+//! The items of an `ip` system, as a loaded config has them. An item is a group of one or more
+//! floating IPs that always move between servers together. `item.rs` parses the file's entries, and
+//! `assignments.rs` turns them into these types.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,7 +10,7 @@ use ipnet::IpNet;
 use super::options::{IpRoute, IpRule};
 use super::{is_interface_name, parse_vip};
 
-/// The name that lets the server choose an interface.
+/// The value of `interface` that lets each server choose the interface by the address's network.
 pub const AUTO: &str = "auto";
 
 /// An item of an `ip` system: a group of addresses. One server has all of them or none.

@@ -1,9 +1,10 @@
-//! MAC addresses that move with an item: `"mac": "virtual"`.
+//! MAC addresses that move with a floating IP: `"mac": "virtual"`.
 //!
-//! Such an item lives on a macvlan link, so the ARP caches of its neighbours stay valid when it
-//! moves. Its MAC address has to be the same on every server and different for every item, so it is
-//! computed from the config alone: 00:00:5e:00:01:XX, the block of VRRP (RFC 9568 §7.3), with XX
-//! from the item's id. If two items get the same number, the later one takes the next free number.
+//! Such an item lives on a macvlan link, so the ARP caches of its neighbours stay valid when the
+//! item moves to another server. Its MAC address has to be the same on every server and different
+//! for every item. So `assign` computes it from the config alone, while it is loaded:
+//! 00:00:5e:00:01:XX, the block of VRRP (RFC 9568 §7.3), with XX derived from the item's id. If two
+//! items get the same number, the later item takes the next free number.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -30,6 +31,7 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedMac
     let expected = "\"virtual\", \"virtual:NUMBER\" (1 to 255), or a MAC address such as 02:00:5e:00:00:07";
     let text = node.text(expected, problems)?;
     let Some(mac) = parse(&text.value) else { return node.invalid(expected, problems) };
+    // The lowest bit of the first byte marks a multicast address.
     if let ParsedMac::Explicit(given) = mac
         && (given[0] & 1 != 0 || given == [0; 6])
     {
@@ -82,8 +84,8 @@ fn vrrp_mac(number: u8) -> [u8; 6] {
     [a, b, c, d, e, number]
 }
 
-/// Assigns a MAC address to every item that needs one. `parsed` has the values of the file, for
-/// each system and item.
+/// Assigns a MAC address to every item that has the key `mac`. Both slices are indexed by system
+/// and then by item, and `parsed` has the value of that key for each entry of `items`.
 pub(in crate::config) fn assign(
     items: &mut [Vec<Item>],
     parsed: &[Vec<Option<LocatedValue<ParsedMac>>>],

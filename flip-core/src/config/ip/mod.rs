@@ -2,6 +2,10 @@
 //! for IP addresses and interface names. `item` reads the entries of `data`, `assignments` resolves
 //! them for one server, `group` has the resulting types, `options` reads routes and rules, and
 //! `mac` assigns virtual MAC addresses.
+//!
+//! Settings are written under `config` at three levels: a server's settings override those of a
+//! system, which override those of the `cluster`. The loader calls `check_settings` to validate all
+//! three levels. `rows.rs` explains the syntax of `settings!`.
 
 pub(super) mod assignments;
 mod group;
@@ -189,6 +193,9 @@ pub(super) fn is_routed(shared: &[ParsedSetting], system: &ParsedSystem) -> bool
 pub(super) fn check_settings(root: &JsonNode, parsed: &ParsedConfig, problems: &mut Problems) {
     let systems = &parsed.cluster.systems;
     if systems.iter().any(is_ip) {
+        // All systems inherit these settings. So an unknown key is reported only if no system has a
+        // script or another handler that might read it. The same holds for a server's settings
+        // below.
         check_config(root, &["cluster", "config"], systems.iter().all(is_plain_ip), problems);
     }
 
@@ -221,6 +228,7 @@ pub(super) fn takes_part(server: &ParsedServer, system: &ParsedSystem) -> bool {
 fn check_config(root: &JsonNode, path: &[&str], only_for_ip: bool, problems: &mut Problems) {
     let Some(node) = root.descendant(path) else { return };
     let Some(fields) = node.any_fields("an object of settings", problems) else { return };
+    // This only reports invalid values, so the result is dropped.
     IpSettings::parse(&fields, problems);
     if !only_for_ip {
         return;
@@ -228,6 +236,7 @@ fn check_config(root: &JsonNode, path: &[&str], only_for_ip: bool, problems: &mu
 
     let known = reference::keys_at(&["settings"]);
     for JsonEntry { key, .. } in fields.all().iter().filter(|entry| !known.contains(&entry.key.value)) {
+        // A likely typo of a known key is an error. Any other unknown key is only a warning.
         if let Some(near) = nearest(key.value, known.iter().copied()) {
             problems.error(&key.at, format!("unknown key `{key}`"), format!("did you mean `{near}`?"));
         } else {

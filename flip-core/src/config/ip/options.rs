@@ -1,5 +1,10 @@
-//! The options of an address: its scope, its prefix route, and the routes and rules that come with
-//! it.
+//! The options of a floating IP: its scope, and the routes and policy routing rules that a server
+//! adds and removes together with the address. `item.rs` calls these readers once it has parsed the
+//! address.
+//!
+//! Networks and next hops must be in the same family (IPv4 or IPv6) as that address, which the rows
+//! of `settings!` (see `rows.rs`) do not know. So their rows have the form `ReadLater`, and
+//! `read_route` and `read_rule` fill those fields in afterwards.
 
 use std::net::IpAddr;
 
@@ -131,6 +136,7 @@ fn read_rule(node: &JsonNode, net: IpNet, problems: &mut Problems) -> Option<IpR
     keys.to = fields.get("to").and_then(|node| read_network(node, net, problems));
     keys.from = match fields.get("from") {
         Some(node) => read_network(node, net, problems),
+        // A rule with neither `from` nor `to` applies to packets from the floating IP itself.
         None if keys.to.is_none() => Some(IpNet::from(net.addr())),
         None => None,
     };

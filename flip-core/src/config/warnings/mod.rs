@@ -1,5 +1,6 @@
 //! Warnings about configs that are valid but probably not intended: servers that cannot reach each
-//! other, and unused systems or settings. `quorum` has those about the voters.
+//! other, and unused systems or settings. The submodule `quorum` has the warnings about the voters.
+//! `resolve` calls `warn` while a config is loaded, and a warning never prevents loading.
 
 mod quorum;
 
@@ -42,7 +43,8 @@ fn warn_large_turbo(parsed: &ParsedConfig, problems: &mut Problems) {
     }
 }
 
-/// Warns of keys of a job that nothing reads.
+/// Warns of unknown keys on the items of a `flip run` system (jobs). In other systems such keys are
+/// settings for scripts, but a job has no script that would read them.
 pub(super) fn warn_job_settings(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
     let is_job =
         handlers::is_run_handler(&handlers::alive_name(system), scripts) && !system.has_setting(EMBEDDED);
@@ -95,7 +97,8 @@ fn network_count(server: &ParsedServer) -> usize {
     1 + server.address.extra_ips.len()
 }
 
-/// Warns of servers whose addresses cannot reach each other in any network.
+/// Warns of servers that cannot reach each other by their first addresses, because these mix IPv4
+/// with IPv6, or loopback with other addresses. Each server is compared with the first one.
 fn warn_unreachable_servers(parsed: &ParsedConfig, problems: &mut Problems) {
     let mut with_ip = parsed.servers.iter().filter_map(|server| Some((server, server.address.ip.as_ref()?)));
     let Some((first, first_ip)) = with_ip.next() else { return };

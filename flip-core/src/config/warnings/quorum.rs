@@ -1,4 +1,11 @@
 //! Warnings about voters and a quorum that prevent failover, or allow split brain.
+//!
+//! The *voters* are the servers that vote on whether a server is down, and the *quorum* is how many
+//! of them must agree. If the quorum needs all voters, no failure can be agreed on. If it is half
+//! of them or less, both sides of a network partition can take the same items.
+//!
+//! An item's `isolated` says what a server without quorum does with it: `keep` it, also `take` it
+//! over, or `drop` it. An *arbiter* is a server that only votes.
 
 use crate::base::quorum::majority;
 use crate::config::parsed::ParsedConfig;
@@ -27,14 +34,15 @@ pub(super) fn warn(parsed: &ParsedConfig, voters: usize, quorum: usize, problems
     if quorum == voters {
         warn_all_voters_needed(parsed, voters, at, problems);
     } else if quorum * 2 <= voters && policy::first_drop_location(parsed).is_none() {
-        // With `drop` items this is an error, which `policy` reports.
+        // With `drop` items, a minority quorum is an error instead, which `policy` reports.
         warn_minority(parsed, voters, quorum, at, problems);
     }
 }
 
 fn warn_single_server(parsed: &ParsedConfig, at: &SourceLocation, problems: &mut Problems) {
     let message = "the cluster has a single server, so failover is not possible";
-    // Servers with yaim.yml find each other in etcd.
+    // A server with an etcd pool may run from the config of the tool yaim (`yaim.yml`). That file
+    // lists no other servers, because they find each other in etcd.
     let help = if parsed.cluster.systems.iter().any(|system| system.etcd_pool().is_some()) {
         "start flip on the other hosts with the same config file"
     } else {
@@ -74,7 +82,8 @@ fn warn_all_voters_needed(
     }
 }
 
-/// Warns of two voters with quorum 2. `except` names the items that fail over all the same.
+/// Warns of two voters with quorum 2. `except` is a clause for the message about the items that
+/// fail over nevertheless, or is empty.
 fn warn_pair(parsed: &ParsedConfig, except: &str, at: &SourceLocation, problems: &mut Problems) {
     let has_two_servers = parsed.servers.len() == 2;
     let who = if has_two_servers { "servers" } else { "voters" };

@@ -1,5 +1,9 @@
-//! Counters for events that only the node itself sees: messages inside datagrams, round trips, and
-//! leases. They only grow. No rule reads them.
+//! Numbers for metrics, about things that only the node itself sees: the messages inside encrypted
+//! datagrams, round-trip times, and leases. The `Counters` only grow, whereas `QueueDepths` and
+//! `VoterCount` are snapshots.
+//!
+//! A *lease* is the permission to hold an item for a limited time. The holder of an item, or a
+//! server that wants it, sends a *claim* to the voters, and each voter grants or refuses the claim.
 
 use std::time::Duration;
 
@@ -85,18 +89,18 @@ impl RttHistogram {
 pub struct LeaseCounters {
     /// As a voter: claims of others that this node granted.
     pub granted: u64,
-    /// As a voter: claims of others that it refused.
+    /// As a voter: claims of others that this node refused.
     pub refused: u64,
-    /// As a holder: grants that others gave.
+    /// As a holder: claims of this node that voters granted.
     pub got: u64,
-    /// As a holder: refusals by others.
+    /// As a holder: claims of this node that voters refused.
     pub denied: u64,
     /// As a holder: items that it had to release because their lease expired.
     pub expired: u64,
 }
 
 impl LeaseCounters {
-    /// Returns the counts with the labels of their metric.
+    /// Returns each count as `(side, result, count)`. The two texts are the labels of its metric.
     #[doc(hidden)]
     #[must_use]
     pub const fn by_side_and_result(&self) -> [(&'static str, &'static str, u64); 5] {
@@ -143,7 +147,8 @@ pub struct VoterCount {
     pub all: usize,
     /// Those that answer.
     pub up: usize,
-    /// True if a majority answers, each voter from its own disk.
+    /// True if a majority of the voters answers. A voter counts only if it still has the disk (its
+    /// state directory) with which it became a voter.
     pub has_quorum: bool,
     /// True if no majority answers, although this member has had the time to hear it.
     pub is_isolated: bool,

@@ -1,4 +1,12 @@
-//! The health of a whole cluster, with the reasons if it is not healthy.
+//! Judges the health of a whole cluster from a `Status`, one node's view of it. `Status::problems`
+//! lists what is wrong, and the cluster is healthy if that list is empty.
+//!
+//! - *Placement* is the function that says which servers should hold an item (`wanted`). The
+//!   `holders` are the servers that report a state for the item.
+//! - A *standby* is a server that could take an item over. An item without one is *exposed*.
+//! - *Hold-down* is the time after a server's return during which it gets no items.
+//! - A server is *drained* while an operator keeps items away from it.
+//! - A member's `troubles` are the problems that its daemon has published about its host.
 
 use crate::base::event::ItemState;
 use crate::report::hint::{join_first_names, join_names, pluralize};
@@ -24,10 +32,14 @@ impl Status {
         let config = has_config_error.then(|| format!("{} cannot apply the latest config", self.node));
         let members = self.members.iter().filter_map(member_problem);
 
+        // A missing standby is a problem only if a fault causes it, and not if an operator or the
+        // config does.
         let exposed = self.exposed.iter().flatten().filter(|exposed| exposed.by == ExposureCause::Trouble);
         let pools = self
             .failing_pools()
             .map(|(system, server)| format!("the pool of system {system} fails on {server}"));
+        // After its start, a voter grants no leases until all grants of its previous run have
+        // expired.
         let leases = self.grants_in_ms.map(|left| {
             format!("this server has just started, and will grant leases in {} s", left.div_ceil(1000))
         });
@@ -103,6 +115,7 @@ impl Status {
     /// Describes the problems that a member reports about items that are active there.
     fn conflicts_reported_by<'a>(&'a self, member: &'a MemberStatus) -> impl Iterator<Item = String> + 'a {
         member.troubles.iter().filter_map(|(key, why)| {
+            // The key of an item's problem is `system/item`. Other keys concern a whole system.
             let (system, name) = key.split_once('/')?;
             let mut named = self.items.iter().filter(|item| item.system == system && item.item == name);
             let is_active_there = named.any(|item| is_active_on(item, &member.id));
@@ -172,8 +185,8 @@ impl Status {
 }
 
 impl ItemStatus {
-    /// Returns whether its `failure` on the server `me` only says that its script waits
-    /// (`flip.later`).
+    /// Returns whether the item's `failure` on the server `me` is no real failure: its script has
+    /// only asked to be called again (`flip.later`), which sets a retry but counts no failure.
     #[doc(hidden)]
     #[must_use]
     pub fn is_deferred(&self, me: &str) -> bool {
@@ -202,6 +215,7 @@ impl ItemStatus {
     #[must_use]
     pub fn local_problem(&self) -> Option<String> {
         let mut problems = Vec::new();
+        // With `returns_in_ms`, the problem is over, and only the hold-down is left.
         if let Some(unusable) = &self.unusable
             && unusable.returns_in_ms.is_none()
         {
@@ -237,6 +251,8 @@ fn member_problem(member: &MemberStatus) -> Option<String> {
             Some(format!("{id} runs another config"))
         }
         MemberState::Up | MemberState::Left => {
+            // Without a hold-down there is no problem. That includes a member that has left
+            // gracefully.
             let wait = member.immature_ms?.div_ceil(1000);
             Some(format!("{id} is in hold-down, and can take items in {wait} s"))
         }
@@ -319,14 +335,18 @@ fn is_unheld(item: &ItemStatus) -> bool {
     !is_correctly_placed(item) && !is_active(item) && item.silent_on.is_empty()
 }
 
+/// Returns whether an item is active exactly where it should be.
 fn is_correctly_placed(item: &ItemStatus) -> bool {
+    // In a trial another tool manages the item, and flip only watches.
     if item.trial {
         return true;
     }
-    // It is served outside of flip, and flip may hold it on the same host too.
+    // The host `outside` has the item without flip. flip may hold it on that host too, but nowhere
+    // else.
     if let Some(outside) = &item.outside {
         return item.holders.iter().all(|h| h.state == ItemState::Active && h.server == *outside);
     }
+    // The config lets no server hold a parked item.
     if item.parked {
         return item.holders.is_empty();
     }
@@ -336,7 +356,9 @@ fn is_correctly_placed(item: &ItemStatus) -> bool {
     active.sort();
     wanted.sort();
 
-    // Placement knows which servers gave an item up, because of its checks, its link or its hooks.
+    // A server in the state `Failing` has given the item up because of its checks, its link or its
+    // hooks, and placement has allowed for that. Any other state means that a move is under way or
+    // stuck.
     let mut others = item.holders.iter().filter(|h| h.state != ItemState::Active);
     !wanted.is_empty() && active == wanted && others.all(|h| h.state == ItemState::Failing)
 }

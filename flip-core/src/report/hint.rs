@@ -1,5 +1,11 @@
-//! Hints for operators: a problem, the steps that fix it, their cost, and when it expires. They are
-//! data, from which the status, the web page and error messages are rendered.
+//! Hints for operators: a problem, the steps that fix it, their cost, and when the problem ends by
+//! itself. A hint is built as data, from which the status, the web page and error messages are
+//! rendered. As text, it reads:
+//!
+//! ```text
+//! web2 does not answer. Start it, or fix the network. If web2 is permanently gone, run
+//! `flip server remove web2`
+//! ```
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -98,7 +104,8 @@ impl OperatorHint {
         self.run(StepPrecondition::Gone(ids.to_vec()), Command::from_edits(edits, force))
     }
 
-    /// Names other servers on which to run the edits, for a server that accepts only forced ones.
+    /// Makes the hint name these other servers as the place to run its edits. That is for a server
+    /// whose copy of the cluster's config is incomplete: it refuses all edits but forced ones.
     pub(crate) fn redirect_edits(&mut self, servers: &[&str]) {
         for step in &mut self.steps {
             if let HintStep::Type { command: Command::Edit { force: false, .. }, on, .. } = step
@@ -187,8 +194,8 @@ impl fmt::Display for OperatorHint {
         }
 
         let Some(ends) = self.ends else { return Ok(()) };
-        // Round up to minutes or hours, because every change of a hint is sent to the watchers of
-        // the status.
+        // The time is rounded up to minutes or hours, so that the text does not change every
+        // second. Every change of a hint is sent to the watchers of the status.
         let unit = if ends.as_secs() > 3600 { 3600 } else { 60 };
         let rounded = Duration::from_secs(ends.as_secs().div_ceil(unit).max(1).saturating_mul(unit));
         write!(f, ". This clears automatically within {}", format_duration(rounded))

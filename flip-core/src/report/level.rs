@@ -1,11 +1,15 @@
-//! The level of a cluster's health, as monitoring systems grade it.
+//! Grades a cluster's `Status` as monitoring systems do: ok, warning or critical.
+//!
+//! A *standby* is a server that could take an item over if its holder died. `Status::exposed` lists
+//! the items without one, and is `None` if that is unknown, as without a quorum.
 
 use crate::base::event::ItemState;
 use crate::report::status::{ExposureCause, HealthLevel, ItemStatus, Status};
 
 impl Status {
-    /// Returns the level of the cluster's health. Unlike [`Self::healthy`], it makes no allowance
-    /// for what was planned: a server that is stopped or drained is no standby.
+    /// Returns the level of the cluster's health. Unlike [`Self::healthy`], it counts planned
+    /// states too: a server that was stopped, or drained of its items by an operator, is no
+    /// standby.
     #[must_use]
     pub fn level(&self) -> HealthLevel {
         if !self.items.iter().all(is_served) {
@@ -35,7 +39,9 @@ impl Status {
     }
 }
 
-/// Returns whether an item is active where its checks do not fail, or is not for flip to serve.
+/// Returns whether an item is active on a server where its checks do not fail, or is not for flip
+/// to serve: it is in a trial of flip beside another tool, no server may hold it (`parked`), it was
+/// removed from the config (`retired`), or a host has it outside of flip.
 fn is_served(item: &ItemStatus) -> bool {
     if item.trial || item.parked || item.retired || item.outside.is_some() {
         return true;

@@ -1,11 +1,12 @@
-//! The four item states of LINK (<https://github.com/Scalingo/link>), for its users, and their
-//! relation to the states of flip.
+//! Translates the state of an item (a floating IP) into the four states of LINK
+//! (<https://github.com/Scalingo/link>), another failover tool. The status has both, for users who
+//! come from LINK.
 //!
 //! | LINK | flip |
 //! | --- | --- |
 //! | `BOOTING` | not placed since the daemon's start, and no check fails; leftovers stay |
 //! | `ACTIVATED` | held here, or being acquired |
-//! | `WIRE_STANDBY` | held by another server or by none |
+//! | `STANDBY` | held by another server or by none |
 //! | `FAILING` | kept away from this server by its checks or hooks |
 //!
 //! The events of LINK correspond to these in flip: `elected` means that placement puts the item

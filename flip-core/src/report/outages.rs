@@ -1,24 +1,33 @@
-//! Outage reports: for how long an address was unreachable, and for how long two hosts had it,
-//! computed from each server's log ([`ObservedSpan`]). They rely on kernel state and probe
-//! responses, never on flip's item states.
+//! Computes the report of `flip outages`: for how long each floating IP was unreachable, and for
+//! how long two hosts had it.
 //!
-//! ```text
-//!  spans of all servers ─► evidence ─► constant time slices ─► kind of each ─► outages
-//! ```
+//! Each server's daemon logs *spans* ([`ObservedSpan`]): intervals in which one thing was true,
+//! such as "my kernel had this address". A server's spans are its *record*. The daemon that is
+//! asked for a report collects all records, and `FullOutageReport::new` takes these steps:
+//!
+//! 1. `evidence` converts the spans, and infers what happened while a daemon could not record.
+//! 2. `classify` cuts each item's time into slices in which the evidence does not change, and gives
+//!    each slice the kinds in the table below.
+//! 3. `merge_into_outages` joins intervals that are close to each other into one outage.
+//! 4. `causes` describes what happened to servers at that time.
 //!
 //! | kind | when |
 //! | --- | --- |
 //! | nobody | no probing server gets a response; or, if none probes, each server that may have the address is known to lack it, or to be down |
-//! | two | the kernels of two hosts have it |
+//! | two | the kernels of two hosts have the address |
 //! | partly | one probing server gets a response, and another one does not |
-//! | unknown | a server without a record may have had it, or all servers were partitioned from each other |
+//! | unknown | a server without a record may have had the address, or all servers were partitioned from each other |
 //!
-//! A missing response does not count while the probing server has no quorum. For the items of a
-//! trial, the same rules show what would have happened with flip.
+//! Real outages rely on kernel state and on responses to pings (*probes*), never on flip's item
+//! states. A missing response does not count while the probing server has no quorum.
 //!
-//! The time of a server's death is known to within a `gossip_interval`. If only a daemon is dead,
-//! the time until the takeover is unknown, for a minute at most; a host that has the address when
-//! its next daemon starts had it in between.
+//! In a *trial*, another failover tool manages the addresses, and flip only works out what it would
+//! do. Then the same rules also show which outages there would have been with flip.
+//!
+//! The time of a server's death is known to within a `gossip_interval`. If only the daemon has
+//! died, its host keeps the addresses for a while, so the time until the takeover counts as
+//! unknown, for a minute at most. But if the host still has an address when its next daemon starts,
+//! it counts as having had the address all along.
 
 mod causes;
 mod classify;
@@ -273,6 +282,7 @@ impl ReachabilityTracker {
         }
         self.missed = self.missed.saturating_add(1);
 
+        // `==` reports the silence only once. It is dated back to the first missed probe.
         let becomes_silent = self.ever_answered && self.missed == self.miss_threshold();
         becomes_silent.then_some(ReachabilityChange::Silent(self.first_missed_ms))
     }
@@ -300,8 +310,9 @@ impl ReachabilityTracker {
 
     /// Returns how many missed probes in a row are unlikely to be random loss.
     fn miss_threshold(&self) -> u32 {
+        // Random loss causes n misses in a row with the probability loss^n. This solves
+        // `loss^n <= FALSE_POSITIVE_RATE` for n. A loss of 0.03 to 0.9 gives 2 to 66 probes.
         let needed = FALSE_POSITIVE_RATE.ln() / self.loss.clamp(0.03, 0.9).ln();
-        // The upper limit of the loss keeps this at 66 or less.
         (needed.ceil() as u32).max(2)
     }
 }
@@ -325,6 +336,7 @@ pub fn outages(records: &[ServerSpans], items: &[(String, bool)], from: u64, to:
 fn merge_into_outages(item: &str, trial: bool, intervals: &[OutageInterval]) -> Vec<(Outage, u64)> {
     let mut outages: Vec<(Outage, u64)> = Vec::new();
     for &OutageInterval { from, to, view, kind } in intervals {
+        // Unknown times are no outages. The caller lists them separately.
         if kind == OutageKind::Unknown {
             continue;
         }

@@ -1,7 +1,11 @@
-//! Records: events as the log, plugins, event streams and their clients get them. They have names
-//! instead of positions, numbers with their units, and a sentence for the operator.
+//! Records: events in the form that the log, plugins, event streams and their clients get.
 //!
-//! Only this module turns an [`Event`] into text. `docs/events.md` is generated from records.
+//! The node emits an [`Event`], which refers to servers and items by their positions in its config.
+//! The driver passes it to `Record::new`. The resulting record has names instead of positions,
+//! numbers with their units, and a sentence for the operator, so it stays valid when the config
+//! changes.
+//!
+//! Only this module turns an event into text. `docs/events.md` is generated from records.
 
 mod causes;
 mod describe;
@@ -207,7 +211,8 @@ impl Record {
     #[must_use]
     pub fn line(&self) -> String {
         let mut line = self.text.to_string();
-        // A record is an object of simple values and lists of texts.
+        // Serializing lists the fields that are set. It cannot fail, because a record has only
+        // simple values and lists of texts.
         let Ok(serde_json::Value::Object(fields)) = serde_json::to_value(self) else { return line };
 
         for (name, value) in fields {

@@ -1,5 +1,6 @@
-//! Renders commands as shell command lines. Hints and refusals name their remedies in this form,
-//! and a test reads each line with the parser of the command line.
+//! Renders a `Command` as the `flip …` line that an operator would type for it, and quotes words
+//! for a shell. Hints and error messages name their remedies in this form. A test feeds such lines
+//! to the real parser of the command line, so that the two cannot drift apart.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -103,6 +104,8 @@ fn single_edit_args(edit: &Edit) -> Option<Vec<String>> {
         Edit::RemoveItem { system, item } => to_args(&["item", "remove", system, item]),
         Edit::MoveItem { system, item, to } => to_args(&["move", &format!("{system}/{item}"), to]),
         Edit::Unfreeze { since_ms: None } => to_args(&["unfreeze"]),
+        // These edits have no command line here. For the `Set…` edits, that is the case with
+        // `new: false`, which may overwrite an existing entry.
         Edit::SetServer { .. }
         | Edit::SetSystem { .. }
         | Edit::SetItem { .. }
@@ -162,7 +165,8 @@ fn with_settings(command: &[&str], settings: &Map<String, Value>) -> Vec<String>
     args
 }
 
-/// Returns `KEY=VALUE`. The value is JSON, or plain text if it could not be taken for JSON.
+/// Returns `KEY=VALUE`. A string is written without quotes, unless it would then be read as JSON,
+/// as "true" or "5" would. Any other value is written as JSON.
 fn setting_arg(key: &str, value: &Value) -> String {
     match value.as_str() {
         Some(text) if serde_json::from_str::<Value>(text).is_err() => format!("{key}={text}"),

@@ -51,18 +51,21 @@ impl<'a> TrialSwitchover<'a> {
         systems
     }
 
-    /// Returns the edits that give the key `trial` of the systems this value.
+    /// Returns the edits that set the key `trial` of the selected systems to this value.
     #[must_use]
     pub fn edits(&self, trial: &serde_json::Value) -> Vec<Edit> {
         let change = Map::from_iter([("trial".to_owned(), trial.clone())]);
         self.systems().into_iter().map(|name| Edit::ChangeSystem { name, change: change.clone() }).collect()
     }
 
-    /// Returns the edits that pin each item to the server where the other tool has it.
+    /// Returns the edits that move each item, in flip's placement, to the server where the other
+    /// tool has it, so that the switchover moves no address.
     #[must_use]
     pub fn stays(&self) -> Vec<Edit> {
         let mut edits = Vec::new();
         for item in &self.items {
+            // `outside_on` lists the servers where the other tool has the item, and `wanted` those
+            // where flip would put it.
             if let [host] = &item.outside_on[..]
                 && item.wanted != item.outside_on
             {
@@ -76,8 +79,9 @@ impl<'a> TrialSwitchover<'a> {
         edits
     }
 
-    /// Returns what is wrong with the servers: each has to be up, with the same config and the
-    /// rights that it needs.
+    /// Returns the reasons against a switchover that lie in the servers. Each server has to be up
+    /// and not drained, run the same config and no older release, and report no problem with the
+    /// selected systems.
     #[must_use]
     pub fn against_servers(&self) -> Vec<String> {
         let members = self.status.members.iter().filter(|member| !member.retired);
@@ -95,14 +99,14 @@ impl<'a> TrialSwitchover<'a> {
         problems
     }
 
-    /// Returns the items that the other tool does not have on exactly one server, and what is wrong
-    /// with each.
+    /// Returns a line for each item that the other tool does not have on exactly one healthy
+    /// server.
     #[must_use]
     pub fn against_other(&self) -> Vec<String> {
         self.items.iter().copied().filter_map(other_tool_problem).collect()
     }
 
-    /// Returns the items that flip does not have on exactly one server.
+    /// Returns a line for each item that flip does not have on exactly one server.
     #[must_use]
     pub fn against_flip(&self) -> Vec<String> {
         let items = self.items.iter().filter(|item| active_holders(item).count() != 1);
@@ -115,7 +119,7 @@ impl<'a> TrialSwitchover<'a> {
         self.items.iter().filter(|item| !has_copy(item)).map(|item| item.item.as_str()).collect()
     }
 
-    /// Returns the servers on which the other tool still has an item.
+    /// Returns the ids of the servers on which the other tool still has an item.
     #[must_use]
     pub fn others(&self) -> Vec<&'a str> {
         let mut hosts: Vec<_> =

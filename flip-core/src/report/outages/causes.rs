@@ -1,4 +1,11 @@
-//! Describes what happened to servers near the time of an outage.
+//! The last step of an outage report: describes what happened to servers near the time of one
+//! outage, in lines such as "web1 was declared down". These are likely causes, found only by their
+//! time.
+//!
+//! A server's own record (its log of observations) is searched first. Only if that explains nothing
+//! does the server get a line from what the others recorded about it.
+//!
+//! A *run* is the time in which one daemon process was recording. All times are in milliseconds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,7 +14,8 @@ use super::CORRELATION_WINDOW_MS;
 use super::evidence::{EvidenceKind, EvidenceSpan, OutageEvidence};
 use crate::base::time::format_duration;
 
-/// The evidence that others have about a server, with its text. The first that applies is used.
+/// The evidence that other servers have about a server, with its text. For each server, only the
+/// first entry that applies is used.
 const SEEN_BY_OTHERS: [(EvidenceKind, &str); 4] = [
     (EvidenceKind::DeclaredDown, "was declared down"),
     (EvidenceKind::Left, "was stopped"),
@@ -30,6 +38,8 @@ pub(super) fn describe(evidence: &OutageEvidence, from: u64, to: u64, report_end
     // If a server's own record explains nothing, there is only what the others saw of it.
     for (kind, text) in SEEN_BY_OTHERS {
         for EvidenceSpan { server, .. } in evidence.of_kind(kind).filter(|span| span.overlaps(from, to)) {
+            // Being a member is only worth a line if the server's own record is missing for that
+            // time.
             if kind == EvidenceKind::Member && outage.is_recorded_by(server) {
                 continue;
             }
@@ -72,15 +82,17 @@ impl OutageContext<'_> {
         }
     }
 
-    /// Returns whether a time without a quorum is worth a line of its own.
+    /// Returns whether a span in which a server had no quorum is worth a line of its own.
     fn is_isolation_a_cause(&self, span: &EvidenceSpan) -> bool {
-        // Each daemon begins without a quorum, which does not explain a much longer outage.
+        // Each daemon begins without a quorum. That does not explain an outage that is more than
+        // ten times as long.
         let is_at_start = self.begins_at(EvidenceKind::Recording, span.server, span.from);
         if is_at_start && (span.to - span.from) * 10 < self.to - self.from {
             return false;
         }
 
-        // A server that was cut off has a line for that.
+        // If the others declared the server down, the same span also exists as `CutOff`, which gets
+        // its own line.
         !self.begins_at(EvidenceKind::CutOff, span.server, span.from)
     }
 
@@ -91,8 +103,8 @@ impl OutageContext<'_> {
             return None;
         }
 
-        // The record of a running daemon ends with the report, and a host that stayed up without
-        // its daemon has a line for that.
+        // Two ends need no line here: the record of a running daemon ends with the report, and a
+        // host that stayed up without its daemon gets a line from its `NoDaemon` span.
         let ends_with_report = run.to + CORRELATION_WINDOW_MS >= self.report_end;
         if ends_with_report || self.begins_at(EvidenceKind::NoDaemon, server, run.to) {
             return None;

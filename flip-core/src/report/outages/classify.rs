@@ -1,5 +1,23 @@
-//! Classifies an item's availability: cuts time into slices in which the evidence is constant, and
-//! gives each slice its outage kinds.
+//! The second step of an outage report: finds the intervals in which one floating IP (the *item*)
+//! was unreachable, or was on two hosts. The input is *evidence*: spans of time in which something
+//! was true for a server, such as "has the address" or "was declared down".
+//!
+//! `ItemEvidence::intervals` is a sweep line. It visits the beginnings and ends of all spans in
+//! order. Between two of them the evidence is constant, and `classify` judges that *slice*:
+//!
+//! ```text
+//! web1 has the address    ==========
+//! web1 is declared down             ======================
+//! web2 has the address                       =============
+//! result                            |--------|  unreachable
+//! ```
+//!
+//! Adjacent slices of the same kind form one interval, and very short intervals are dropped.
+//!
+//! A server is *recording* while its daemon runs and logs what it sees. In a *trial*, another tool
+//! manages the addresses, and flip only records where it would hold them. Each slice is then judged
+//! in two *views*: what really happened, and what would have happened with flip. All times are in
+//! milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +71,8 @@ struct SpanEdge<'a> {
     begins: bool,
 }
 
-/// The evidence spans that cover a slice, counted by kind, server and recording server.
+/// The evidence that holds during one slice. For each kind, it counts the open spans by the pair
+/// (server that the span is about, server that recorded it).
 #[derive(Default)]
 struct TimeSlice<'a>(BTreeMap<EvidenceKind, BTreeMap<(&'a str, &'a str), usize>>);
 
@@ -64,7 +83,8 @@ impl<'a> TimeSlice<'a> {
         *count = if edge.begins { *count + 1 } else { count.saturating_sub(1) };
     }
 
-    /// Returns the servers with this kind of evidence, counting only trusted recording servers.
+    /// Returns the servers with this kind of evidence, counting only the spans of recording servers
+    /// for which `trusted` is true.
     fn servers_recorded_by(&self, kind: EvidenceKind, trusted: impl Fn(&str) -> bool) -> ServerIdSet<'a> {
         let spans = self.0.get(&kind).into_iter().flatten();
         spans.filter(|((_, by), count)| **count > 0 && trusted(by)).map(|((server, _), _)| *server).collect()
@@ -106,6 +126,7 @@ impl ItemEvidence<'_> {
                 slice.apply(edge);
             }
 
+            // At the end of the report, all open outages are closed.
             let current = if at < to { self.classify(&slice, at) } else { BTreeSet::new() };
             for ((view, kind), began) in std::mem::take(&mut open) {
                 if current.contains(&(view, kind)) {
@@ -119,7 +140,7 @@ impl ItemEvidence<'_> {
             }
         }
 
-        // All records may end before the report does.
+        // If the last span ends before the report does, the last slice lasts until `to`.
         for ((view, kind), began) in open {
             intervals.push(OutageInterval { from: began, to, view, kind });
         }
@@ -171,7 +192,8 @@ impl ItemEvidence<'_> {
 
     /// Classifies a slice by whether clients reach the address; none if they do.
     fn classify_reachability(&self, slice: &TimeSlice, view: OutageView, at: u64) -> Option<OutageKind> {
-        // Probe responses reflect what clients see, so they override the kernel state.
+        // Responses to pings reflect what clients see, so they override the kernel state. They are
+        // real, and say nothing about what flip would have done.
         let responses = if view == OutageView::Actual { Self::probe_responses(slice) } else { None };
         match responses {
             Some(ProbeResponses::All) => None,
@@ -181,6 +203,7 @@ impl ItemEvidence<'_> {
         }
     }
 
+    /// Returns whether the servers that have the address make it a duplicate.
     fn are_on_two_hosts(&self, holders: &ServerIdSet, view: OutageView) -> bool {
         let mut holders = holders.iter();
         let Some(first) = holders.next() else { return false };
@@ -193,9 +216,11 @@ impl ItemEvidence<'_> {
 
     /// Returns which of the servers that ping the address get answers; none if that shows nothing.
     fn probe_responses(slice: &TimeSlice) -> Option<ProbeResponses> {
+        // A server that has the address would answer its own pings, so it does not count.
         let probers = &slice.servers(EvidenceKind::Probing) - &slice.servers(EvidenceKind::HasAddress);
         let answered = &probers - &slice.servers(EvidenceKind::NoResponse);
-        // A server that may be cut off proves something only by an answer.
+        // An answer counts from any server, but silence only from a trusted one. A server without a
+        // quorum may be cut off from the network itself.
         let silent = &(&probers & &slice.observers()) - &answered;
         match (answered.is_empty(), silent.is_empty()) {
             (true, true) => None,
@@ -205,19 +230,24 @@ impl ItemEvidence<'_> {
         }
     }
 
-    /// Classifies a slice by who has the address; none if a reachable host has it.
+    /// Classifies a slice by which servers have the address, if pings show nothing. Returns none if
+    /// a reachable host has it. Otherwise the address is `Unreachable` if the records rule out
+    /// every member as its holder, and `Unknown` if they do not.
     fn classify_by_holders(&self, slice: &TimeSlice, view: OutageView, at: u64) -> Option<OutageKind> {
         let recording = slice.servers(EvidenceKind::Recording);
         let observers = slice.observers();
         let holders = slice.servers(view.holder_evidence());
-        // Without any trusted server, the verdicts of all count.
+        // `absent` collects the servers that cannot have served the address. Only trusted servers
+        // (`observers`) can declare a server down, unless there is no trusted server.
         let mut absent = slice.servers_recorded_by(EvidenceKind::DeclaredDown, |by| {
             observers.is_empty() || observers.contains(by)
         });
 
+        // No recording server is trusted, as after the loss of the quorum.
         if observers.is_empty() {
             if !holders.is_empty() {
-                // In a total partition, no server knows which one the clients reach.
+                // In a total partition, no server knows which side the clients reach. If only one
+                // server is recording, the address counts as reachable.
                 return (recording.len() > 1).then_some(OutageKind::Unknown);
             }
             if recording.is_empty() {
@@ -228,6 +258,8 @@ impl ItemEvidence<'_> {
             }
             absent.extend(slice.servers(EvidenceKind::Rebooted));
         } else {
+            // A holder that is not recording counts as reachable even if it was declared down: only
+            // its daemon is dead, and its host is known to have kept the address.
             let down_or_cut_off = &absent | &slice.servers(EvidenceKind::CutOff);
             let out_of_reach = &down_or_cut_off & &recording;
             if !holders.is_subset(&out_of_reach) {
@@ -235,7 +267,8 @@ impl ItemEvidence<'_> {
             }
         }
 
-        // In a trial, the other tool continues without flip's daemon.
+        // A server without a running daemon holds nothing for flip. But in the real view of a
+        // trial, the other tool may hold the address there, so such a server is not absent.
         if !self.trial || view == OutageView::WithFlip {
             absent.extend(slice.servers(EvidenceKind::Left));
             absent.extend(slice.servers(EvidenceKind::NeverSeen));
@@ -246,8 +279,9 @@ impl ItemEvidence<'_> {
         Some(if unrecorded.is_subset(&absent) { OutageKind::Unreachable } else { OutageKind::Unknown })
     }
 
-    /// Returns whether a server had just lost its quorum at this time, and then took the address.
-    /// This is how a pair fails over: it declares nobody down.
+    /// Returns whether a server had just lost its quorum at this time, and took the address soon
+    /// after. This is how a pair of servers fails over: the survivor has no quorum, so it cannot
+    /// declare its peer down.
     fn is_taken_over(&self, view: OutageView, at: u64) -> bool {
         let evidence = self.evidence;
         let isolations = evidence.of_kind(EvidenceKind::NoQuorumOrStalled);
@@ -256,15 +290,20 @@ impl ItemEvidence<'_> {
             let window = at + 1..from + TAKEOVER_WINDOW_MS;
             let mut held = self.item_spans.iter().filter(|span| span.kind == view.holder_evidence());
             let took_address = held.any(|span| span.server == server && window.contains(&span.from));
+            // A daemon also lacks a quorum right after its start, or after its peer has stopped
+            // gracefully. Neither is a failure.
             let was_starting =
                 evidence.of_kind_for_server(EvidenceKind::Recording, server).any(|run| run.from == from);
             took_address && !was_starting && !self.starts_near(EvidenceKind::Left, from)
         })
     }
 
-    /// Returns how long an interval must last to count. The clocks of servers differ, and release
-    /// 0.1.0 polled its kernel only five times a second.
+    /// Returns how long an interval must last to count. Shorter intervals may be errors of
+    /// measurement: the clocks of servers differ, and release 0.1.0 polled its kernel only five
+    /// times a second.
     fn min_duration_ms(&self, interval: &OutageInterval) -> u64 {
+        // An interval that begins when a server is declared down and ends when a server gets the
+        // address is a failover. That confirms the outage, so a shorter one counts.
         let mut held = self.item_spans.iter().filter(|span| span.kind == EvidenceKind::HasAddress);
         let ends_by_takeover = held.any(|span| span.from == interval.to);
         let is_failover = ends_by_takeover && self.starts_near(EvidenceKind::DeclaredDown, interval.from);
@@ -282,8 +321,9 @@ impl ItemEvidence<'_> {
         self.evidence.of_kind(kind).any(|span| span.from.abs_diff(at) < CORRELATION_WINDOW_MS)
     }
 
-    /// Returns whether an interval is the time that a new cluster needs to bring the address up, in
-    /// a report that begins at `from`. No client has had the address before.
+    /// Returns whether an interval is only the time that a new cluster needs to bring the address
+    /// up, in a report that begins at `from`. That is no outage, because no client has used the
+    /// address before.
     fn is_first_start(&self, interval: &OutageInterval, from: u64) -> bool {
         let prior_use = match interval.view {
             OutageView::Actual => {
@@ -292,6 +332,8 @@ impl ItemEvidence<'_> {
             OutageView::WithFlip => &[EvidenceKind::HeldByFlip, EvidenceKind::Unconfigured],
         };
 
+        // The interval is short, no daemon ran before the report began, nothing shows an earlier
+        // use of the address, and no server failed or stopped when the interval began.
         interval.kind == OutageKind::Unreachable
             && interval.to - interval.from < ORPHAN_TTL_MS
             && self.evidence.of_kind(EvidenceKind::Recording).all(|run| run.from >= from)

@@ -1,5 +1,16 @@
-//! Turns the records of servers into evidence: what they recorded, and what follows for the times
-//! in which a daemon could not record.
+//! The first step of an outage report: turns the *records* of all servers into *evidence*. A record
+//! is the list of spans that one server's daemon has logged, each an interval in which one thing
+//! was true. A *run* is the span in which one daemon process was recording.
+//!
+//! `OutageEvidence::new` converts the spans, and then infers what no daemon could record:
+//!
+//! 1. `add_members`: which servers might have had addresses, if an old release did not record that.
+//! 2. `downgrade_daemon_only_losses`: which servers that were declared down had only lost their
+//!    daemon.
+//! 3. `extend_past_daemon_exit`: for how long a host kept its addresses after its record ends.
+//! 4. `add_cut_off`: which servers were really cut off from the others.
+//!
+//! All times are milliseconds since 1970.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +19,7 @@ use super::{
     SpanKind,
 };
 
-/// What holds for a server during an [`EvidenceSpan`].
+/// The things that can be true for a server during an [`EvidenceSpan`]. "It" is that server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EvidenceKind {
     /// It was recording.
@@ -33,9 +44,13 @@ pub(super) enum EvidenceKind {
     SameHost,
     /// The item was not in its config yet.
     Unconfigured,
+    /// Its kernel had the item's address.
     HasAddress,
+    /// It was pinging the item's address.
     Probing,
+    /// Its pings got no response.
     NoResponse,
+    /// flip had the item there, or would have had it in a trial beside another failover tool.
     HeldByFlip,
 }
 
@@ -51,9 +66,12 @@ pub(super) struct EvidenceSpan<'a> {
 }
 
 impl<'a> EvidenceSpan<'a> {
-    /// Converts a recorded span, and returns its item if it has one. None if a later release wrote
-    /// it.
+    /// Converts a span that the server `by` has recorded, and returns it with its item if it has
+    /// one. Returns none for a span that a later release wrote, and for `HostAnswers`, which
+    /// `downgrade_daemon_only_losses` reads directly.
     fn from_span(span: &'a ObservedSpan, by: &'a str) -> Option<(Self, Option<&'a str>)> {
+        // The field `item` is overloaded. Depending on the kind of span, it is empty, or has an
+        // item, a server's id, or a keyword with a server's id.
         let about = span.item.as_str();
         let (kind, server, item) = match (span.what, about) {
             (SpanKind::Watched, "") => (EvidenceKind::Recording, by, None),
@@ -93,7 +111,9 @@ impl<'a> EvidenceSpan<'a> {
 /// All evidence for a report.
 #[derive(Default)]
 pub(super) struct OutageEvidence<'a> {
+    /// The spans that concern no particular item.
     pub(super) server_spans: Vec<EvidenceSpan<'a>>,
+    /// The spans about each item, by `system/name`.
     pub(super) item_spans: BTreeMap<&'a str, Vec<EvidenceSpan<'a>>>,
 }
 
@@ -114,6 +134,7 @@ impl<'a> OutageEvidence<'a> {
         evidence.extend_past_daemon_exit();
         evidence.add_cut_off();
 
+        // This also drops the spans whose start was moved past their end above.
         evidence.server_spans.retain(|span| span.from < span.to);
         for spans in evidence.item_spans.values_mut() {
             spans.retain(|span| span.from < span.to);
@@ -140,10 +161,12 @@ impl<'a> OutageEvidence<'a> {
         })
     }
 
-    /// Release 0.1.0 recorded no members. For its time, every server that is known counts as one.
+    /// Adds `Member` spans for the runs of release 0.1.0, which recorded none. During such a run,
+    /// every server that has a record or was declared down counts as a member.
     fn add_members(&mut self, records: &'a [ServerSpans]) {
         let runs: Vec<_> = self.of_kind(EvidenceKind::Recording).collect();
         for run in runs {
+            // Later releases record a `Member` span about the recording server itself.
             let has_recorded_members = self
                 .of_kind_for_server(EvidenceKind::Member, run.recorded_by)
                 .any(|span| span.recorded_by == run.recorded_by && span.overlaps(run.from, run.to));
@@ -160,8 +183,9 @@ impl<'a> OutageEvidence<'a> {
         }
     }
 
-    /// A host that answered after the verdict has only lost its daemon, and keeps its addresses for
-    /// a while.
+    /// Corrects the evidence for a server that was declared down while its host still answered.
+    /// Only its daemon was dead, and the kernel keeps the addresses for `ORPHAN_TTL_MS`. So the
+    /// server counts as `Left` instead of `DeclaredDown`, and only from the end of that time.
     fn downgrade_daemon_only_losses(&mut self, records: &[ServerSpans]) {
         for answered in records.iter().flat_map(|record| &record.spans) {
             let Some((PeerObservation::HostAnswers, server)) = PeerObservation::parse(&answered.item) else {
@@ -181,15 +205,18 @@ impl<'a> OutageEvidence<'a> {
 
     /// Infers what a daemon could not record after it exited:
     ///
-    /// - Its host kept an address if it stayed up and still had the address when the next daemon
-    ///   started.
-    /// - Otherwise the host died when the others declared it down. Its own record may end earlier,
-    ///   because a power loss drops the last seconds of writes.
+    /// - If the host stayed up, and still had an address when the next daemon started, it kept the
+    ///   address in between.
+    /// - Otherwise the host died when the others declared it down, and its spans are extended until
+    ///   then. Its own record may end earlier, because a power loss drops the last seconds of
+    ///   writes.
     fn extend_past_daemon_exit(&mut self) {
         let runs: Vec<_> = self.of_kind(EvidenceKind::Recording).collect();
         for run in runs {
             let exit = run.to;
             let restart = self.next_start(run.server, exit);
+            // No span is extended beyond the next run, or beyond the time for which the kernel
+            // keeps an address without a daemon.
             let latest = restart.unwrap_or(u64::MAX).min(exit + ORPHAN_TTL_MS);
 
             if let Some(restart) = restart {
@@ -224,8 +251,9 @@ impl<'a> OutageEvidence<'a> {
         self.of_kind_for_server(EvidenceKind::NoDaemon, server).any(|span| span.from <= from && span.to >= to)
     }
 
-    /// Lets a server hold the items that it had at the end of a daemon's `run` until a later time.
-    /// With a `restart`, an address counts only if the daemon that started then found it.
+    /// Extends the spans of the items that a server held at the end of a daemon's `run` to `until`.
+    /// If `restart` is given, an address is extended only if the daemon that started at that time
+    /// found it on the host.
     fn extend_item_spans(&mut self, run: &EvidenceSpan, until: u64, restart: Option<u64>) {
         for spans in self.item_spans.values_mut() {
             let keeps_address = restart.is_none_or(|restart| {
@@ -244,8 +272,8 @@ impl<'a> OutageEvidence<'a> {
         }
     }
 
-    /// A server without a quorum counts as cut off only if the others declared it down. Otherwise
-    /// it may just have been busy.
+    /// Adds `CutOff` spans. A server without a quorum counts as cut off only if the others declared
+    /// it down. Otherwise it may just have been busy.
     fn add_cut_off(&mut self) {
         let isolations: Vec<_> = self.of_kind(EvidenceKind::NoQuorumOrStalled).collect();
         for isolated in isolations {

@@ -1,4 +1,8 @@
 //! Converts each [`Event`] into a [`Record`]: its kind, level, log message and fields.
+//!
+//! `event_record` has one arm for each event. A record is a flat struct that all events share, so
+//! each arm sets only the fields that apply, and the meaning of the flag `on` depends on the kind.
+//! `Record::site` and `Record::standby` create the records that have no event.
 
 use std::borrow::Cow;
 
@@ -15,7 +19,7 @@ fn plain(kind: &'static str, level: EventLevel, text: impl Into<Cow<'static, str
 }
 
 impl Record {
-    /// A site of the federation went up or down.
+    /// Returns the record that a site (one cluster of a federation) went up or down.
     ///
     /// The node fills in the sequence number and time of the record.
     #[must_use]
@@ -25,11 +29,12 @@ impl Record {
         Self { server: Some(name.to_owned()), on: Some(up), ..record }
     }
 
-    /// No server could take some items if their holder died, or others could take them again. The
-    /// level is `info` if the cause is planned, such as a drain.
+    /// Returns the record that some items have lost their standby, so that no server could take
+    /// them if their holder died, or that all items have a standby again.
     ///
     /// `text` names the items and the reasons, and is empty if there are none any more. `is_fault`
-    /// is false for a planned cause. The node fills in the sequence number and time of the record.
+    /// is false for a planned cause such as a drain, which gets the level `info`. The node fills in
+    /// the sequence number and time of the record.
     #[must_use]
     pub fn standby(text: String, is_fault: bool) -> Self {
         if text.is_empty() {
@@ -235,6 +240,7 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
         Event::CheckFailed { check, error, failures, fall } => {
             // Further failures of an unhealthy check are logged at debug level only.
             let level = if failures <= fall { Warning } else { Debug };
+            // A run that could not reach a result does not count as a failure, and has zero here.
             let what = if *failures == 0 {
                 "health check was inconclusive: keeping the previous result"
             } else {
@@ -343,7 +349,8 @@ fn describe_transition(from: ItemState, to: ItemState, reason: Reason) -> (Event
         // This is only a debug message, because the failed link has an event of its own, once for
         // each interface.
         ItemState::Failing if reason == Reason::Unusable => (Debug, "item failed on this server"),
-        // A check has an event of its own, and a standby that fails it has lost nothing.
+        // This is no error: the failed check has an event of its own, and a server that did not
+        // hold the item has lost nothing.
         ItemState::Failing if reason == Reason::HealthCheck && from == ItemState::Standby => {
             (Info, "this server is not eligible for the item while its check fails")
         }
@@ -359,8 +366,8 @@ fn describe_transition(from: ItemState, to: ItemState, reason: Reason) -> (Event
     }
 }
 
-/// Formats the speed of another clock, given in parts per million by which it is faster than this
-/// server's.
+/// Describes the speed of a peer's clock. `ppm` is how much faster it runs than this server's
+/// clock, in parts per million.
 pub(crate) fn describe_clock_drift(ppm: i64) -> String {
     let percent = ppm.unsigned_abs() as f64 / 10_000.0;
     let than = if ppm < 0 { "slower" } else { "faster" };
@@ -386,6 +393,7 @@ fn describe_isolation_policy(config: &Config) -> &'static str {
     }
 }
 
+/// Returns whether only one server passes this check at a time, as with "is the database primary".
 fn is_role_check(config: &Config, at: CheckRef) -> bool {
     config.check(at).is_some_and(Check::looks_for_role)
 }

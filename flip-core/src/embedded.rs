@@ -1,5 +1,15 @@
-//! The library's decisions that need no I/O: a member's config, the edits that declare a system,
-//! and the owner of each item. flip-cluster and the simulator both use them.
+//! The decisions of the library flip-cluster that need no I/O. flip-cluster and the simulator both
+//! use them. A *member* is a process that embeds the library, and it has no config file.
+//!
+//! - `MemberSettings` generates the config text with which a member starts.
+//! - `Declaration` turns a program's request for a *system*, a named set of items that the members
+//!   share out, into edits of the cluster's replicated config. Every member declares the same
+//!   system, so the edits usually add only what the config lacks.
+//! - `fair_share` and `item_owner` tell how many items a member should hold, and which member holds
+//!   an item.
+//!
+//! A system can *replace* another system, for example to change the number of shards. The systems
+//! of such a chain are *versions* of each other, and only one version has holders at a time.
 
 mod turns;
 
@@ -51,7 +61,8 @@ impl MemberSettings<'_> {
     /// The default of [`Self::expect`], unless fewer seeds are listed.
     pub const DEFAULT_EXPECT: usize = 3;
 
-    /// Returns the config of a server that joins. Its `key_file` stands for the cluster's secret.
+    /// Returns the config of a member that joins a cluster through its seeds. No file is read for
+    /// its `key_file`: the caller passes the cluster's secret as the content of that file.
     #[must_use]
     pub fn config_text(&self) -> String {
         let MemberTiming { profile, lease, forget_after } = self.timing;
@@ -70,7 +81,7 @@ impl MemberSettings<'_> {
         config.to_string()
     }
 
-    /// Makes these the local settings of a member of the library.
+    /// Marks `local` as the settings of a member of the library, not of a daemon.
     pub const fn mark_as_library(local: &mut LocalSettings, recover_after: Option<Duration>) {
         local.library = Some(LibrarySettings { recover_after, is_standalone: false });
         if let Some(bootstrap) = &mut local.bootstrap {
@@ -93,7 +104,8 @@ impl MemberSettings<'_> {
         config.to_string()
     }
 
-    /// Makes these the local settings of such a member. It must have no socket and no state dir.
+    /// Marks `local` as the settings of a member that is a cluster by itself. Such a member must
+    /// have no socket and no state dir.
     pub const fn mark_as_standalone(local: &mut LocalSettings) {
         local.library = Some(LibrarySettings { recover_after: None, is_standalone: true });
     }
@@ -101,6 +113,7 @@ impl MemberSettings<'_> {
     /// Returns the id of a member that was given none.
     #[must_use]
     pub fn default_id(addr: SocketAddr) -> String {
+        // An id must not contain the colons of an IPv6 address.
         format!("{}-{}", addr.ip(), addr.port()).replace(':', ".")
     }
 }
@@ -108,8 +121,11 @@ impl MemberSettings<'_> {
 /// How a system was declared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeclarationKind {
+    /// One item, which one member holds.
     Singleton,
+    /// A fixed number of items, named by the numbers from 0.
     Shards,
+    /// Named items, which can be added and removed later.
     Spread,
 }
 
@@ -125,9 +141,9 @@ pub struct Declaration<'a> {
 /// How a declaration contradicts the cluster's system of that name.
 #[derive(Debug)]
 pub enum DeclarationConflict {
-    /// Its items are fixed, and other ones than those declared.
+    /// The cluster's system has a fixed set of items, which differs from the declared set.
     Items { system: String, present_items: usize },
-    /// It was created without replacing this system.
+    /// The declaration replaces the system `replaced`, but the cluster's system does not.
     Replaces { system: String, replaced: String },
 }
 
@@ -207,10 +223,13 @@ impl Declaration<'_> {
 
     /// Returns the cluster's number of items, if they are fixed and are not the declared ones.
     fn conflicting_item_count(&self, config: &Config) -> Option<usize> {
+        // The items of such a system may change, so no list contradicts it.
         if self.kind == DeclarationKind::Spread {
             return None;
         }
 
+        // The stored number of shards is preferred to the list of items, which may not be written
+        // yet.
         let stored_count = self.system(config).and_then(stored_shard_count);
         if self.kind == DeclarationKind::Shards
             && let Some(count) = stored_count
@@ -231,18 +250,23 @@ impl Declaration<'_> {
         config.systems.iter().find(|system| system.name == self.name)
     }
 
+    /// Returns the edit that creates the system if the config lacks it, or else rewrites it if
+    /// `scope` says so.
     fn system_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
         if self.system(config).is_none() {
             return Some(self.new_system());
         }
+        // An empty change writes the entry again as it is, so that a majority has to store it.
         (scope == EditScope::All).then(|| Edit::ChangeSystem { name: self.name.into(), change: Map::new() })
     }
 
+    /// Returns the edits that add the missing items, and rewrite the others if `scope` says so.
     fn item_edits(&self, config: &Config, scope: EditScope) -> Vec<Edit> {
         let Self { name, kind, items, .. } = *self;
         let rewrites_items = matches!(scope, EditScope::Items | EditScope::All);
 
-        // Most members find the items as they list them, and need no index to see that.
+        // A fast path: most members find the same items in the same order, and need not build the
+        // set of names below.
         let is_listed_alike = self.system(config).is_some_and(|system| {
             system.items.iter().filter(|item| !item.retired).map(|item| &item.name).eq(items)
         });
@@ -256,25 +280,29 @@ impl Declaration<'_> {
             if !present.contains(item.as_str()) {
                 edits.push(Edit::SetItem { system: name.into(), value: json!(item), new: true });
             } else if rewrites_items {
-                // An empty change keeps the settings that an operator has given it.
+                // An empty change writes the item again, and keeps the settings that an operator
+                // has given it.
                 edits.push(Edit::ChangeItem { system: name.into(), item: item.clone(), change: Map::new() });
             }
         }
 
         if kind == DeclarationKind::Shards {
-            // A concurrent declaration with more shards has lost, and left them behind.
+            // If a concurrent declaration with more shards has lost against this one, its extra
+            // shards are left over, and are removed.
             let surplus = present.iter().filter(|item| !is_shard_of(item, items.len()));
             edits.extend(surplus.map(|item| Edit::RemoveItem { system: name.into(), item: (*item).into() }));
         }
         edits
     }
 
+    /// Returns the edit that lists the system in this member's entry of `servers`, which lets the
+    /// member hold its items; none if no edit is needed.
     fn own_entry_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
         let me = config.my();
         let mut served: Vec<_> = me.systems.iter().map(|system| &*config.systems[*system].name).collect();
 
-        // An earlier run under this id may have served other versions of the system, which would
-        // keep this one waiting.
+        // An earlier process with this member's id may have served other versions of the system.
+        // They are removed from the entry, because they would keep the new version waiting.
         let other_versions = self.other_versions(config);
         served.retain(|system| !other_versions.contains(system));
 
@@ -323,21 +351,21 @@ impl Declaration<'_> {
 /// Which entries a declaration writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EditScope {
-    /// Those that this member's config lacks.
+    /// Only the entries that this member's config lacks.
     Missing,
-    /// Those and the items. This member's config may be outdated, or have an earlier attempt
-    /// that no majority has.
+    /// The missing entries, and all declared items. An item in this member's config proves nothing:
+    /// that config may be outdated, or have an earlier attempt that no majority has stored.
     Items,
-    /// Those that are missing, and this member's own entry.
+    /// The missing entries, and this member's own entry in the list of servers.
     OwnEntry,
-    /// All of them.
+    /// The system, all its items, and this member's own entry.
     All,
 }
 
 impl EditScope {
-    /// Returns the scope that repeats edits which may have reached no majority. Most members only
-    /// add the system to their own entry, and must not rewrite all items of a cluster that is slow
-    /// to answer.
+    /// Returns the scope for a retry of edits that may not have reached a majority. `Missing` would
+    /// not do, because this member's config may have them already. Most members only add the system
+    /// to their own entry, and must not rewrite all items of a cluster that is slow to answer.
     #[must_use]
     pub fn to_repeat(edits: &[Edit]) -> Self {
         let only_own_entry = edits.iter().all(|edit| matches!(edit, Edit::ChangeServer { .. }));
@@ -356,7 +384,7 @@ fn stored_shard_count(system: &System) -> Option<usize> {
     usize::try_from(system.config.get(SHARD_COUNT)?.as_u64()?).ok()
 }
 
-/// Returns whether an item is one of so many shards.
+/// Returns whether an item's name is the number of one of `count` shards.
 #[must_use]
 pub fn is_shard_of(item: &str, count: usize) -> bool {
     item.parse().is_ok_and(|number: usize| number < count)
@@ -369,8 +397,9 @@ pub fn item_names<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {
     items.filter(|item| !item.retired).map(|item| &*item.name).collect()
 }
 
-/// Returns how many items of a system this member has at least, once they are spread evenly; none
-/// if it does not take part in that system.
+/// Returns how many items of a system this member holds at least, once they are spread evenly; none
+/// if it does not take part in that system. A member reports that it is ready only after it has
+/// reached this share.
 #[must_use]
 pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
     let config = node.config();
@@ -379,12 +408,13 @@ pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
         return None;
     }
     if node.waits_for_other_version(position) {
-        // A rolling update has to go on, or the wait would never end.
+        // The new version gets no items while members serve an older one. A rolling update that
+        // waited for this member's share would never replace those members.
         return Some(0);
     }
 
-    // Members that are down count too. That gives a smaller share, which a return does not take
-    // away.
+    // Members that are down count too. That gives a smaller share, which this member still has
+    // after they return.
     let members = (0..config.servers.len()).filter(|server| config.takes_part(*server, position));
     let items = config.systems[position].items.iter().filter(|item| !item.retired);
     Some(items.count() / members.count())
@@ -393,11 +423,13 @@ pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
 /// Returns the position of the server that owns an item, among those that `is_member` accepts.
 #[must_use]
 pub fn item_owner(node: &Node, item: ItemId, is_member: impl Fn(usize) -> bool) -> Option<usize> {
-    // Without a quorum, nobody is declared dead, so the reports of the others may be of any age.
+    // Without a quorum, no server can be declared down, so a report of another server may be of any
+    // age. Only this member's own state counts then.
     let holders = node
         .active_holders(item)
         .filter(|(server, _)| is_member(*server) && (node.has_quorum() || *server == node.config().me));
 
-    // If the news of a release is late, two members seem to hold an item. The newer one does.
+    // If the news of a release is late, two members seem to hold an item. The owner is the member
+    // that took it last.
     holders.max_by_key(|(server, since)| (*since, *server)).map(|(server, _)| server)
 }

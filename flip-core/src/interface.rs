@@ -1,9 +1,15 @@
 //! The interface between a node and its driver: one [`NodeInput`] goes in, [`NodeOutput`]s come
-//! out.
+//! out. The *node* is the state machine of one server, and does no I/O. The *driver* is the event
+//! loop that owns the sockets, the clock and the disk, and carries out the outputs.
 //!
 //! These types are internal and may grow. They are exhaustive on purpose: a driver that matches
 //! them without `_` stops compiling when the node needs something new. [`Input`](crate::Input) and
 //! [`Output`](crate::Output) are the released subset, and document the variants that both have.
+//!
+//! An *item* is a resource that fails over, such as a floating IP, and a *hook* is a call of the
+//! code that brings it up or down. The *catalog* is the cluster's replicated config. A `usize` for
+//! a server is its position in the present config. Rules such as R7 are in
+//! `docs/internals/guarantees.md`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +31,8 @@ use crate::wire::stored::{StoredFlags, StoredKeys};
 pub enum NodeInput<'a> {
     /// The time of `Node::poll_timeout` has come.
     Timeout,
-    /// The machine was suspended. This comes before any other input after it (rule R7).
+    /// The machine was suspended for this long. It must be the first input after the resume,
+    /// because leases may have expired meanwhile (rule R7).
     Suspended { by: Duration },
     /// Hand over all items and leave the cluster. [`NodeOutput::Stopped`] follows.
     Leave,
@@ -58,11 +65,12 @@ pub enum NodeInput<'a> {
     /// The result of a [`StateWrite::VoterState`].
     VoterStateStored { succeeded: bool },
 
-    /// The result of an [`Effect::Hook`] or [`Effect::Post`]. With a `delay`, an `alive` hook says
-    /// when it wants the next call: of itself after an error (`flip.later`), of `observe` after a
-    /// success.
+    /// The result of an [`Effect::Hook`] or [`Effect::Post`]. An `alive` hook can set a `delay`.
+    /// After an error, that is the time until `alive` is called again (`flip.later`). After a
+    /// success, it is the time until `observe` is called.
     HookDone { hook: u64, result: Result<(), String>, delay: Option<Duration> },
-    /// The result of an [`Effect::Refresh`]. It comes before any other input.
+    /// The result of an [`Effect::Refresh`]. It comes before any other input. `gone` has the
+    /// positions of the items that are no longer on this host.
     Refreshed { id: u64, gone: Vec<usize> },
     /// The result of an [`Effect::Check`].
     Checked { id: u64, result: Result<(), CheckFault> },
@@ -89,7 +97,7 @@ pub enum NodeInput<'a> {
     CommandFailed { item: ItemId, why: String },
     /// A program's handler wants another member to have its item.
     Resigned { item: ItemId },
-    /// The item's interface has no ARP, or has it again.
+    /// The item's interface has no ARP (`on` is then its name), or has ARP again.
     Quiet { item: ItemRef, on: Option<String> },
     /// Another host uses the item's virtual MAC address, or has stopped.
     SameMac { item: ItemRef, with: Option<String> },
@@ -109,7 +117,8 @@ pub enum NodeInput<'a> {
 /// A state that the driver reports in each turn, whether it has changed or not.
 #[derive(Debug)]
 pub enum HostState<'a> {
-    /// Whether a fence cuts off the addresses when their lease expires, even without this process.
+    /// Whether this host has a fence: a mechanism that silences addresses when their lease expires,
+    /// even if this process is dead or stopped.
     Fenced(bool),
     /// Whether the longest lease that this node may grant is stored on disk. Otherwise it grants
     /// none (rule R4).
@@ -146,7 +155,7 @@ pub enum NodeOutput {
 /// Something that the next start must know.
 #[derive(Debug)]
 pub enum StateWrite {
-    /// The generation. It is stored before any later output.
+    /// The generation, the number of this run of the daemon. It is stored before any later output.
     Generation(u64),
     /// The longest lease that this node may have promised. It is stored before any later output.
     LongestLease(Duration),
@@ -154,12 +163,13 @@ pub enum StateWrite {
     Keys(StoredKeys),
     /// Drained servers and unclean items. They are stored soon.
     Flags(StoredFlags),
-    /// Replaces the catalog's file if `whole`, or else appends to it. There is one at a time.
+    /// Replaces the catalog's file if `whole`, or else appends to it. Only one such write is in
+    /// progress at a time.
     Catalog { id: u64, bytes: Vec<u8>, whole: bool },
     /// The config file that was merged last; empty if there is none. It is stored after earlier
     /// writes of the catalog.
     LoadedFile(Vec<u8>),
-    /// Replaces the voter's state in one step. There is one at a time.
+    /// Replaces the voter's state atomically. Only one such write is in progress at a time.
     VoterState(Vec<u8>),
 }
 
@@ -174,9 +184,9 @@ pub enum Effect {
     Hook(HookCall),
     /// Run the `post` hook of a system.
     Post(PostCall),
-    /// Abort a hook. It still reports its end.
+    /// Abort a hook. The driver still reports the end of that hook.
     Cancel { hook: u64 },
-    /// Give items a new lifetime, before any later output.
+    /// Extend the time for which the kernel keeps these items, before any later output.
     Refresh(RefreshCall),
     /// Run a health check.
     Check(CheckCall),
@@ -215,24 +225,26 @@ impl From<Alert> for NodeOutput {
 /// Something that has happened to the cluster as a whole, and that its operator must hear of.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Alert {
-    /// Another cluster with the same name and key has a member at this address.
+    /// Another cluster with the same name and key has a member at this address. `prevails` is true
+    /// if this server's cluster wins, and false if this server follows the other cluster.
     SplitBrain { other: SocketAddr, prevails: bool },
     /// These systems of this server's former cluster conflict with the config of its new one.
     SystemsNotMerged { systems: Vec<String> },
     /// A member of the library has no quorum, because these voters are missing.
     NoQuorum { missing: Vec<String> },
-    /// This member has founded the cluster anew, without these voters.
+    /// This member has given up on these voters, and has started a new set of voters without them.
     Recovered { missing: Vec<String>, cause: RecoveryCause },
 }
 
-/// Why a member takes the missing voters for gone.
+/// The reason why a member considers the missing voters permanently gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoveryCause {
     /// Its program has called `force_quorum`.
     Forced,
     /// They have been absent from DNS for `recover_after`.
     Unlisted,
-    /// The others had left their seats to one voter, and nothing listens at its address any more.
+    /// The other voters had stopped and left a single voter, and nothing listens at its address any
+    /// more.
     PortClosed,
 }
 

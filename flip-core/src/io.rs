@@ -1,4 +1,17 @@
-//! The interface between a node and its driver: [`Input`] goes in, [`Output`] comes out.
+//! The released interface between a node and its driver: [`Input`] goes in, [`Output`] comes out.
+//!
+//! The *node* is the state machine of one server, and does no I/O. The *driver* is the event loop
+//! that owns the sockets, the clock and the disk. It passes in one input, and carries out all
+//! outputs before the next input. flip's own drivers use a superset of these two enums
+//! (`interface.rs`), and share the other types of this file.
+//!
+//! - An *item* is a resource that fails over, such as a floating IP, and a *system* is a list of
+//!   items. A *hook* is a call of the code that brings an item up or takes it down.
+//! - A *position* is an index into the lists of the present config.
+//! - A *lease* is a majority's permission to hold an item for a limited time. A *fence* silences an
+//!   address when its lease ends, even if the daemon is dead.
+//! - The *catalog* is the cluster's replicated config.
+//! - Rules such as R6 are in `docs/internals/guarantees.md`.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -376,7 +389,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Returns the inner command, and whether it is forced.
+    /// Returns the command without any `ByForce` around it, and whether it is forced.
     pub(crate) fn split_force(&self) -> (&Self, bool) {
         match self {
             Self::ByForce(command) => (command.split_force().0, true),
@@ -601,6 +614,9 @@ impl Lifetime {
     /// Returns when the address's lease expires; none if it needs no lease.
     #[must_use]
     pub fn deadline(self) -> Option<Time> {
+        // An address that gets the lifetime at `latest` is gone `seconds` later, plus the delay
+        // with which the kernel removes it. With zero seconds, a fence ends the address, and
+        // `latest` itself counts as the deadline.
         let lasts = match self.seconds {
             0 => Duration::ZERO,
             seconds => Duration::from_secs(seconds.into()) + crate::base::limits::MAX_KERNEL_EXPIRY_DELAY,
@@ -608,8 +624,9 @@ impl Lifetime {
         self.latest.map(|latest| latest + lasts)
     }
 
-    /// Returns the whole seconds to pass to the kernel. If a fence disables the address, the kernel
-    /// keeps it for a moment longer than the lease.
+    /// Returns the whole seconds to pass to the kernel. If `seconds` is zero, the fence disables
+    /// the address in time, and the kernel gets two seconds, so that it keeps the address for a
+    /// moment longer than the lease.
     #[must_use]
     pub const fn kernel_seconds(self) -> u32 {
         if self.seconds == 0 { 2 } else { self.seconds }
@@ -672,8 +689,8 @@ pub struct CheckCall {
     pub timeout: Duration,
 }
 
-/// One `post` hook to run after all changes of a plan, as in Wackamole. Each system runs one at a
-/// time.
+/// One call of a system's `post` hook, which runs once after a batch of items was acquired or
+/// released (as in the tool Wackamole). Each system runs one such hook at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PostCall {
     /// Repeated in [`Input::HookDone`].

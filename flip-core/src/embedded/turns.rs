@@ -1,26 +1,27 @@
-//! Keeps members that start at once from all creating the same large system.
+//! Keeps members of the library that start at once from all writing the same large *system* (a
+//! named set of items, such as shards) into the cluster's config. Each member declares the same
+//! system, and each change of the config costs every member a pass through all items. So if
+//! `Declaration::needs_turns` is true, the writes come in this order:
 //!
-//! ```text
-//!  the first member writes the system ─▶ each adds it to its own entry ─▶ no more members come
-//!                                                                                 │
-//!                                      the first member writes the items ◀────────┘
-//! ```
+//! 1. The first member writes the system, without items. The others wait (`system_delay`).
+//! 2. Each member adds the system to its own entry in the list of servers.
+//! 3. When no further member has come for a while, the first member writes the items. The others
+//!    wait (`ItemTurn::is_due`).
 //!
-//! Each change of the config costs every member a pass through all items, so these come last. Other
-//! members step in if the first one does not write. They do so in groups that double in size, so
-//! that few write at once, and none waits for long.
+//! If the first member does not write, later members step in. They do so in groups that double in
+//! size (`group_of`), so that few write at once, and none waits for long.
 
 use std::time::Duration;
 
 use super::Declaration;
 use crate::config::Config;
 
-/// Up to this product of missing items and members, all members may write at once.
+/// All members may write at once while `missing items * members` is at most this.
 const MAX_UNORDERED_CREATION: usize = 4_096;
 
 /// How long a group of members has to write the system.
 const SYSTEM_TURN: Duration = Duration::from_millis(250);
-/// How long a group has to write the items, and what each item adds to that.
+/// How long a group has to write the items: `ITEM_TURN + PER_ITEM_TURN * items`.
 const ITEM_TURN: Duration = Duration::from_secs(3);
 const PER_ITEM_TURN: Duration = Duration::from_micros(500);
 
@@ -39,7 +40,8 @@ impl Declaration<'_> {
         missing * config.servers.len() > MAX_UNORDERED_CREATION
     }
 
-    /// Returns how long this member waits for another one to write the system.
+    /// Returns how long this member waits for another member to write the system, before it writes
+    /// the system itself.
     #[must_use]
     pub fn system_delay(&self, config: &Config) -> Duration {
         if self.system(config).is_some() { Duration::ZERO } else { SYSTEM_TURN * group_of(config.me) }
@@ -57,8 +59,9 @@ pub struct ItemTurn {
 }
 
 impl ItemTurn {
-    /// Returns whether it is this member's turn to write the items, after it has `waited` for this
-    /// long. `is_up` gets the id of a server.
+    /// Returns whether this member's wait is over after it has `waited` for this long: its turn to
+    /// write the items has come, or so few items are missing that no turns are needed. Call it
+    /// repeatedly with the latest config. `is_up` says whether the server with an id is up.
     pub fn is_due(
         &mut self,
         declaration: &Declaration<'_>,
@@ -71,12 +74,14 @@ impl ItemTurn {
 
         let server_count = config.servers.len();
         let declared_count = (0..server_count).filter(has_declared).count();
+        // A new member restarts the quiet period, but only during the first `MAX_GATHERING_TIME`.
         if server_count != self.server_count || declared_count != self.declared_count {
             self.server_count = server_count;
             self.declared_count = declared_count;
             self.changed_after = waited.min(MAX_GATHERING_TIME);
         }
 
+        // Only earlier members that are up and have declared the system can be expected to write.
         let ahead = (0..config.me).filter(has_declared).filter(|server| is_up(&config.servers[*server].id));
         let turn = ITEM_TURN + PER_ITEM_TURN * declaration.items.len() as u32;
         let due = self.changed_after + QUIET_PERIOD + turn * group_of(ahead.count());

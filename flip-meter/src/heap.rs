@@ -1,9 +1,11 @@
-//! Counts the bytes on the heap.
+//! A global allocator that counts the bytes on the heap. All members of a scenario run on one
+//! thread, so that thread's count, divided by their number, estimates the memory of one member.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 thread_local! {
+    // The count is signed, because a thread may free memory that another thread has allocated.
     static ALLOCATED: Cell<isize> = const { Cell::new(0) };
 }
 

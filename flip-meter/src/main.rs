@@ -1,4 +1,6 @@
-//! The command line of the meter.
+//! The command line of the meter, a benchmark of flip-cluster under virtual time. For example,
+//! `flip-meter 4096 join:3 rest:5 kill` starts three members with 4096 shards, measures their idle
+//! cost for five seconds, and kills one member. Each event prints one line of JSON.
 
 use std::process::ExitCode;
 

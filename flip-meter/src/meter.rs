@@ -1,8 +1,19 @@
-//! Keeps an account for each member, and models a finite number of cores.
+//! Keeps an account of processor time and traffic for each member, and models a finite number of
+//! cores.
 //!
-//! Under a [`CpuLimit`], a member's clock runs ahead of the virtual one by the processor time that
-//! it uses. Its datagrams leave at that clock, and it is not polled again before virtual time has
-//! caught up. So queues build up as on a real host.
+//! All members run on one thread under tokio's paused clock (*virtual time*), on which work takes
+//! no time. `Meter` wraps each member's task, and charges the thread's real processor time during
+//! each poll to that member. A *turn* is one iteration of the member's event loop, and one poll may
+//! contain several turns.
+//!
+//! Under a [`CpuLimit`], work does take time. Each member has its own clock, which a poll advances:
+//!
+//! ```text
+//! clock after the poll = clock before + (processor time + modelled system calls) * slowdown
+//! ```
+//!
+//! So that clock runs ahead of virtual time. The member's datagrams leave by its own clock, and it
+//! is not polled again until virtual time has caught up. Thus queues build up as on a real host.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -45,7 +56,7 @@ pub(crate) struct Account {
     pub(crate) is_voter: bool,
     pub(crate) generation: u64,
     pub(crate) cpu_time: Duration,
-    /// Since the last [`Meter::reset_longest_turns`].
+    /// The processor time of the longest turn since the last [`Meter::reset_longest_turns`].
     pub(crate) longest_turn: Duration,
     /// The datagrams that it sent, and the exchanges that it began on streams.
     pub(crate) messages: u64,
@@ -54,6 +65,7 @@ pub(crate) struct Account {
     /// The datagrams for which its socket had no room.
     pub(crate) dropped: u64,
     pub(crate) counters: Counters,
+    /// The member's clock at the end of its last poll.
     busy_until: Option<Instant>,
 }
 
@@ -74,7 +86,7 @@ struct RunningPoll {
 pub(crate) struct MeterState {
     pub(crate) accounts: Vec<Account>,
     pub(crate) limit: CpuLimit,
-    /// When the limit ends, even within a poll. Each member has a core from then on.
+    /// When the limit ends, even within a poll. Each member has a whole core from then on.
     pub(crate) limit_end: Option<Instant>,
     /// Added to the transit time of each datagram.
     pub(crate) delay: Duration,
@@ -90,7 +102,7 @@ impl MeterState {
             let used = thread_cpu_time() - poll.began + SYSCALL_TIME * poll.syscalls;
             let finish = poll.clock + used.mul_f64(slowdown);
 
-            // The work that is left when the limit ends runs at full speed.
+            // The work before `limit_end` is slowed down, and the rest runs at full speed.
             let end = self.limit_end.map_or(finish, |end| end.clamp(poll.clock, finish));
             return end + (finish - end).div_f64(slowdown);
         }
@@ -106,6 +118,7 @@ impl MeterState {
         }
     }
 
+    /// Returns the virtual time that one second of processor time takes now; none without a limit.
     fn slowdown(&self) -> Option<f64> {
         match self.limit {
             CpuLimit::Unlimited => None,
@@ -113,6 +126,8 @@ impl MeterState {
             CpuLimit::Shared(cores) => {
                 let now = Some(Instant::now());
                 let busy = self.accounts.iter().filter(|account| account.busy_until > now).count();
+                // The member that is about to run shares the cores with the busy members, and
+                // cannot use more than one core.
                 Some(((busy + 1) as f64 / cores).max(1.0))
             }
         }
@@ -150,6 +165,8 @@ impl Meter {
         }
     }
 
+    /// Runs a member's task, and delays each poll until virtual time has reached the member's
+    /// clock.
     async fn run(self, mut task: MemberTask) -> Result<(), flip::Error> {
         let member = self.open_account();
         let mut pause = pin!(sleep(Duration::ZERO));

@@ -1,4 +1,11 @@
-//! A member's clock and sockets, which count its traffic and follow its modelled core.
+//! Wraps a member's clock and sockets, to count its traffic and to apply the model of `meter.rs`.
+//! In that model, a busy member's own clock runs ahead of the *virtual time* that the test network
+//! uses.
+//!
+//! The network knows nothing of these clocks, so a datagram could arrive before its sender has
+//! finished the work that produced it. Therefore the sender appends a trailer of 8 bytes with the
+//! time at which the datagram is due. The receiver strips the trailer, and keeps the datagram in an
+//! inbox until that time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +22,8 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::meter::{CpuLimit, Meter, TICK};
 
-/// The datagrams that a socket holds, under a limit of processor time.
+/// The datagrams that a socket's inbox holds before it drops further ones. It applies only under a
+/// limit of processor time.
 const SOCKET_CAPACITY: usize = 2_500;
 /// The system calls of one exchange over TCP.
 const SYSCALLS_PER_STREAM: u32 = 20;
@@ -27,7 +35,7 @@ pub(crate) fn metered(endpoint: Endpoint, meter: &Meter, member: usize) -> Endpo
     let sockets = MeteredSockets {
         account,
         inner: endpoint.sockets,
-        // All members of a network have the same clock.
+        // All members of a network have the same clock, so they all compute the same epoch.
         epoch: Instant::now() - env.inner.now().since(Time::ZERO),
         inbox: BTreeMap::new(),
         received: 0,
@@ -60,7 +68,7 @@ impl AccountHandle {
         account.bytes += len as u64;
     }
 
-    /// Returns when the datagram can be received.
+    /// Charges the member for sending a datagram, and returns when that datagram can be received.
     fn count_datagram(&self, len: usize) -> Instant {
         let mut state = self.meter.state();
         state.charge_syscalls(1);
@@ -111,15 +119,16 @@ impl Environment for MeteredEnvironment {
     }
 }
 
-/// Each datagram has a trailer with the time at which it can be received, because its sender's
-/// clock may be ahead of the network's.
+/// A member's sockets, which add the trailer to each datagram and honour it on receipt.
 struct MeteredSockets {
     account: AccountHandle,
     inner: Box<dyn Sockets>,
     /// The time that trailers count from.
     epoch: Instant,
-    /// By that time, then by the order of arrival.
+    /// The datagrams that have arrived, with their senders, by due time and then by order of
+    /// arrival.
     inbox: BTreeMap<(Instant, u64), (SocketAddr, Vec<u8>)>,
+    /// The number of datagrams so far, which makes the keys of `inbox` unique.
     received: u64,
 }
 
@@ -152,6 +161,8 @@ impl Sockets for MeteredSockets {
         let account = self.account.clone();
         account.count_stream(data.len());
 
+        // The request leaves when virtual time has reached the sender's clock. The reply passes
+        // through a channel of its own, so that its bytes can be counted.
         let departure = account.clock();
         let (sender, mut events) = mpsc::channel(1);
         let ask = self.inner.ask(to, data, sender);
@@ -193,6 +204,8 @@ impl Sockets for MeteredSockets {
         let next_due = self.inbox.keys().next().map(|(due, _)| *due);
         let clock = self.account.clock();
         Box::pin(async move {
+            // A member that is still busy cannot wake up. After that, it wakes for the next due
+            // datagram in the inbox, or for whatever wakes the real sockets.
             if clock > Instant::now() + TICK {
                 sleep_until(clock - TICK).await;
             }

@@ -1,4 +1,9 @@
-//! The results of a step.
+//! The results of a step of a scenario, which the command line prints as one line of JSON. A `rest`
+//! step measures the cost of an idle cluster (`RestReport`). Any other event, such as a join, gives
+//! an `EventReport`, whose cost is what the event adds to that idle cost.
+//!
+//! A *handler* is the task that serves one shard on one member, so each start of a handler is a
+//! move of a shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,22 +47,26 @@ impl Cost {
     }
 }
 
+/// The cost of a cluster in which nothing happens.
 #[derive(Clone, Debug, Serialize)]
 pub struct RestReport {
     pub members: usize,
-    /// For one second of a voter, and of another member.
+    /// The cost per second of a member that votes.
     #[serde(serialize_with = "Cost::serialize_as_list")]
     pub voter: Cost,
+    /// The cost per second of a member that does not vote.
     #[serde(serialize_with = "Cost::serialize_as_list")]
     pub plain: Cost,
-    /// For each member.
+    /// The heap per member.
     pub heap_kb: usize,
+    /// This field and the next three are as in `EventReport`.
     pub moved: u64,
     pub lost: u64,
     pub violations: u64,
     pub kinds: BTreeMap<&'static str, u64>,
 }
 
+/// The cost and the effects of one event. Times in `_s` are seconds of virtual time.
 #[derive(Clone, Debug, Serialize)]
 pub struct EventReport {
     pub members: usize,
@@ -68,8 +77,9 @@ pub struct EventReport {
     /// The datagrams for which a socket had no room.
     pub dropped: u64,
     pub longest_turn_ms: f64,
-    /// The handlers that were started, and the fewest that the event needs.
+    /// The number of handlers that were started.
     pub moved: u64,
+    /// The fewest moves that the event needs.
     pub minimum: u64,
     /// The fewest and the most shards of a member.
     pub load: [u64; 2],
@@ -85,10 +95,11 @@ pub struct EventReport {
     pub violations: u64,
     /// The live members that were declared down.
     pub declared_down: usize,
-    /// Those of `join` and `leave`.
+    /// The errors that calls of `join` and `leave` returned.
     pub errors: BTreeSet<String>,
-    /// For each second.
+    /// The percentage of the shards that had an owner, sampled once per second.
     pub percent_served: Vec<usize>,
+    /// The number of sent messages of each frequent kind.
     pub kinds: BTreeMap<&'static str, u64>,
 }
 
@@ -97,6 +108,7 @@ pub(crate) struct AccountChanges(Vec<(Account, Account)>);
 
 impl AccountChanges {
     pub(crate) fn new(mut before: Vec<Account>, after: Vec<Account>) -> Self {
+        // Members that started during the step begin with an empty account.
         before.resize(after.len(), Account::default());
         Self(before.into_iter().zip(after).collect())
     }
@@ -128,7 +140,8 @@ impl AccountChanges {
         self.0.iter().map(|(_, after)| after.longest_turn).max().unwrap_or_default()
     }
 
-    /// Returns how many members that were running before have a new generation.
+    /// Returns how many members that were running before have a new generation. A live member takes
+    /// a new generation when it learns that the others have declared it down.
     pub(crate) fn new_generations(&self) -> usize {
         let running = self.0.iter().filter(|(before, _)| before.generation != 0);
         running.filter(|(before, after)| before.generation != after.generation).count()

@@ -1,4 +1,16 @@
-//! Runs steps on a cluster, and waits until each has had its effect.
+//! Runs the steps of a benchmark on a cluster of flip-cluster members, under virtual time.
+//! `Scenario::take` applies a setting at once. For an event, such as a join or a kill, it does
+//! this:
+//!
+//! 1. It saves the accounts of all members, which count their processor time and traffic.
+//! 2. `begin` starts the event.
+//! 3. `follow` polls until every shard is served, every member knows the new owners, and nothing
+//!    has moved for `QUIET_PERIOD`. It gives up after `patience`. `wait` and `rest` take a fixed
+//!    time instead.
+//! 4. It reports the difference of the accounts, and the moves that the `Ledger` has recorded.
+//!
+//! A *handler* is the task that serves one shard on one member, and the ledger is the ground truth
+//! about which handlers run.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,7 +31,7 @@ use crate::step::Step;
 
 pub const SECRET: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 const SEEDS: [&str; 3] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
-/// The most shards of one system. More take several.
+/// The most shards in one system. A scenario with more shards declares several systems.
 const SHARDS_PER_SYSTEM: u32 = 10_000;
 /// An event is over when all is well, and nothing has moved for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(4);
@@ -32,14 +44,16 @@ pub struct Scenario {
     meter: Meter,
     ledger: Arc<Mutex<Ledger>>,
     members: BTreeMap<SocketAddr, Member>,
-    /// The calls of `join`, which return a member, and those of `leave`.
+    /// The pending calls of `join`, which return the new member, and of `leave`, which return none.
     calls: JoinSet<Result<Option<Member>, flip::Error>>,
+    /// The number of members that have ever been started.
     started: usize,
     profile: Profile,
+    /// The longest virtual time that one event may take.
     patience: Duration,
     /// The thread's processor time at which all waiting ends.
     cpu_deadline: Duration,
-    /// For one member and second.
+    /// The cost per member and second in the last `rest` step.
     cost_at_rest: Cost,
 }
 
@@ -55,8 +69,10 @@ struct Progress {
     seen_starts: u64,
     /// The number of members at the last poll.
     seen_members: usize,
-    /// How many members have been found to know everything since then.
+    /// How many members, in the order of `Scenario::members`, have passed `is_informed` since the
+    /// last change. They are not checked again.
     informed: usize,
+    /// The time from the start of the event until all members were informed.
     known_after: Option<Duration>,
     percent_served: Vec<usize>,
 }
@@ -126,7 +142,7 @@ impl Scenario {
         })
     }
 
-    /// Returns the fewest moves that the event needs.
+    /// Starts an event, and returns the fewest moves of shards that it needs.
     fn begin(&mut self, event: Step) -> anyhow::Result<u64> {
         let count = match event {
             Step::Join(count) => return Ok(self.start_members(count)),
@@ -143,6 +159,7 @@ impl Scenario {
             if matches!(event, Step::Leave(_)) {
                 self.calls.spawn(async move { member.cluster.leave().await.map(|()| None) });
             } else {
+                // To the others, a member that is cut off and then dropped looks like a crash.
                 self.network.isolate(addr);
                 lock(&self.ledger).killed.insert(addr);
             }
@@ -150,6 +167,7 @@ impl Scenario {
         Ok(minimum)
     }
 
+    /// Starts `count` members, and returns how many shards they get in an even distribution.
     fn start_members(&mut self, count: usize) -> u64 {
         for number in self.started..self.started + count {
             let builder = Cluster::builder("bench", SECRET)
@@ -165,7 +183,8 @@ impl Scenario {
         u64::from(self.shards) * count as u64 / (self.members.len() + count).max(1) as u64
     }
 
-    /// Prefers a voter, or another member. In a small cluster all may be the same.
+    /// Removes the oldest voter from `members`, or the oldest non-voter if `is_voter` is false. If
+    /// there is no such member, as in a small cluster where all vote, it removes the oldest of all.
     fn remove_oldest(&mut self, is_voter: bool) -> anyhow::Result<(SocketAddr, Member)> {
         let state = self.meter.state();
         let preferred = state.accounts.iter().filter(|account| account.is_voter == is_voter);
@@ -208,6 +227,8 @@ impl Scenario {
         }
     }
 
+    /// Updates `progress` after one poll. Any new handler or member makes all members count as
+    /// uninformed again.
     fn update(&self, progress: &mut Progress, elapsed: Duration) {
         let ledger = lock(&self.ledger);
         let is_served = self.calls.is_empty() && ledger.owners.len() == self.shards as usize;
@@ -248,6 +269,7 @@ impl Scenario {
         })
     }
 
+    /// Returns the number of shards that each member serves.
     fn loads(&self) -> BTreeMap<SocketAddr, u64> {
         let mut loads: BTreeMap<_, _> = self.members.keys().map(|addr| (*addr, 0)).collect();
         for (owner, _) in lock(&self.ledger).owners.values() {

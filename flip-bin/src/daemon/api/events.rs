@@ -1,4 +1,5 @@
-//! Streams events from a given number on, without gaps.
+//! `GET /v1/events`: streams the node's numbered events from a given number on. Events that are no
+//! longer kept are reported as `lost`, so a client never misses one unnoticed.
 
 use axum::Extension;
 use axum::extract::State;

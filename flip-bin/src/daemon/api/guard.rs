@@ -1,5 +1,6 @@
 //! The middleware around all routes: it authenticates and authorizes each request, and emits an
-//! audit event for each change.
+//! audit event for each change. A client is an admin, who has full rights, or a reader, who may
+//! only look.
 //!
 //! | request | who may send it |
 //! | --- | --- |
@@ -13,8 +14,8 @@
 //! rebinding), and `Origin` must not be another site (CSRF). Where no token is needed, a wrong one
 //! is ignored: it may be a proxy's password.
 //!
-//! A wrong `Flip-Token` gets 403 instead of 401. Unauthorized requests are only logged: the first
-//! 20, then every thousandth.
+//! A wrong `Flip-Token` gets 403 instead of 401, so that a browser keeps its proxy password.
+//! Unauthorized requests get no audit event. They are logged: the first 20, then every thousandth.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -63,6 +64,8 @@ impl AuditResult {
     }
 }
 
+/// Checks a request, runs its handler, and audits the result. Handlers find the client's
+/// `ClientRole` in the extensions of the request.
 pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next) -> Response {
     let Some(peer) = request.extensions().get::<ApiPeer>().cloned() else {
         // Cannot happen: every listener adds the peer.
@@ -74,7 +77,8 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
     let full_path = request.uri().path();
     let path = full_path.strip_prefix(FEDERATION_PREFIX).unwrap_or(full_path);
 
-    // A federation request may be forwarded to another server.
+    // The cost selects the queue for a reader's request; `None` means that only admins may send it.
+    // A federation request costs `Peers`, because it may be forwarded to another server.
     let cost = readers::cost_if_allowed(&method, path)
         .map(|cost| if path == full_path { cost } else { RequestCost::Peers });
 
@@ -91,13 +95,15 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
     };
     request.extensions_mut().insert(role);
 
+    // A daemon that is stopping waits for this lock, so that the change still gets its response.
     let _in_flight = if is_change { Some(api.in_flight_changes.read().await) } else { None };
     let result = match (role, cost, &peer) {
         (ClientRole::Read, Some(cost), _) => run_reader_request(&api, cost, request, next).await,
         (_, _, ApiPeer::Local { .. }) => Ok(next.run(request).await),
         _ => {
             ConnectionSlot::exempt_from_eviction(request.extensions());
-            // Tasks that a change starts, such as plugins, belong to the runtime of the loop.
+            // This is an admin over TCP, and so on the API's thread. Move to the event loop's
+            // runtime, because tasks that a change starts, such as plugins, must run there.
             api.runtime.spawn(next.run(request)).await.map_err(|_| ApiError::shutting_down())
         }
     };
@@ -142,7 +148,7 @@ async fn run_reader_request(api: &ApiState, cost: RequestCost, request: Request,
     let body = json::read_body(Request::from_parts(head.clone(), body)).await?;
     let extensions = head.extensions.clone();
     let response = api.queues.run(cost, next.run(Request::from_parts(head, Body::from(body)))).await?;
-    // Streams have a limit of their own.
+    // A stream is meant to stay open, and the number of streams has its own limit.
     if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream") {
         ConnectionSlot::exempt_from_eviction(&extensions);
     }
@@ -202,7 +208,8 @@ fn authorize(
             return Ok((format!("user {uid}, process {pid}"), ClientRole::Admin));
         }
         ApiPeer::Local { uid, pid: None } => return Ok((format!("user {uid}"), ClientRole::Admin)),
-        // Load balancers send the name of their service as `Host`, or HTTP/1.0 without one.
+        // Probes skip the `Host` check below: load balancers send the name of their service as
+        // `Host`, or HTTP/1.0 without one.
         _ if is_read && is_health_probe(request.uri().path()) => return anybody(),
         ApiPeer::ReadOnly { uid } if is_read => return Ok((format!("user {uid}"), ClientRole::Read)),
         ApiPeer::ReadOnly { .. } => {

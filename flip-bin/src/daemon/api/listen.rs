@@ -1,5 +1,10 @@
 //! The listeners of the HTTP/1.1 API: a Unix socket with full rights, a read-only one, and TCP if
-//! it is configured.
+//! it is configured. The first runs on the event loop's thread, and the other two on a separate
+//! thread.
+//!
+//! Each listener has `MAX_CONNECTIONS` slots. When a Unix socket is full, new clients wait. When
+//! TCP is full and a client is waiting, all connections older than `EVICTION_DELAY` are closed
+//! (evicted), except streams and those that have sent an admin's request.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -31,8 +36,9 @@ use flip_runtime::state::is_disk_unwritable;
 
 /// The connection limit of each listener, so that a flood on one does not block the others.
 pub const MAX_CONNECTIONS: usize = 128;
-/// How long a TCP connection is safe from eviction. A client is known only once its request
-/// arrives, so without eviction readers could lock out admins.
+/// How long a TCP connection is safe from eviction. A client's rights are known only once its
+/// request arrives, so without eviction, read-only clients could fill all slots and lock out
+/// admins.
 const EVICTION_DELAY: Duration = Duration::from_secs(1);
 /// The timeout for a TLS handshake, for request headers, and for an idle connection.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,8 +47,8 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Limits the request headers and the read-ahead.
 const MAX_READ_BUFFER_BYTES: usize = 64 * 1024;
 
-/// The slot of a connection, in the extensions of its requests. A handler that has a limit of its
-/// own takes it, and frees it for other clients.
+/// The slot of a connection, in the extensions of its requests. A handler whose clients have a
+/// separate limit, like that of `flip run`, drops the `permit` to free the slot for other clients.
 #[derive(Clone)]
 pub struct ConnectionSlot {
     pub permit: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
@@ -141,6 +147,8 @@ impl UnixApiListener {
         async move {
             let listener = match listener {
                 Some(listener) => listener,
+                // The daemon works without the read-only socket, so only the main socket is
+                // retried.
                 None if read_only => return,
                 None => retry_bind_unix(&path).await,
             };

@@ -1,13 +1,20 @@
-//! The HTTP API: on the Unix socket, and over TCP if it is configured. `docs/api.md` is generated
+//! The HTTP API: on two Unix sockets, and over TCP if it is configured. `docs/api.md` is generated
 //! from the OpenAPI document, and so from the doc comments of the handlers and their types.
 //!
-//! ```text
-//!  listen ─► guard (authentication, rights, auditing)  ─┬──────────► routes ─► Handle ─► the loop
-//!                                               readers └► queue ─┘
-//! ```
+//! A client is an admin, who has full rights, or a reader, who may only look. A request takes this
+//! way:
+//!
+//! 1. `listen` accepts the connection.
+//! 2. `guard` authenticates the client and checks its rights.
+//! 3. A reader's request waits in a `queue`, so that readers cannot overload the daemon.
+//! 4. The route's handler asks the node's event loop ("the loop") through its `Handle`.
+//! 5. If the request was a change, `guard` emits an audit event.
 //!
 //! Admin requests run on the event loop's thread: handlers only wait for its replies, and slow work
 //! (files, large responses) goes to other threads. Readers' requests have their own thread.
+//!
+//! In a federation (a cluster of clusters, called sites), the leader of a site runs a second node.
+//! That node gets the same routes, with sites in the place of servers.
 
 mod access;
 mod commands;

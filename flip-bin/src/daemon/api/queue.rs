@@ -1,5 +1,8 @@
 //! Queues for the requests of read-only clients, so that no number of them can overload the event
 //! loop or fill its inbox. Admin requests bypass the queues.
+//!
+//! Each queue is a mutex, and runs one request at a time. After a costly request that took the time
+//! `t`, the queue pauses for `2 * t`, so that it takes at most about a third of the time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +55,8 @@ impl ReaderQueues {
             sleep_until(time).await;
         }
 
-        // Spawned, because the event loop does the work even if the client disconnects.
+        // The event loop does the work even if the client disconnects. So a spawned task holds the
+        // lock, and a client cannot skip the pause by disconnecting.
         let task = tokio::spawn(async move {
             let began = Instant::now();
             let response = request.await;

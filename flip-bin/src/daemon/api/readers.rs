@@ -111,6 +111,8 @@ impl Redact for Status {
             item.failure.redact();
         }
 
+        // Two fields hold foreign text: the problems that servers report, and the config parser's
+        // error.
         let problems = self.members.iter_mut().flat_map(|member| member.troubles.values_mut());
         let invalid = self.catalog.iter_mut().flat_map(|catalog| &mut catalog.invalid);
         let mut quoted = Vec::new();
@@ -121,8 +123,8 @@ impl Redact for Status {
             }
         }
 
-        // Other texts in the status quote these. Replace the longest first, since one may contain
-        // another.
+        // Hints and other sentences in the status quote those texts after a colon. Replace the
+        // longest text first, since one may contain another.
         quoted.sort_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
         quoted.dedup();
 
@@ -149,7 +151,8 @@ impl Redact for ItemExplanation {
                             redact_url_path(&mut failed.check);
                             failed.error.redact();
                         }
-                        // For the responding server, this is only a link problem, which is public.
+                        // For the responding server, `trouble` is only a link problem, which is
+                        // public. For other servers, it may quote a check or a hook.
                         if candidate.server != self.node {
                             trouble.redact();
                         }

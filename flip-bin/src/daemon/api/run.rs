@@ -1,26 +1,30 @@
-//! The event stream from which a local `flip run` learns when its command may run.
+//! The daemon's side of `flip run`, which runs a command only while this server holds an item. One
+//! long request carries both directions: the response streams events, and the request body carries
+//! the client's reports.
 //!
-//! ```text
-//!  POST /v1/run/ITEM?grace_ms=10000          ─▶
-//!                                            ◀─  event: away
-//!                                            ◀─  event: here      {"until_ns": T, "lease_ms": 4000, "token": N}
-//!                                            ◀─  event: leaving   same data; stop gracefully
-//!                                            ◀─  event: unknown   there is no such item any more
-//!  its body: `gone`, when nothing runs       ─▶
-//! ```
+//! | event | meaning | data |
+//! | --- | --- | --- |
+//! | `away` | this server does not hold the item | |
+//! | `here` | the command may run | `{"until_ns": T, "lease_ms": 4000, "token": N}` |
+//! | `leaving` | the command must stop gracefully | as for `here` |
+//! | `unknown` | there is no such item any more | |
 //!
-//! With `first=true`, the client runs the prerequisites of an address (`first`). Then `event:
-//! first` lists the commands before `here`, and the request body also carries progress lines:
+//! `until_ns` is the end of the item's lease, in nanoseconds of CLOCK_BOOTTIME, so only this host
+//! can use it. `token` is the fencing token, a number that grows with each new holder.
+//!
+//! The client sends `gone` when its command has exited. If the connection closes without that, the
+//! command counts as running until the last `until_ns`.
+//!
+//! With `first=true`, the client runs the prerequisites of an address: the commands under the
+//! item's key `first`, which must succeed before the address is added. Then the event `first` lists
+//! the commands before `here`, and the client also sends progress lines:
 //!
 //! ```text
 //!  starts COMMAND    failed REASON    ready    stuck REASON    clean
 //! ```
 //!
 //! `stuck` means that a `stop` command fails, so its service may still be running. `clean` revokes
-//! that. Any other command sends only `failed`, if it fails right after its start.
-//!
-//! Times are nanoseconds of CLOCK_BOOTTIME, so only this host can use them. If the connection
-//! closes without the body, the command counts as running until the last `until_ns`.
+//! that. A client without `first` sends only `failed`, if its command fails right after the start.
 
 use std::time::Duration;
 
@@ -75,6 +79,8 @@ pub async fn run(
         first: query.first.then_some(progress),
     };
 
+    // `seat` registers the command with the node. The node refuses a name that it cannot resolve to
+    // an item, and that refusal becomes a 404.
     let command = with_timeout(NODE_RESPONSE_TIMEOUT, api.node.seat(&item, registration)).await;
     let command = command.map_err(|error| match error.status {
         StatusCode::CONFLICT => ApiError::not_found(error.message),
@@ -105,6 +111,8 @@ async fn stream_lease_status(mut command: CommandHandle, query: RunQuery, writer
             LeaseStatus::Here(deadline) => ("here", Some(RunDeadline::from(deadline))),
             LeaseStatus::Leaving(deadline) => ("leaving", Some(RunDeadline::from(deadline))),
         };
+        // A client that reconnects names the token with which its command runs. That token counts
+        // only while the client's last lease lasts.
         let has_lease_left = query.token.is_some() && query.until_ns > Some(clock::now().as_nanos());
         let running = if has_lease_left { query.token } else { None };
         let deadline =

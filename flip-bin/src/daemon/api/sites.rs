@@ -1,4 +1,8 @@
-//! Routes for the sites of a federation. They are forwarded to this site's leader.
+//! Routes for a federation, which is a cluster of clusters (sites).
+//!
+//! Only the site leader, the server that holds the site's address, runs a node in the federation.
+//! So any daemon checks the client's rights, and then forwards the request to that leader. On the
+//! leader, `handle_forwarded` passes requests below `/v1/federation` to the normal routes.
 
 use std::sync::Arc;
 
@@ -103,6 +107,7 @@ impl ApiContext {
     /// Serves a request that the forwarding daemon has authorized already.
     pub async fn handle_forwarded(self: Arc<Self>, request: FederationRequest) -> FederationResponse {
         let FederationRequest { method, path, body, read_only, .. } = request;
+        // A forwarded request gets one complete response, so streams are not available.
         let is_stream = ["/v1/status/watch", "/v1/events"].iter().any(|stream| path.starts_with(stream));
         let request = Request::builder()
             .method(method.as_str())

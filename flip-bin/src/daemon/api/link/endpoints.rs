@@ -149,6 +149,7 @@ pub async fn add(
     request: Request,
 ) -> LinkResult {
     let mut new = NewLinkEndpoint::parse(&json::read_body(request).await?)?;
+    // Version 2 reports an IP that is already assigned with 400, and version 3 with 409.
     let (id, done) = add_to_this_server(&api, &query, &mut new).await.map_err(|error| match error {
         LinkApiError::Msg(StatusCode::BAD_REQUEST, msg) => LinkApiError::Msg(StatusCode::CONFLICT, msg),
         other => other,

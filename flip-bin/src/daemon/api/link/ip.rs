@@ -1,5 +1,8 @@
 //! The JSON types for IPs in the API of LINK (Scalingo's virtual IP manager, which flip can
 //! replace), and their conversion to and from flip's items.
+//!
+//! An item that this API creates has its LINK id (`vip-` and a UUID) as its name. That is how
+//! `is_id` tells such items from those of the config, whose checks this API may not change.
 
 use std::net::IpAddr;
 use std::time::Duration;

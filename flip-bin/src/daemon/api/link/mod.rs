@@ -1,8 +1,17 @@
-//! The endpoints of LINK, for tools that were written for it: <https://github.com/Scalingo/link>.
-//! An IP is an item of the cluster's ip system.
+//! The HTTP API of LINK, a virtual IP manager that flip can replace, for tools that were written
+//! for it: <https://github.com/Scalingo/link>. Bodies and status codes follow LINK's version 2,
+//! even where flip's own API differs. [`endpoints`] implements version 3.
 //!
-//! Bodies and status codes follow LINK's version 2, even where flip's own API differs.
-//! [`endpoints`] implements version 3.
+//! In LINK, each host has its own list of IPs, and hosts that list the same IP share it. In flip,
+//! an IP is an item of the cluster's ip system, and requests become edits of the catalog (the
+//! replicated config):
+//!
+//! | request on server S | edit |
+//! | --- | --- |
+//! | add a new IP | create an item with S as its home (preferred server) |
+//! | add an IP that other servers have added | restrict the item's `servers` to those and S |
+//! | remove an IP | remove S from `servers`; remove the item if no server is left |
+//! | failover | make another server the item's home |
 
 pub mod endpoints;
 mod ip;
@@ -176,6 +185,7 @@ fn no_content(done: String) -> Response {
 fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiError> {
     let mut found = Vec::new();
     for (at, system) in config.systems.iter().enumerate() {
+        // The first pair in `HANDLERS` is that of the built-in address system.
         let is_ip_system = system.alive == flip_core::config::HANDLERS[0].0;
         let is_requested = query.system.as_ref().is_none_or(|name| system.name == *name);
         if is_ip_system && is_requested {
@@ -268,7 +278,8 @@ async fn add_to_this_server(
 
         servers.push(me);
         let mut change = Map::from_iter([("servers".to_owned(), servers.into())]);
-        // LINK promises that one of them always has the IP.
+        // LINK promises that one of the servers always has the IP. So let them take it even without
+        // a quorum, unless the system has its own policy.
         if !sets_isolated_policy(&catalog, &name) {
             change.insert("isolated".to_owned(), "take".into());
         }
@@ -340,6 +351,7 @@ pub async fn remove(target: ItemRequest) -> LinkResult {
     let found = &config.systems[system].items[item];
 
     let me = config.my().id.clone();
+    // An item without `servers` is not restricted, so any server may remove it altogether.
     let mut others = ip::servers(&config, found).unwrap_or_default();
     if !others.is_empty() && !others.contains(&me) {
         return Err(LinkApiError::not_found());
@@ -529,6 +541,7 @@ async fn submit_edits(api: &ApiState, edits: Vec<Edit>) -> Result<String, LinkAp
         Err(_) => return Err(LinkApiError::Text(ApiError::timed_out(limit).message)),
     };
 
+    // A majority has stored the edits, so a server that is down does not make the request fail.
     let _ = timeout(REPLICATION_TIMEOUT, wait_for_replication(api)).await;
     Ok(done)
 }

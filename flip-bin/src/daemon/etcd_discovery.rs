@@ -1,13 +1,17 @@
-//! Peer discovery through etcd, for servers that start from yaim.yml: that file names no other
-//! server.
+//! Peer discovery through etcd, for a daemon that is started with a yaim.yml as its config. yaim is
+//! an older failover tool that keeps its addresses in etcd, and its file names no other server.
 //!
-//! | entry below the folder of the pool | content |
+//! The daemon calls `discover` before it reads its config, and `register` once it is a member. Both
+//! use two kinds of entries below the etcd folder of the pool (the list of addresses):
+//!
+//! | entry | content |
 //! | --- | --- |
 //! | `flip/cluster` | the key of the cluster, and the server that bootstrapped it |
 //! | `flip/servers/ID` | the address of a server that joined |
 //!
-//! The first server bootstraps the cluster, and the others join it. The result is stored in the
-//! state dir, so that later starts need no etcd.
+//! Every server tries to create `flip/cluster` with a new random key. The server that succeeds
+//! bootstraps (founds) the cluster, and the others read its key and join it. The result is stored
+//! in the state dir, so that later starts need no etcd.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -56,8 +60,9 @@ struct DiscoveredCluster {
     members: Vec<SocketAddr>,
 }
 
-/// Returns the pool with this server's own password file. Every server that starts from yaim.yml
-/// has one, but the cluster's config names that of the bootstrapping server.
+/// Returns the pool with the path of this server's password file. Every server that starts from
+/// yaim.yml writes such a file into its state dir, but the cluster's config has the path on the
+/// bootstrapping server.
 pub fn with_own_password(pool: &Arc<EtcdPool>, dir: &Path) -> Arc<EtcdPool> {
     let own = dir.join(PASSWORD_FILE);
     match &pool.login {
@@ -105,6 +110,7 @@ pub fn discover(file: &Path, args: &DaemonArgs) -> anyhow::Result<Option<EtcdDis
     let (cluster, registration) = match read_stored_cluster(&state, &dir)? {
         Some(cluster) => (cluster, None),
         None => {
+            // This key is used only if this server turns out to be the first one.
             let key = keys::random()?;
             let pool = load_pool(file, &server, &server.config(key.clone().into(), password.as_deref()))?;
 
@@ -175,6 +181,7 @@ impl EtcdDiscovery {
         };
 
         if cluster.members.is_empty() {
+            // The bootstrapping server needs no entry in `flip/servers`: it is in `flip/cluster`.
             let others = "servers that use the same etcd key prefix will join it";
             // Ignore a closed standard error.
             let _ = writeln!(std::io::stderr(), "server {id} is creating a new cluster; {others}");
@@ -184,7 +191,7 @@ impl EtcdDiscovery {
             registered.map_err(|why| anyhow!("cannot register this server in etcd: {why}"))?;
         }
 
-        // The daemon has locked the state dir by now.
+        // The daemon holds the lock of the state dir by now, so write without `StateDir::open`.
         replace_file(&self.dir, CLUSTER_FILE, &serde_json::to_vec(&cluster)?)?;
         Ok(())
     }

@@ -1,7 +1,8 @@
-//! Lifts a cluster freeze when it expires, and provides the hint that is shown until then.
+//! Lifts a cluster freeze when it expires, and provides the hint that is shown until then. A freeze
+//! (`flip freeze`) is an entry in the cluster's config that suspends failback and rebalancing.
 //!
-//! Every daemon tries, because the one that received the freeze may be gone by then. The first one
-//! succeeds, and the others find it lifted.
+//! Every daemon tries to lift the freeze, because the daemon that received the command may be gone
+//! by then. The first one succeeds, and the others find the freeze lifted.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use crate::shared::durations::format_minutes;
 /// The timeout of the edit, and the delay before a retry.
 const UNFREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Watches the config for as long as the node runs.
+/// Waits for the expiry of the current freeze, and starts over whenever the config may have
+/// changed. Runs for as long as the node does.
 pub async fn watch(node: Handle) {
     let mut events = node.events();
     loop {
@@ -51,6 +53,7 @@ async fn unfreeze_at_expiry(node: &Handle) {
         tokio::time::sleep(Duration::from_millis(remaining).min(Duration::from_secs(60))).await;
     }
 
+    // `since_ms` names the freeze that has expired, so that a later freeze is not lifted.
     let edits = vec![Edit::Unfreeze { since_ms: Some(since_ms) }];
     match node.command(Command::Edit { edits, local: true, force: false, timeout: UNFREEZE_TIMEOUT }).await {
         Ok(_) => tracing::info!("the freeze has expired"),

@@ -1,5 +1,16 @@
-//! The daemon's callbacks for the event loop. They connect the node to the log, plugins, the
-//! service manager and status watchers.
+//! The daemon's callbacks for the event loop: its implementation of `Program`. They connect the
+//! node to the log, plugins, the service manager and status watchers (API clients that stream the
+//! status). They are unrelated to the hooks that bring items up and down.
+//!
+//! | callback | the loop calls it |
+//! | --- | --- |
+//! | `record` | for each event of the node |
+//! | `told` | for each event that the daemon itself has reported |
+//! | `asked` | for a request from another server, such as one for the outage log |
+//! | `picture` | to complete a status |
+//! | `turn` | at the end of each turn (iteration) |
+//! | `due` | to learn when the next turn is needed at the latest |
+//! | `left` | after the node has left the cluster |
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -94,8 +105,9 @@ impl DaemonHooks {
         self.status_updates.send_replace(Some(StatusSnapshot::new(Arc::new(status), pool_hints)));
     }
 
-    /// Returns a hint if the config file here is older than the one that the cluster runs. An
-    /// operator may have put it back.
+    /// Returns a hint if the config file on this host is older than the config that the cluster
+    /// runs, as after an operator has restored an old copy. The hint ends when the cluster's
+    /// version changes.
     fn outdated_config_hint(&self, status: &Status) -> Option<String> {
         let OutdatedConfig { file_version: own, cluster_version: running } = self.outdated_config?;
         let is_still_ignored = status.catalog.as_ref().is_some_and(|catalog| catalog.version == running);
@@ -122,7 +134,8 @@ impl DaemonHooks {
     }
 }
 
-/// Returns the id of the server that has replaced this one at its address.
+/// Returns this server's new id, if it was renamed. A rename looks like this: the config no longer
+/// lists this server (`retired`), but lists another id at the same address.
 fn renamed_to(node: &Node) -> Option<&str> {
     let config = node.config();
     let me = config.my();
@@ -165,7 +178,8 @@ impl Program for DaemonHooks {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Adds what only the daemon knows to a status. The API adds the hints about pools.
+    /// Adds what only the daemon knows to a status. The hints about failing pools are left to the
+    /// API, which redacts them according to the client's rights.
     fn picture(&self, status: &mut Status) {
         status.privileges = Some(self.privileges.status.clone());
         if let Some(id) = &*lock(&self.config_key_id) {
@@ -219,7 +233,8 @@ impl Program for DaemonHooks {
 
         self.turns.checks_paused = node.config().checks_pause;
 
-        // The API itself keeps one receiver.
+        // The API itself keeps one receiver, so a count of 1 means that nobody watches. Then skip
+        // the costly status, and forget the last one, so that the next watcher misses no change.
         if self.status_updates.receiver_count() <= 1 {
             self.turns.last_published = None;
             self.turns.throttle = StatusThrottle::default();

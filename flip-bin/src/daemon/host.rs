@@ -8,7 +8,7 @@ use flip_systems::Handle;
 
 use crate::shared::lock;
 
-/// The kernel does not report changes of an interface's settings.
+/// The host is polled, because the kernel does not report changes of an interface's settings.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The problems that were found last.
@@ -25,7 +25,8 @@ impl HostMonitor {
     pub async fn watch(self, node: Handle) {
         loop {
             let config = node.config();
-            // This reads files, and lists of thousands of interfaces.
+            // The check reads files and may list thousands of interfaces, so keep it off the event
+            // loop.
             let check = tokio::task::spawn_blocking(move || {
                 let findings = flip_systems::internal::host::findings(&config).into_iter();
                 findings.map(|finding| format!("{}; {}", finding.text, finding.help)).collect::<Vec<_>>()

@@ -1,5 +1,9 @@
-//! Gets this server into its cluster before its node starts. flip-runtime does that; this module
-//! tells the operator what the server waits for, and completes the config with the cluster's.
+//! Gets this server into its cluster before its node starts. flip-runtime does the joining itself;
+//! this module tells the operator what the server waits for, and completes the config.
+//!
+//! There are two kinds of config files. One lists all `servers`. The other is a file for joining
+//! (`bundle.joining`): it has only this server's settings, and the server gets the catalog (the
+//! cluster's replicated config) from a seed, which is any running member.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -48,12 +52,14 @@ pub fn enter_cluster(
     for note in &notes {
         journal::log(SyslogPriority::Warning, note);
     }
-    // These two now have the stored addresses of the host names.
+    // `load` has filled in the last known addresses of servers with host names, so copy its result.
     bundle.config.clone_from(&server.server().file.config);
     bundle.local.clone_from(&server.server().file.local);
 
+    // True if the server joins in this run, and not if it has joined in an earlier one.
     let is_joining = bundle.joining.is_some() && server.server().needs_catalog();
-    // Most starts need no runtime, no signal handlers and no temporary API.
+    // Most starts resume at once. They skip `wait` with its runtime, signal handlers and temporary
+    // API.
     if !server.server().can_resume(&is_local) && !wait(&mut server, bundle, args, paths)? {
         return Ok(None);
     }
@@ -69,7 +75,7 @@ pub fn enter_cluster(
     Ok(Some(server))
 }
 
-/// Returns the config file, as the command line changes it.
+/// Returns the config file with the effects of `--join` and `--empty`.
 fn server_file(bundle: &ConfigBundle, args: &DaemonArgs) -> anyhow::Result<ServerFile> {
     if bundle.joining.is_none() && !args.join.is_empty() {
         let file = bundle.files.file();
@@ -119,8 +125,8 @@ fn wait(
     }
 }
 
-/// The daemon while it waits. Its node binds the ports anew, because the cluster may list it at
-/// another address than its file.
+/// The host as flip-runtime sees it during the wait. Its sockets are not passed on to the node,
+/// because the cluster may list this server at another address than the file does.
 struct DaemonHost<'a> {
     bundle: &'a ConfigBundle,
     reporter: &'a WaitReporter,
@@ -193,6 +199,7 @@ fn adopt_cluster_config(bundle: &mut ConfigBundle, catalog: &Catalog) -> anyhow:
     let own = bundle.config.my().addr;
     let known = config.my().addr;
     let id = &config.my().id;
+    // The address in the cluster's config wins over that in the file, so warn about the file.
     if own != known && config.my().host.is_none() && is_local_address(known.ip()) {
         let registered = format!("{known} is registered in the cluster for {id}");
         let message = format!("this file specifies the address {own}, but {registered}; using {known}");

@@ -37,6 +37,7 @@ pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
         LogLevel::Fatal => LevelFilter::OFF,
     };
 
+    // Libraries log only warnings and errors, even if flip's own crates log more.
     let ours = ["flip", "flip_core", "flip_systems"].map(|target| (target, level));
     let filter = Targets::new().with_default(level.min(LevelFilter::WARN)).with_targets(ours);
     let registry = tracing_subscriber::registry().with(filter);

@@ -1,10 +1,18 @@
-//! The daemon. [`Flip`] runs the node's event loop on one thread; this module adds signals, the
-//! HTTP API and the log.
+//! The daemon: `flip` without a command. [`Flip`] runs the event loop of the node (this server's
+//! state machine) on one thread; this module adds signals, the HTTP API and the log.
 //!
-//! ```text
-//!  signals ─────► Handle ─┐
-//!  tools ─► API ──────────┴─► Flip ─► DaemonHooks: log, plugins, status watchers, service manager
-//! ```
+//! `run` takes these steps:
+//!
+//! 1. Read the config file. If the file is a yaim.yml, first generate a config with etcd's help.
+//! 2. Lock the state dir, and join the cluster if this server is not a member yet (`join`).
+//! 3. Merge the file with the stored catalog, which is this server's copy of the cluster's config,
+//!    and drop privileges.
+//! 4. Start the log. Its thread must not exist before step 3, or it would keep the privileges.
+//! 5. Choose the listen address, if the config gives this server a host name (`own_name`).
+//! 6. Start the node, the API and the background tasks, and run until the node stops.
+//!
+//! While the node runs, signals and API requests reach it through a `Handle`. The node reports back
+//! through `DaemonHooks` to the log, plugins, status watchers and the service manager.
 
 pub mod api;
 mod etcd_discovery;
@@ -79,7 +87,9 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
     let Some(mut bundle) = read_config(&config_args) else { return Ok(ExitCode::from(EXIT_INVALID_CONFIG)) };
 
     let paths = DaemonPaths::new(&args.state, &bundle.config.my().id)?;
+    // Read the address now, because `enter_cluster` may replace the file's config by the cluster's.
     let file_address = bundle.config.my().addr;
+    // A signal that ends the wait here, or the wait for an address below, is a normal stop.
     let Some(server) = join::enter_cluster(&mut bundle, &args, &paths)? else {
         return Ok(ExitCode::SUCCESS);
     };
@@ -107,7 +117,8 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
     result
 }
 
-/// Reads the config, and waits if only the host name is missing. Logs the errors of an invalid one.
+/// Reads the config. Early in a boot the host may not have its name yet, and then this waits for
+/// the name. Returns `None` for an invalid config, after logging its errors.
 fn read_config(args: &ConfigArgs) -> Option<ConfigBundle> {
     let mut is_waiting = false;
     loop {
@@ -129,8 +140,8 @@ fn read_config(args: &ConfigArgs) -> Option<ConfigBundle> {
     }
 }
 
-/// Returns whether the config is valid, but this host has no name yet by which to find itself in
-/// it.
+/// Returns whether the config is valid, but this host still has a placeholder name and matches none
+/// of the config's servers (`elsewhere`).
 fn lacks_only_host_name(args: &ConfigArgs) -> bool {
     let uname = rustix::system::uname();
     PLACEHOLDER_HOST_NAMES.iter().any(|name| uname.nodename().to_bytes() == name.as_bytes())
@@ -161,7 +172,8 @@ impl Daemon {
     ) -> Result<Self, Failure> {
         let stored = &server.server().stored.catalog;
         let ConfigBundle { file, local, .. } = &mut bundle;
-        // If the file has changed, only the stored catalog has the items of the previous run.
+        // The outage log needs the items of the previous run. If the file has changed since then,
+        // only the stored catalog has those items.
         let previous = stored.as_ref().filter(|stored| !file.is_empty() && stored.file() != file);
         let previous_config = previous.and_then(|stored| catalog::config(stored, local).ok());
 
@@ -173,12 +185,14 @@ impl Daemon {
         let watched_items = outages::watched_item_names(previous_config.as_ref().unwrap_or(&startup.config));
 
         let cluster_version = startup.catalog.file().version;
+        // A file that replaces the config, and is not merged into it, is ignored if its version is
+        // lower than the cluster's. A file for joining is empty, and so has no version to compare.
         let is_outdated = !file.is_empty() && !local.merges_file() && file.version < cluster_version;
         let outdated_config =
             is_outdated.then_some(OutdatedConfig { file_version: file.version, cluster_version });
 
-        // The cluster's config may need more privileges than the file alone, and the reverse holds
-        // for a file that is yet to be merged.
+        // Keep the privileges that the cluster's config needs. A file that is yet to be merged into
+        // that config may need further ones, which could not be regained later.
         let mut plan = startup.config.privilege_plan();
         if bundle.local.merges_file() {
             plan = privileges::combine(plan, bundle.config.privilege_plan());
@@ -193,7 +207,8 @@ impl Daemon {
         let guard = log::start(args.log, level);
 
         let mut warnings = self.bundle.warnings.clone();
-        // Earlier releases started in spite of these errors.
+        // Errors in scripts are only warnings here, so that a config that starts on an earlier
+        // release also starts on this one.
         for mut error in self.bundle.script_errors() {
             error.severity = Severity::Warning;
             warnings.push(error);
@@ -289,7 +304,8 @@ impl Daemon {
         tokio::spawn(pool::watch(node.clone(), engine, pools.clone(), paths.server_dir));
         tokio::spawn(recorder.clone().run(watched_items));
         let flip = builder.program(hooks).start().await?;
-        // Before the API answers: a client may send a signal as soon as it does.
+        // Install the signal handlers before the API answers, because a client may send a signal as
+        // soon as it gets an answer.
         let signals = signals::handle(node.clone(), Arc::clone(&reloader))?;
 
         // The tasks that need a started node.
@@ -309,6 +325,7 @@ impl Daemon {
             tracing::warn!(%error, "cannot reap orphaned processes of checks and hooks");
         });
 
+        // Startup is over, so give the memory that it has freed back to the system.
         flip_systems::internal::return_memory();
         let exit = tokio::select! {
             biased;
@@ -320,7 +337,8 @@ impl Daemon {
             Ok(NodeExit::Left | NodeExit::Aborted) => {
                 recorder.record_shutdown();
                 api.wait_for_in_flight_changes().await;
-                // These two are failures, so that a service manager starts the daemon again.
+                // A renamed or forgotten server should run again. So exit with an error, which
+                // makes a service manager restart the daemon.
                 if let Some(id) = new_id.get() {
                     return Err(anyhow!("this server was renamed to {id}; restart it").into());
                 }

@@ -1,9 +1,15 @@
-//! Chooses this server's listen address when the config has a host name for it. Peers resolve that
-//! name, so the server must listen where they will send.
+//! Chooses this server's listen address at startup, if the config has a host name for the server.
+//! Peers resolve that name, so the server must listen where they will send.
 //!
-//! On many hosts, the own name resolves to 127.0.1.1, or the resolver is not running yet. So the
-//! address is, in this order: a local address to which the name resolves, the address of the
-//! previous run, the source address toward another server, or the only address of this host.
+//! On many hosts, the host's own name resolves to 127.0.1.1, or the resolver is not running yet. So
+//! the address is the first of these that exists:
+//!
+//! 1. A usable address of this host to which the name resolves.
+//! 2. An earlier address of this server, if the host still has it.
+//! 3. The source address of the route to another server.
+//! 4. The only address of this host.
+//!
+//! If there is none, the daemon waits and tries again.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -79,6 +85,7 @@ async fn own_address(host: &HostName, config: &Config, previous: [Option<SocketA
     let lookup = lookup.unwrap_or_else(|_| Err("the resolver does not answer".to_owned()));
 
     if let Ok(ips) = &lookup {
+        // Apply the local addresses to a copy of the config, to see whether the config accepts one.
         let mut own = config.clone();
         let mut resolved = ResolvedHosts::default();
         resolved.set(&host.name, ips.iter().copied().filter(|ip| is_local_address(*ip)).collect());

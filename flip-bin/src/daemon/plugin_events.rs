@@ -1,4 +1,7 @@
-//! Translates the node's events into those that plugins get.
+//! Translates the node's events into those that plugins (long-running Lua scripts) get.
+//!
+//! A plugin hears of an item twice: before its hook runs (`Will`), and afterwards (`Did`). `up`
+//! tells whether the item arrives or leaves. A change of any server's state is one `View` event.
 
 use flip_core::HookAction;
 use flip_core::event::{Event, ItemState, Reason};

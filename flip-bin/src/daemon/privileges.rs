@@ -1,4 +1,8 @@
-//! Switches to the user and the privileges of the config before anything else starts.
+//! Switches to the user of the config, and drops the capabilities that the config does not need.
+//! The daemon does this once at startup, before it starts any thread.
+//!
+//! A `PrivilegePlan` says what a config needs. Its `keep` is `None` if the daemon keeps everything.
+//! Dropped privileges cannot be regained, so a later config that needs more only gets a hint.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -19,8 +23,7 @@ use crate::paths::{self, DaemonPaths};
 /// The privileges that the daemon kept, and why.
 pub struct RetainedPrivileges {
     pub status: PrivilegeStatus,
-    /// The privileges that the daemon needed at startup; `None` if it was not root and dropped
-    /// nothing.
+    /// The plan that the daemon applied at startup; `None` if it did not start as root.
     pub plan: Option<PrivilegePlan>,
 }
 
@@ -35,6 +38,7 @@ impl RetainedPrivileges {
 pub fn combine(one: PrivilegePlan, other: PrivilegePlan) -> PrivilegePlan {
     PrivilegePlan {
         user: one.user,
+        // If either plan keeps everything (`None`), so does the result.
         keep: one.keep.zip(other.keep).map(|(one, other)| union(one, other)),
         vital: union(one.vital, other.vital),
         pass_on: union(one.pass_on, other.pass_on),
@@ -58,7 +62,8 @@ pub fn drop_privileges(plan: PrivilegePlan, paths: &DaemonPaths) -> anyhow::Resu
     Ok(RetainedPrivileges { status, plan: was_root.then_some(plan) })
 }
 
-/// Creates the folders so that the daemon's new user can use them.
+/// Creates the folders so that the daemon's new user can use them. Returns that user, if the plan
+/// names one.
 pub fn prepare_state_dirs(plan: &PrivilegePlan, paths: &DaemonPaths) -> anyhow::Result<Option<Identity>> {
     let identity = plan.user.as_deref().map(privileges::find_user).transpose()?;
     if geteuid().is_root() {
@@ -96,7 +101,8 @@ fn status(plan: &PrivilegePlan, held: ProcessPrivileges) -> PrivilegeStatus {
 pub fn log(status: &PrivilegeStatus) {
     let PrivilegeStatus { user, capabilities, no_new_privileges, kept_everything } = status;
     match kept_everything {
-        // With a few capabilities or none, there was hardly anything to give up.
+        // A process with at most four capabilities had hardly any to give up, so it only lists
+        // them.
         Some(why) if capabilities.len() > 4 => tracing::info!(%user, "kept all privileges, because {why}"),
         _ => {
             tracing::info!(%user, capabilities = %capabilities.join(" "), no_new_privileges, "privileges kept")
@@ -126,8 +132,8 @@ fn chown_server_dir(paths: &DaemonPaths, identity: Option<&Identity>) -> anyhow:
 
 /// Changes the owner of a directory and of its entries.
 fn chown_dir(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
-    // Change the content first: until the new user owns the directory, it cannot plant anything
-    // there.
+    // Change the entries first: until the new user owns the directory, that user cannot plant
+    // anything in it.
     for entry in fs::read_dir(dir)? {
         chown_if_needed(&entry?.path(), uid, gid)?;
     }

@@ -1,12 +1,14 @@
-//! Publishes this server's problems to its peers, and reports items that no server could take over.
+//! A background task that tells the other servers why items fail on this one, and reports lasting
+//! trouble to the operator.
 //!
-//! A problem is a short text that says why an item fails on this server. An item is exposed if no
-//! other server could take it over.
+//! After events, and at most once a second, the task gets the node's status and does three things:
 //!
-//! ```text
-//!  events ─▶ pause ─▶ status ─┬▶ texts for the other servers, when they change
-//!                             └▶ event `standby` and hints with commands, when they last for a while
-//! ```
+//! 1. It publishes this server's problems, if they have changed. A problem is a short text that
+//!    says why an item or a pool (a script's list of items) fails here. All problems travel as one
+//!    fact, a key and value that gossip spreads, so that `flip status` can show them on any server.
+//! 2. It logs each hint that suggests a command, once the hint has lasted for `REPORT_DELAY`.
+//! 3. It emits the event `standby` when the exposed items have changed and then stayed the same for
+//!    `REPORT_DELAY`. An item is exposed if no other server could take it over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +34,8 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const BACKOFF_FACTOR: u32 = 30;
 /// How long a condition must last to be reported. A normal handover is shorter.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
-/// Size limits for one problem and for all. They share the space for facts with scripts.
+/// Size limits for one problem and for all. A server's facts have a limited size, and scripts need
+/// room for their facts too.
 const MAX_PROBLEM_BYTES: usize = 120;
 const MAX_TOTAL_PROBLEM_BYTES: usize = 400;
 
@@ -52,12 +55,14 @@ pub async fn watch(node: Handle, pools: PoolProblems) {
         let programs = tokio::task::spawn_blocking(move || missing_programs(&shared));
         let mut problems = item_problems(&status, &config);
         problems.extend(programs.await.unwrap_or_default());
-        // Only its key makes the cluster `degraded`, so a pool comes first if space is short.
+        // Pools come first, so that they are not cut off: other servers learn of a failing pool
+        // only from its key here, and that key makes the cluster `degraded`.
         let problems = truncate_problems(pool_problems(&pools, &config).into_iter().chain(problems));
 
         if problems != published {
             let text = if problems.is_empty() { None } else { serde_json::to_string(&problems).ok() };
-            // If scripts need all the space, the others show no reasons.
+            // This fails if the facts of scripts take all the space. Other servers then show no
+            // reasons.
             if let Err(error) = node.set_fact(PROBLEMS_FACT.to_owned(), text).await {
                 tracing::debug!(%error, "cannot publish this server's problems");
             }
@@ -81,7 +86,8 @@ pub async fn watch(node: Handle, pools: PoolProblems) {
             continue;
         }
 
-        // The reason of a problem may change without an event.
+        // The reason of a problem may change without an event, so keep polling while there is a
+        // problem.
         let refresh = (!published.is_empty()).then(Instant::now);
         let deadline = [standby.next_deadline(), hints.next_deadline(), refresh].into_iter().flatten().min();
         let wait = async {
@@ -117,7 +123,8 @@ impl StandbyMonitor {
 
     /// Returns the event that is due.
     fn update(&mut self, status: &Status, now: Instant) -> Option<Record> {
-        // `exposed` is unset without a quorum, which has its own event.
+        // `exposed` is unset without a quorum, and a lost quorum has its own event. Items that the
+        // config itself leaves without a standby are skipped, because nothing has gone wrong there.
         let exposed = status.exposed.as_ref()?.iter().filter(|exposed| exposed.by != ExposureCause::Config);
         let is_failure = exposed.clone().any(|exposed| exposed.by == ExposureCause::Trouble);
         let text = exposed.map(|exposed| exposed.text.as_str()).collect::<Vec<_>>().join("; ");
@@ -189,6 +196,7 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
     }
 
     for (system, reasons) in systems {
+        // If all failing items of a system share one reason, one entry for the system saves space.
         let has_one_reason = reasons.len() == 1;
         for (why, items) in reasons {
             for item in items {
@@ -215,7 +223,8 @@ fn failure_reason(item: &ItemStatus, me: &str, config: &Config) -> Option<String
     let system_checks = system.iter().flat_map(|system| &system.checks);
     let mut configured = system_checks.chain(spec.iter().flat_map(|spec| &spec.checks));
 
-    // A failing role check is normal, for example on a database standby.
+    // A role check tests for a role that only one server has, such as that of a database primary.
+    // It normally fails on all other servers, so it is no problem.
     let mut without_roles = item.clone();
     without_roles.checks.retain(|_| !configured.next().is_some_and(Check::looks_for_role));
     without_roles.local_problem()

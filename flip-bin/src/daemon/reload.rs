@@ -1,9 +1,17 @@
-//! Reloads the scripts, the API's tokens and certificates, and the config. All scripts are compiled
-//! and checked before they replace the old ones together. Then the new config is compared with the
-//! running one, and the differences are applied.
+//! Carries out `flip reload` and SIGHUP in the running daemon:
 //!
-//! So scripts that belong together change together. Changed plugins start first, and running calls
-//! keep their old script.
+//! 1. Read the config file, and compile and check all scripts.
+//! 2. Read the API's tokens and certificates.
+//! 3. Restart the plugins (long-running scripts) that have changed.
+//! 4. Replace all scripts at once, so that scripts that belong together change together. Calls that
+//!    are running keep their old script.
+//! 5. Pass the file to the node, which applies it to the catalog (the cluster's replicated config).
+//!    If the node refuses the file, restore the previous scripts and plugins.
+//!
+//! A file's key `reload` selects how step 5 works. With `"merge"`, only what the author has changed
+//! in the file is applied. With `"replace"`, the file with the highest `version` wins as a whole.
+//! `flip reload --replace` (`MergeScope::Everything`) is a third case: it makes the running config
+//! equal to a `"merge"` file.
 
 use std::sync::{Arc, Mutex};
 
@@ -41,9 +49,9 @@ pub struct ConfigReloader {
     plugins: Option<Arc<Mutex<Plugins>>>,
     access: Option<Arc<AccessControl>>,
     node: Handle,
-    /// Each reload updates it.
+    /// The id of the encryption key in the file. Each reload updates it, and the status shows it.
     pub config_key_id: ConfigKeyId,
-    /// Only one reload runs at a time.
+    /// Locked during a reload, so that only one runs at a time.
     applied: tokio::sync::Mutex<AppliedFiles>,
 }
 
@@ -83,7 +91,8 @@ impl ConfigReloader {
         let mut applied = self.applied.lock().await;
         match self.check_and_apply(&mut applied, options).await {
             Ok(done) => self.node.reloaded(Ok(done)).await,
-            // The file is in effect here, so the event reports no failure.
+            // `Late` means that no majority has stored the change in time. The file is in effect on
+            // this server nevertheless, so the event reports no failure.
             Err(CommandError::Late(progress)) => {
                 Err(CommandError::Late(self.node.reloaded(Ok(progress)).await?))
             }
@@ -133,7 +142,8 @@ impl ConfigReloader {
         let restarted = self.reload_plugins(&scripts).await.map_err(|why| refused(&why))?;
 
         let before = self.engine.scripts();
-        // Scripts that were deleted may still have to take down their items.
+        // Keep the old version of scripts that were deleted: they may still have to take down their
+        // items.
         self.engine.replace(scripts.clone().or(&applied.scripts));
         let script_changes = describe_script_changes(&applied.scripts, &scripts, &restarted);
 
@@ -165,6 +175,8 @@ impl ConfigReloader {
         *applied = AppliedFiles { text, known_scripts: known, scripts };
 
         let mut answer = format!("{script_changes}{done}");
+        // A new encryption key in the file does not take effect by a reload, so say what is left to
+        // do.
         if let Some(id) = key_id {
             let id = to_hex(&[id]);
             if other_key && !self.cluster_has_key(&id).await {
@@ -180,7 +192,8 @@ impl ConfigReloader {
         self.node.status().await.is_some_and(|status| status.keys.iter().any(|key| key.id == id))
     }
 
-    /// Passes a file with `"reload": "replace"` to the node, unless it `is_same` as the one in use.
+    /// Passes a file with `"reload": "replace"` to the node. If the file `is_same` as the one in
+    /// use, this only explains why the running config may differ from it.
     async fn replace_file(
         &self,
         file: FileLayer,
@@ -190,7 +203,7 @@ impl ConfigReloader {
     ) -> Result<String, CommandError> {
         let change = self.compare(file).await?;
 
-        // A file that was rejected at the start may fit by now.
+        // Pass an unchanged file on as well if the node has rejected it before: it may fit by now.
         let running = self.node.status().await.and_then(|status| status.catalog.clone());
         let is_rejected = running.is_some_and(|catalog| catalog.invalid.is_some());
         if !is_same || is_rejected {
@@ -209,7 +222,8 @@ impl ConfigReloader {
         Ok(format!("the config did not change{hint}{restart_note}"))
     }
 
-    /// Names the settings of the file in use that differ from those of the daemon's start.
+    /// Returns a note on the settings that differ between the file in use and the file with which
+    /// the daemon started, and that need a restart. It is empty if there are none.
     async fn restart_note(&self, applied: &AppliedFiles) -> Result<String, CommandError> {
         let at_start = self.local.clone().with_scripts(applied.known_scripts.clone());
         let text = applied.text.clone();
@@ -243,7 +257,8 @@ fn preview_file(
     running: &Catalog,
     scope: MergeScope,
 ) -> Result<String, String> {
-    // The file may be the first one with another `reload`.
+    // Read the per-server settings from the new text, because the file may have changed its
+    // `reload`.
     let source = ConfigSource { file: "the config file", text: &reloaded.text };
     let (file, local) = running_local
         .with_scripts(reloaded.known)

@@ -1,4 +1,5 @@
-//! Logs what a slow shutdown waits for.
+//! Logs why a shutdown is slow. A daemon that stops first hands its items over to other servers. If
+//! that takes longer than `REPORT_DELAY`, this logs once what the remaining items wait for.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
-//! Limits how often watchers get a new status of the node.
+//! Limits how often the daemon builds a new status for watchers (API clients that stream it).
 //!
-//! Building a status of a thousand items takes longer than the rest of a turn of the event loop.
-//! The throttle limits it to a tenth of the loop's time, however frequent the changes and however
-//! slow the machine. The next status includes all changes since the last one.
+//! Building a status of a thousand items takes longer than the rest of a turn of the event loop. So
+//! after a status that took the time `t`, the next one waits for `9 * t`. That limits the cost to a
+//! tenth of the loop's time, however frequent the changes and however slow the machine. No change
+//! is lost, because the next status includes all changes since the last one.
 
 use flip_core::Time;
 

@@ -1,8 +1,9 @@
-//! SIGTERM and SIGINT, across the runtimes that the daemon uses one after the other.
+//! Receives SIGTERM and SIGINT without losing one during startup.
 //!
-//! Once tokio handles a signal, it does so for the rest of the process, and drops it if nobody
-//! listens. So the listeners outlive the wait for a cluster, and keep a signal that comes before
-//! the node runs.
+//! The daemon uses several tokio runtimes in turn: one while it waits to join a cluster, and
+//! another one for the node. Once tokio handles a signal, it does so for the rest of the process,
+//! and drops the signal if nobody listens. So a dropped `StopSignals` parks its listeners in a
+//! static, and the next `install` takes them over, along with any signal that came in between.
 
 use std::sync::Mutex;
 
@@ -10,7 +11,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::shared::lock;
 
-/// The listeners, between two users.
+/// The listeners for SIGTERM and SIGINT, while no `StopSignals` has them.
 static IDLE_LISTENERS: Mutex<Option<[Signal; 2]>> = Mutex::new(None);
 
 pub struct StopSignals(Option<[Signal; 2]>);

@@ -1,8 +1,18 @@
 //! Adds and removes the sites (clusters) of a federation, and prepares edits of global items, which
-//! can move between sites.
+//! can move between sites. All of this runs on the site leader, the server that speaks for its
+//! site. In the federation's catalog (its replicated config), each site is a server with a vote.
 //!
-//! In the federation's config each site appears as a server. [`SiteAddition`] decides the steps of
-//! an addition and their rollback; this module carries them out.
+//! [`SiteAddition`] decides the steps of an addition and their rollback, and `add_site` carries
+//! them out:
+//!
+//! 1. `Invite`: ask the new site, the candidate, to join.
+//! 2. `Tell`: announce the candidate to every member, this site included.
+//! 3. `Enter`: add the candidate to the federation's catalog.
+//! 4. `Arrive`: wait until the candidate is up. If it does not come up, `Remove` it again.
+//! 5. `Tell` every member that the addition is over. After a failure, also `Dismiss` the candidate.
+//!
+//! `remove_site` tells the site that it is leaving, drains it so that its global items move away,
+//! and then removes it from the catalog.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -40,6 +50,7 @@ impl SiteLeader {
     /// Adds a site (`flip dc add`). If one step fails, all are rolled back.
     pub async fn add_site(&self, name: &str, address: SocketAddr) -> Result<String, String> {
         let _guard = self.change_lock.try_lock().map_err(|_| "another site change is in progress")?;
+        // A standalone site first founds a federation of which it is the only member.
         self.apply_step(&SiteTransition::Found).await?;
 
         let node = self.node.clone();
@@ -84,6 +95,7 @@ impl SiteLeader {
                 }
                 AdditionAction::Dismiss(step) => self.send_step(address, step).await,
                 AdditionAction::Enter => {
+                    // Stop retrying early enough to leave the candidate time to come up.
                     let edits = vec![new_site_edit(name, address, &config)];
                     edit_voters(&node, edits, addition.until_ms.saturating_sub(SITE_JOIN_TIMEOUT_MS)).await
                 }
@@ -127,7 +139,7 @@ impl SiteLeader {
             return Err(format!("nothing was changed: {why}"));
         }
 
-        // A site that does not answer cannot refuse to leave.
+        // Ignore an error: a site that does not answer must be removable too.
         let _ = self.send_step(site.addr, SiteTransition::Leave).await;
         node.drain(name).await.map_err(|refusal| refusal.to_string())?;
         let emptied = wait_for_status(&node, HANDOVER_TIMEOUT, |status| {
@@ -146,8 +158,8 @@ impl SiteLeader {
         Ok(format!("site {name} removed{caveat}"))
     }
 
-    /// Asks another site to remove this one, because this site's node stops before the removal
-    /// completes.
+    /// Asks another site to remove this site. This site cannot do that itself, because its node
+    /// stops before the removal completes.
     async fn request_own_removal(&self, sites: &[&Server]) -> Result<String, String> {
         let own = &self.federation.0.settings.site;
         let mut last_error = String::new();
@@ -217,8 +229,9 @@ async fn wait_for_status(node: &Handle, limit: Duration, is_done: impl Fn(&Statu
     tokio::time::timeout(limit, done).await.is_ok()
 }
 
-/// Completes edits of global items: their systems need the handlers of a federation, and all sites
-/// take part in them.
+/// Completes edits of global items. If an item's system does not exist in the federation yet, this
+/// inserts edits that create the system with the federation's handlers, and that make all sites
+/// take part in it.
 pub fn complete_global_edits(edits: Vec<Edit>, config: &Config) -> Vec<Edit> {
     let mut systems: Vec<String> = config.systems.iter().map(|system| system.name.clone()).collect();
     let mut all = Vec::new();

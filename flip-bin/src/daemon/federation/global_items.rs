@@ -1,7 +1,14 @@
-//! The hooks for global items, which can move between the sites of a federation.
+//! The hooks for global items, which can move between the sites (clusters) of a federation.
 //!
-//! A site acquires a global item by adding it to the catalog of its own cluster, whose servers then
-//! place it like any other item. It releases the item by removing it from that catalog.
+//! The leader of a site runs a node in the federation, and that node calls these hooks when the
+//! site gains or loses an item. The hooks do not touch the host. They edit the catalog (the
+//! replicated config) of the site's own cluster:
+//!
+//! - `alive` adds the item, and waits until a server of the cluster has it active.
+//! - `down` removes the item, and waits until all servers have released it.
+//! - `observe` reports which global items the cluster has.
+//!
+//! A removed item stays in the cluster's status as `retired` until all servers have released it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +23,8 @@ use serde_json::{Map, Value};
 
 /// The handlers of all systems of a federation.
 pub const HANDLERS: [&str; 2] = [SITE_HANDLERS.0, SITE_HANDLERS.1];
-/// Keys of a global item that concern sites. All others are for the cluster that holds it.
+/// Keys of a global item that control its placement among the sites. All other keys are passed on
+/// to the cluster that holds the item.
 const SITE_LEVEL_KEYS: [&str; 6] = ["global", "prefer", "servers", "apart", "isolated", "failback"];
 /// How often the status is polled between events.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -41,7 +49,8 @@ struct GlobalItem {
 }
 
 impl GlobalItem {
-    /// Returns its entry in the catalog of that cluster.
+    /// Returns the item's entry for the catalog of the cluster that holds it. An address without an
+    /// `ip` key is named by its address. Another item without settings is written as a plain name.
     fn catalog_entry(&self, is_ip: bool) -> Value {
         let mut entry = self.settings.clone();
         if is_ip {
@@ -88,7 +97,7 @@ impl GlobalItems {
                 return Ok(());
             }
 
-            // An item that is here already stays as it is.
+            // Skip the edit for an item that is to be added and that the cluster already has.
             if removes || found.is_none_or(|item| item.retired) {
                 super::submit_edits(&node, vec![edit], limit).await?;
             }
@@ -127,7 +136,8 @@ impl System for GlobalItems {
 
     fn down(&self, item: usize, context: &Context) -> HookFuture {
         let edit = Edit::RemoveItem { system: self.system.clone(), item: self.items[item].name.clone() };
-        // A removed item is in the status until all servers have released it.
+        // No status of the item counts as done: the wait ends when the item has left the status,
+        // which happens once all servers have released it.
         self.edit_and_wait(item, edit, context.timeout, |_| false)
     }
 

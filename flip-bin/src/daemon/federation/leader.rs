@@ -1,10 +1,19 @@
-//! The site leader: the server that holds the site's address. It runs the site's node in the
-//! federation.
+//! The site leader: the server that holds the floating address of its site. A site is a cluster
+//! that belongs to a federation, and global items can move between the sites.
 //!
-//! Two nodes appear here. The cluster's node, whose members are servers, stores the site's state
-//! ([`SiteStore`]). The site's node, whose members are sites, runs only on the leader
-//! ([`SiteLeader`]). Each run of the site's node is a generation; joining or leaving a federation
-//! starts a new one.
+//! Two nodes (state machines) appear here, and both are often called `node`:
+//!
+//! - The cluster's node, whose members are servers, runs on every server. Its catalog (replicated
+//!   config) also stores the site's state ([`SiteStore`]). The free functions get this node.
+//! - The site's node, whose members are sites, runs only on the leader. It is the field `node` of
+//!   [`SiteLeader`].
+//!
+//! Every daemon of a site runs `run`, which has three nested loops:
+//!
+//! 1. `run` waits until this server holds the site's address.
+//! 2. `run_generations` starts the site's node again whenever it stops, until the address is lost.
+//!    One run of that node is a generation; joining or leaving a federation starts a new one.
+//! 3. `run_generation` answers requests, and calls `tick` for the periodic work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -144,7 +153,8 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
     let flip = builder.start().await.map_err(|error| error.to_string())?;
 
     if is_member(&stored.site) {
-        // Store the new generation: the next leader's clock may be behind.
+        // Store the new generation. Generations derive from the clock, and the next leader must use
+        // a larger one even if its clock is behind.
         let state = Arc::clone(&state);
         tokio::spawn(async move { state.store().await });
     }
@@ -194,10 +204,13 @@ fn site_node_config(
     stored: &StoredSiteState,
 ) -> Result<(Catalog, LocalSettings, Config), String> {
     let settings = &federation.0.settings;
+    // Declare the federation's handlers as scripts that exist, so that the config accepts their
+    // names.
     let scripts = HANDLERS.map(|name| NamedScript { name, found: ScriptFileStatus::Body });
     let known = scripts.iter().map(ResolvedScript::of).collect();
     let stored_catalog = if is_member(&stored.site) { stored.catalog() } else { None };
 
+    // A member takes its config from the stored catalog. A standalone site makes up a config file.
     let file =
         if stored_catalog.is_some() { FileLayer::default() } else { standalone_file(federation, &scripts)? };
 
@@ -235,8 +248,8 @@ pub struct SiteLeader {
     pub(super) node: Handle,
     /// Restarts the node from the stored state.
     restart: Notify,
-    /// The items that were published already, so that one that is removed in the federation stays
-    /// removed.
+    /// The system and name of each item that this generation has published. An item is published
+    /// only once, so that it stays removed if an operator removes it from the federation.
     published: AsyncMutex<BTreeSet<(String, String)>>,
     /// Held while a site is added or removed.
     pub(super) change_lock: AsyncMutex<()>,
@@ -261,6 +274,8 @@ impl SiteLeader {
         }
 
         tracing::info!("site {} is {} now", self.federation.0.settings.site, site.name());
+        // A standalone site has stored no catalog. The catalog of its running node becomes that of
+        // the new federation.
         let founds = before == SiteMembership::Standalone && site == SiteMembership::Member;
         let catalog = if founds { self.node.catalog().await.ok() } else { None };
         self.state.set_site(site, catalog.as_ref()).await
@@ -297,8 +312,9 @@ impl SiteLeader {
         }
     }
 
-    /// Ends a review that has expired, and removes the candidate if it was never heard. The site
-    /// that added it may have died.
+    /// Ends a review that has expired. A review is the time in which another site adds `candidate`
+    /// to the federation. That other site may have died halfway, so this removes the candidate if
+    /// it was never heard from.
     async fn end_candidate_review(&self, candidate: &str) {
         let status = self.node.status().await;
         let is_lost = status.is_some_and(|status| {
@@ -306,7 +322,7 @@ impl SiteLeader {
         });
         if is_lost {
             let edits = vec![Edit::RemoveServer { id: candidate.to_owned() }];
-            // Another site may have done so.
+            // Ignore an error: another site may have removed the candidate already.
             let _ = submit_edits(&self.node, edits, STEP_TIMEOUT).await;
         }
 
@@ -332,8 +348,8 @@ impl SiteLeader {
         self.restart.notify_one();
     }
 
-    /// Leaves the federation if another site confirms that its config does not name this one, which
-    /// was off when it was removed.
+    /// Fetches the catalog of another site, and leaves the federation if that catalog does not list
+    /// this site. That happens if this site was offline when it was removed.
     async fn leave_if_removed(&self) {
         let config = self.node.config();
         let own = &self.federation.0.settings.site;
@@ -349,7 +365,8 @@ impl SiteLeader {
         }
     }
 
-    /// Publishes the global items in this site's config file to the federation, each once.
+    /// Adds the items that this cluster's config marks as `global` to the federation's catalog,
+    /// each once.
     async fn publish_global_items(&self) {
         let Ok(catalog) = self.state.node.catalog().await else { return };
         let config = self.node.config();

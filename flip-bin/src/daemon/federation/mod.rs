@@ -1,15 +1,18 @@
-//! Sites: this cluster as a member of a federation.
+//! Makes this cluster a site of a federation. A federation is a cluster whose members are clusters
+//! (sites), and its global items can move from one site to another.
 //!
-//! ```text
-//!  flip dc ─► any daemon ─► SiteLeader (holds the site's address) ◄─► the leaders of other sites
-//!                                │ a node of its own, whose servers are sites
-//!                                ▼
-//!                           GlobalItems ─► edits of this cluster's catalog
-//! ```
+//! Each site has one floating address (`federation.ip`), and the server that holds it is the site
+//! leader. Besides its normal node, the leader runs a second node with the federation's key. The
+//! catalog (replicated config) of that second node lists sites as its servers, and the global
+//! items.
 //!
-//! The server that holds the site's address (`federation.ip`) is the site leader. It runs a second
-//! node, with the federation's key, whose catalog lists sites and global items. That node's state
-//! is stored as notes in this cluster's catalog, so the next leader resumes from it.
+//! 1. Every daemon of the site has a `FederationHandle`, which forwards API requests such as those
+//!    of `flip dc` to the site leader, and polls the leader for `flip status`.
+//! 2. The leader (`leader`) serves these requests, and talks to the leaders of the other sites.
+//! 3. When the site gets a global item, the leader adds the item to this cluster's own catalog
+//!    (`global_items`), and the cluster places it on a server.
+//! 4. The second node's state is stored in this cluster's catalog too (`stored_state`), so that the
+//!    next leader resumes from it.
 
 mod change;
 mod global_items;
@@ -44,7 +47,7 @@ use crate::shared::{keys, lock};
 const CLUSTER_ID: &str = "flip";
 /// How long the site leader may take for a request.
 const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_millis(ADDITION_TIMEOUT_MS + 10_000);
-/// How long another site may take for a step.
+/// How long another site may take for one step of a change, such as a `SiteTransition`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CACHED_RESPONSES: usize = 64;
 /// How often a duplicate request checks whether the original has its response.
@@ -65,14 +68,14 @@ enum SiteMessage {
 /// A request to the API of the federation.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FederationRequest {
-    /// Distinguishes requests, so that a repeated one is carried out once. Zero for those that may
-    /// be carried out again.
+    /// A random number by which the leader recognizes a repeated request, and carries it out only
+    /// once. Zero marks a request that may be carried out again.
     #[serde(default)]
     pub id: u64,
     pub method: String,
     pub path: String,
     pub body: String,
-    /// True for a reader's request, whose response is redacted.
+    /// True if the client may only read. The response is then redacted.
     #[serde(default)]
     pub read_only: bool,
 }
@@ -86,7 +89,8 @@ impl FederationRequest {
         Self { id: u64::from_be_bytes(id), read_only: false, ..Self::new_read_only(method, path, body) }
     }
 
-    /// Returns a request of a reader. It may be carried out again, so its response is not cached.
+    /// Returns a request of a client that may only read. Such a request is harmless to repeat, so
+    /// its response is not cached.
     pub fn new_read_only(method: &str, path: &str, body: String) -> Self {
         Self { id: 0, method: method.to_owned(), path: path.to_owned(), body, read_only: true }
     }
@@ -134,8 +138,9 @@ struct FederationInner {
     leader: Mutex<Option<Arc<SiteLeader>>>,
     /// The result of the last poll.
     last_sites: Mutex<Option<FederationStatus>>,
-    /// Recent request ids with their responses, for clients that retry: the node that they called
-    /// may have stopped meanwhile, because its site left.
+    /// The ids of recent requests, each with its response (`None` while it is being served), for
+    /// clients that retry. The cache is here and not in `SiteLeader`, because a request may stop
+    /// the site's node, as the removal of this site does.
     response_cache: Mutex<VecDeque<(u64, Option<FederationResponse>)>>,
 }
 
@@ -171,7 +176,7 @@ async fn submit_edits(node: &Handle, edits: Vec<Edit>, timeout: Duration) -> Res
     node.command(edit).await.map(drop).map_err(|refusal| refusal.to_string())
 }
 
-/// Reads the key of the federation. The daemon may not be able to do so later.
+/// Reads the key of the federation from its file; `None` if this cluster is not a site.
 pub fn read_key(config: &Config, config_dir: &Path) -> anyhow::Result<Option<ClusterKey>> {
     let Some(settings) = &config.federation else { return Ok(None) };
     let key = keys::read(&config_dir.join(&settings.key_file)).context("cannot load the federation key")?;
@@ -210,7 +215,8 @@ impl FederationHandle {
                 reply.ok().and_then(|reply| serde_json::from_str(&reply.body).ok());
 
             let before = std::mem::replace(&mut *lock(&self.0.last_sites), current.clone());
-            // Without a leader the sites are unknown, so compare with the last known state.
+            // A poll fails while the site has no leader. After such a gap, compare with the last
+            // successful poll, so that a change during the gap is still reported.
             let before = before.or(known);
             for site in changed_sites(before.as_ref(), current.as_ref()) {
                 self.0.node.report(Record::site(&site.name, site.is_up())).await;
@@ -333,7 +339,9 @@ impl FederationHandle {
         serde_json::from_str::<Result<Value, String>>(&response).map_err(|error| error.to_string())?
     }
 
-    /// Returns why this site may not make these edits at present; `None` if it may.
+    /// Returns why these edits of this cluster's catalog must wait, because a site is joining or
+    /// leaving the federation. Returns `None` if they may be made, or if the site's state cannot be
+    /// loaded.
     pub async fn refusal_reason(&self, edits: &[Edit]) -> Option<String> {
         let stored = StoredSiteState::load(&self.0.node).await.ok()?;
         let site = stored.site.at(clock::wall_millis());

@@ -1,5 +1,10 @@
-//! Keeps the state of a site while this server is its leader, and stores each change that the
-//! site's node makes to it.
+//! Holds the state of a site (this cluster as a member of a federation) while this server is the
+//! site leader.
+//!
+//! The leader runs a second node, the site's node, whose members are sites. That node has no disk
+//! of its own, because the next leader must resume from its state. So `SiteNodeHooks` takes the
+//! node's writes, and `SiteStore` saves them in the catalog (the replicated config) of this
+//! cluster.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -31,10 +36,11 @@ pub(super) struct SiteStore {
     stored: Mutex<StoredSiteState>,
     /// Serializes writes, so that the last one includes all changes.
     write_lock: AsyncMutex<()>,
-    /// True if a site with a quorum does not know this one.
+    /// True if a site that has a quorum does not list this site. The leader then checks whether
+    /// this site was removed.
     pub maybe_removed: AtomicBool,
-    /// True once the state is that of the next generation, so that the running node must not write
-    /// to it.
+    /// True once `replace` has prepared the state for the next start of the site's node. The node
+    /// that is still running must not overwrite that state.
     is_node_obsolete: AtomicBool,
 }
 
@@ -58,7 +64,7 @@ impl SiteStore {
         self.store().await
     }
 
-    /// Writes the state as it is when earlier writes have ended.
+    /// Waits for earlier writes, and then writes the state as it is at that moment.
     pub async fn store(&self) -> Result<(), String> {
         let _guard = self.write_lock.lock().await;
         lock(&self.stored).revision += 1;
@@ -90,8 +96,9 @@ pub(super) struct SiteNodeHooks {
 }
 
 impl SiteNodeHooks {
-    /// Changes the state, and stores it in the background. A standalone site keeps it only in
-    /// memory, from where it is stored when the site founds a federation.
+    /// Changes the state, stores it in the background, and calls `done` with the result. A
+    /// standalone site keeps the change only in memory; the whole state is stored when the site
+    /// founds a federation.
     fn persist(&self, change: impl FnOnce(&mut StoredSiteState), done: StoreCallback) {
         let mut stored = lock(&self.state.stored);
         if self.state.is_node_obsolete.load(Ordering::Relaxed) {

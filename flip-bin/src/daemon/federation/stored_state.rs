@@ -1,7 +1,9 @@
-//! The state of a site and of its node in the federation: notes in the catalog of its cluster.
+//! Saves and loads what the leader of a site must hand on to the next leader. A site is a cluster
+//! in a federation, and its leader is the server that runs the site's node in that federation.
 //!
-//! A note is a named text that the catalog replicates to all servers. The state is one JSON text,
-//! split over as many notes as it needs.
+//! The state is stored in the catalog (the replicated config) of the site's own cluster, as notes.
+//! A note is a named text that the catalog copies to all servers. The state is one JSON text, split
+//! over the notes `federation`, `federation 1`, `federation 2` and so on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,24 +35,27 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StoredSiteState {
     pub site: SiteMembership,
-    /// The largest generation of the site's node.
+    /// The largest generation (run number) that the site's node has used.
     #[serde(default)]
     pub generation: u64,
     /// Counts the writes, so that the newest of several copies can be told.
     #[serde(default)]
     pub revision: u64,
-    /// The federation's catalog in its disk format, as Base64. The keys and flags below are alike.
+    /// The federation's catalog in its disk format.
     #[serde(default)]
     catalog: Base64Bytes,
+    /// The federation's encryption keys, in their disk format.
     #[serde(default)]
     pub keys: Base64Bytes,
+    /// The flags (drained sites and unclean items), in their disk format.
     #[serde(default)]
     pub marks: Base64Bytes,
     /// The longest lease that the node may have promised.
     #[serde(default)]
     pub lease_ms: u64,
-    /// The node's state as a voter; empty before its first write. A leader of an older release
-    /// drops the field, which is right, because it may change the voters without updating it.
+    /// The node's state as a voter; empty before its first write. `None` means that a leader of an
+    /// older release wrote this state. Such a leader drops the field, which is right, because it
+    /// may change the voters without updating the field.
     #[serde(default)]
     pub voters: Option<Base64Bytes>,
 }
@@ -72,8 +77,9 @@ impl Base64Bytes {
 impl StoredSiteState {
     /// Loads the state that the previous leader stored.
     ///
-    /// That leader waited only for a majority, which need not include this server. A voter must not
-    /// forget what it has promised, so the newest copy of all voters that are up counts.
+    /// That leader waited only for a majority, which need not include this server. The site is a
+    /// voter in the federation and must not forget its promises. So this fetches the copies of the
+    /// cluster's voters that are up, and takes the newest one.
     pub async fn load(node: &Handle) -> Result<Self, String> {
         let catalog = node.catalog().await.map_err(|refusal| refusal.to_string())?;
         let mut newest = Self::from_notes(&catalog)?;
@@ -112,7 +118,7 @@ impl StoredSiteState {
         submit_edits(node, edits, STORE_TIMEOUT).await
     }
 
-    /// Forgets the federation.
+    /// Forgets the federation. The two counters stay, because `load` finds the newest copy by them.
     pub fn leave(&mut self) {
         *self = Self { generation: self.generation, revision: self.revision, ..Self::default() };
     }

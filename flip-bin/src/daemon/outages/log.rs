@@ -1,9 +1,19 @@
-//! The outage log: one line of JSON for each change, so that it survives a restart. The older half
-//! is dropped when the file is full.
+//! The outage log of one server, in memory and in a file that survives a restart. `OutageRecorder`
+//! fills it, and `flip outages` compares the logs of all servers.
 //!
-//! Each line opens or closes a span: a period in which one observation held for one item. A
-//! `Watched` span with an empty item is a run of the daemon; a `Blind` span is a period without
-//! observations.
+//! The log consists of spans: periods in which one observation (`what`) held for one subject
+//! (`item`). Each line of the file is JSON, and opens or closes one span:
+//!
+//! ```text
+//! {"at":1000,"what":"watched","is":true}                the daemon starts
+//! {"at":1200,"what":"has","item":"ip/web","is":true}    the kernel has the address
+//! {"at":9000,"what":"watched","is":false}               the run ends, and with it all open spans
+//! ```
+//!
+//! A `Watched` span with an empty item is a run of the daemon; a `Blind` span is a period without
+//! observations. A daemon that crashes cannot write its last line. So the writer updates the file's
+//! modification time every second (the heartbeat), and the next run writes that line. The older
+//! half of the spans is dropped when the file is full.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,6 +44,7 @@ pub(super) struct OutageLog {
     writer: LogWriter,
     size: u64,
     closed: Vec<ObservedSpan>,
+    /// The start of each open span, by kind and item.
     open: BTreeMap<(SpanKind, String), u64>,
 }
 
@@ -57,6 +68,7 @@ impl OutageLog {
         // The previous run ended at its last heartbeat.
         let last = last.min(now);
         log.record(SpanKind::Watched, "", false, last);
+        // If the host has not rebooted since then, record that it was up without a daemon.
         if booted < last {
             log.record(SpanKind::Watched, HOST_ONLY_SUBJECT, true, last);
             log.record(SpanKind::Watched, HOST_ONLY_SUBJECT, false, now);
@@ -99,8 +111,8 @@ impl OutageLog {
         self.writer.submit(LogWriterJob::SetEndTime(at));
     }
 
-    /// Records that an item was just added to the config, so that its absence before is not an
-    /// outage.
+    /// Records that an item was just added to the config. The item gets a `Blind` span from the
+    /// start of the log until now, so that its earlier absence does not count as an outage.
     pub(super) fn record_item_added(&mut self, item: &str, at: u64) {
         let known = self.closed.iter().map(|span| span.from).chain(self.open.values().copied());
         let first = known.min().unwrap_or(at);
@@ -110,6 +122,7 @@ impl OutageLog {
 
     /// Records that the process was stalled, and observed nothing in this period.
     pub(super) fn record_stall(&mut self, from: u64, to: u64) {
+        // A `Blind` span that is open already covers the stall, and must not be closed here.
         if !self.open.contains_key(&(SpanKind::Blind, String::new())) {
             self.record(SpanKind::Blind, "", true, from);
             self.record(SpanKind::Blind, "", false, to);
@@ -143,8 +156,9 @@ impl OutageLog {
         }
     }
 
-    /// Drops the older half of the spans, and clips the others to the new start. Otherwise a long
-    /// run would claim to have observed a period whose addresses are forgotten.
+    /// Drops the older half of the closed spans, and cuts the remaining spans so that none starts
+    /// before the dropped ones end. Otherwise the span of a long run would cover a period whose
+    /// address spans are gone, and that period would look like an outage.
     fn drop_older_half(&mut self) {
         let horizon = self.closed.drain(..self.closed.len() / 2).map(|span| span.to).max().unwrap_or(0);
         self.closed.retain(|span| span.to > horizon);

@@ -1,16 +1,22 @@
-//! Records what this server observes about the addresses, and merges that with the logs of the
-//! other servers for `flip outages`.
+//! Records what this server observes about the floating addresses, and merges that with the logs of
+//! the other servers for `flip outages`, which shows how long an address was on no host or on two.
 //!
-//! The log consists of spans: periods in which one thing was true, such as "this host has the
-//! address" or "this peer is down" (see [`SpanKind`]). In a trial, another tool still moves the
-//! addresses, so they are pinged.
+//! The log consists of spans: periods in which one thing was true of one subject. The subject is
+//! stored in a field called `item`, even where it is no item. These are the values of [`SpanKind`]:
 //!
-//! ```text
-//!  netlink address notifications ─────────┐
-//!  pings to the addresses of a trial ─────┼─► OutageLog ─► file in the state dir
-//!  membership and item events ────────────┘    │
-//!                                              └─► responses: GET /v1/outages, other servers
-//! ```
+//! | kind | subject | meaning |
+//! | --- | --- | --- |
+//! | `Has` | an item | this host's kernel had the address (from netlink) |
+//! | `Flip` | an item | flip had the item active here (from the node's events) |
+//! | `Asks`, `Silent` | an item | this server pinged the address; the pings got no reply |
+//! | `Lost` | a server | that server was declared down |
+//! | `Blind` | empty | this server had no quorum or was stalled, so it may have missed something |
+//! | `Blind` | an item | the item was not in the config yet |
+//! | `Watched` | empty | the daemon was running |
+//! | `Watched` | a `PeerObservation` | a fact about a server, such as that it left |
+//!
+//! Only the addresses of a trial are pinged. In a trial, another tool still moves the addresses,
+//! and flip only observes.
 
 mod log;
 mod writer;
@@ -110,6 +116,7 @@ impl OutageRecorder {
     pub fn open(dir: &Path, node: Handle) -> Self {
         let steady = SteadyClock::new();
         let now = steady.now();
+        // `clock::now()` counts from the boot of the host.
         let booted = now.saturating_sub(clock::now().since(Time::ZERO).as_millis() as u64);
         let mut log = OutageLog::open(dir, booted, now, move || steady.now());
 
@@ -121,6 +128,7 @@ impl OutageRecorder {
         Self { log: Arc::new(Mutex::new(log)), clock: steady, node, config_changed: Arc::default() }
     }
 
+    /// Opens (`is_open`) or closes a span at the time `at`.
     fn record(&self, what: SpanKind, item: &str, is_open: bool, at: u64) {
         lock(&self.log).record(what, item, is_open, at);
     }
@@ -132,6 +140,7 @@ impl OutageRecorder {
             self.record(SpanKind::Watched, &peer.subject_for(server), is_open, at)
         };
         match (&*record.kind, &record.server) {
+            // Generation 0 means that the peer was never heard from.
             ("member_down", Some(server)) if record.generation == Some(0) => {
                 observe(PeerObservation::NeverSeen, server, true);
             }
@@ -163,15 +172,16 @@ impl OutageRecorder {
         }
     }
 
-    /// Estimates when a silence began that was noticed at `at`. The first ping without an answer
-    /// left a `ping_timeout` ago, and on average a third of an interval after the failure.
+    /// Estimates when a failure happened that was noticed at `at`, as `at - ping_timeout -
+    /// probe_interval / 3`. The first unanswered ping was sent a `ping_timeout` ago, and on average
+    /// a third of an interval after the failure.
     fn silent_since(&self, at: u64) -> u64 {
         let timing = &self.node.config().timing;
         at.saturating_sub((timing.ping_timeout + timing.probe_interval / 3).as_millis() as u64)
     }
 
-    /// Records whether the host of a server that was declared down still answers. Then only its
-    /// daemon is dead or frozen, and clients may have noticed nothing.
+    /// Records whether the host of a server that was declared down still answers. If it does, only
+    /// its daemon is dead or frozen, and clients may have noticed nothing.
     async fn probe_host(self, id: String, since: u64) {
         let config = self.node.config();
         let Some(server) = config.servers.iter().find(|server| server.id == id) else { return };
@@ -189,7 +199,8 @@ impl OutageRecorder {
         }
     }
 
-    /// Records until the daemon stops. `known` has the items of the previous run.
+    /// Records until the daemon stops, and starts over after each change of the config. `known` has
+    /// the names of the items of the previous run.
     pub async fn run(self, mut known: BTreeSet<String>) {
         let mut recorded_members = recorded_member_ids(&self.node.config());
         loop {
@@ -232,7 +243,8 @@ impl OutageRecorder {
             let began = clock::now();
             let opened = AddressWatch::open();
             let pause = RELIST_DELAY.max(clock::now().since(began) * RELIST_BACKOFF_FACTOR);
-            // A list that cannot be read now can be read in a moment.
+            // If the addresses cannot be listed, or notifications are lost, list them again after a
+            // pause.
             if let Ok(mut watch) = opened {
                 for item in items {
                     record_presence(item, &watch);
@@ -300,6 +312,8 @@ impl OutageRecorder {
         }
     }
 
+    /// Returns this server's spans that end after `from`, and a span of 1 ms for each server that
+    /// runs on this same host.
     fn spans_since(&self, from: u64) -> OutageLogResponse {
         let wall_ms = self.clock.now();
         let mut spans = lock(&self.log).spans_since(from, wall_ms);
@@ -329,6 +343,8 @@ impl OutageRecorder {
     /// Returns the outages since a time, from the logs of all reachable servers.
     pub async fn report(&self, since: u64) -> FullOutageReport {
         let config = self.node.config();
+        // A host may keep its addresses for `ORPHAN_TTL_MS` after its daemon has died, so the
+        // report needs the records of that long before its start.
         let fetch_since = since.saturating_sub(outages::ORPHAN_TTL_MS);
         let mut fetches = JoinSet::new();
         let mut missing = Vec::new();
@@ -363,6 +379,7 @@ impl OutageRecorder {
         let from_ms = first.unwrap_or(to_ms).max(since);
         let items: Vec<_> =
             WatchedItem::all(&config).into_iter().map(|item| (item.name, item.trial)).collect();
+        // The report names only the servers that have answered. The others are added without spans.
         let servers: Vec<_> = records.iter().map(|record| record.server.clone()).collect();
         for server in recorded_member_ids(&config) {
             if !servers.contains(&server) {
@@ -377,7 +394,7 @@ impl OutageRecorder {
     }
 }
 
-/// Returns the ids of the servers that may have an address, and that of this one.
+/// Returns the ids of the servers that may hold an address, and the id of this server.
 fn recorded_member_ids(config: &Config) -> BTreeSet<String> {
     let systems: Vec<_> =
         (0..config.systems.len()).filter(|at| moves_addresses(&config.systems[*at])).collect();
@@ -411,7 +428,8 @@ async fn fetch_spans(addr: SocketAddr, config: &Config, since: u64) -> Result<Ve
     Ok(shift_to_clock(spans, wall_ms, here))
 }
 
-/// Converts spans from a clock that reads `there` to one that reads `here` at the same moment.
+/// Converts spans from a clock that reads `there` to one that reads `here` at the same moment:
+/// `time + here - there`.
 fn shift_to_clock(spans: Vec<ObservedSpan>, there: u64, here: u64) -> Vec<ObservedSpan> {
     let shift = |at: u64| (at + here).saturating_sub(there);
     spans
@@ -425,7 +443,7 @@ pub fn watched_item_names(config: &Config) -> BTreeSet<String> {
     WatchedItem::all(config).into_iter().map(|item| item.name).collect()
 }
 
-/// An item that only one server may have.
+/// An item with addresses that only one server may hold at a time (`SystemKind::Shard`).
 struct WatchedItem {
     /// `system/name`.
     name: String,

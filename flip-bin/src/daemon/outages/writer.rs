@@ -1,4 +1,8 @@
-//! Writes the outage log on a background thread.
+//! Writes the file of the outage log on a background thread, so that a slow disk cannot block the
+//! event loop.
+//!
+//! The thread also keeps the file's modification time current, as a heartbeat. After a crash, the
+//! next run reads from that time when this run ended.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -64,6 +68,7 @@ impl LogWriter {
                 Some(LogWriterJob::Flush(done)) => {
                     let _ = done.send(());
                 }
+                // No job has arrived for `HEARTBEAT_INTERVAL`, so only the heartbeat is due.
                 None => {}
             }
 

@@ -28,7 +28,7 @@ impl PoolDiff {
         let (kept, removed): (Vec<_>, Vec<_>) =
             own.partition(|(_, address)| listing.addresses.contains_key(address));
 
-        // All addresses of the config. Those from this pool have their prefix length.
+        // All addresses of the config: `Some(prefix length)` for those from this pool, else `None`.
         let mut known: BTreeMap<IpAddr, Option<u8>> = BTreeMap::new();
         for system in &config.systems {
             for item in system.items.iter().filter(|item| !item.retired) {
@@ -44,7 +44,8 @@ impl PoolDiff {
             let is_new = match known.get(address) {
                 None => true,
                 Some(Some(prefix)) => *prefix != pool.prefix_of(*address),
-                // An item of the config, or of another system, stays as it is.
+                // An item that was configured by hand, or belongs to another system, stays as it
+                // is.
                 Some(None) => false,
             };
             if is_new {
@@ -63,8 +64,9 @@ impl PoolDiff {
         self.added.is_empty() && self.removed.is_empty()
     }
 
-    /// Returns the edits that bring the items in line with the pool. An address whose holder is not
-    /// a live flip server is skipped.
+    /// Returns the edits that bring the items in line with the pool. An address is skipped while
+    /// etcd names a holder that is not a live flip server, because a running yaim may still have
+    /// it.
     pub fn into_edits(self, pool: &EtcdPool, status: &Status) -> Vec<Edit> {
         let mut edits = Vec::new();
         for item in self.removed {

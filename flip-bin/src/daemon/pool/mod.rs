@@ -1,12 +1,17 @@
-//! Systems whose addresses etcd lists (`pool`): an item comes and goes with its entry there.
+//! Keeps the items of a system in line with its pool: a list of addresses in etcd. An item comes
+//! and goes with its entry there. [`script`] does the same for pools that a script lists.
 //!
-//! ```text
-//!  etcd ──► the entries ──► compared with the config ──► an edit of the catalog ──► all servers
-//! ```
+//! Every server of the system polls etcd, and each poll has these steps:
 //!
-//! Every server of the system reads the pool, and the first one that is up makes the edits. All
-//! items stay as they are while etcd does not answer, and while it seems to have lost its data.
-//! [`script`] has the pools that a script lists.
+//! 1. List the entries, and compare them with the items (`change`).
+//! 2. Stop if entries are missing and etcd seems to have lost its data. All items then stay, as
+//!    they do while etcd does not answer.
+//! 3. On the first server of the system that is up: submit the differences as edits of the catalog
+//!    (the replicated config), from which all servers learn them.
+//! 4. In every fourth poll, renew this server's marks: expiring entries that say that it is healthy
+//!    and which addresses it holds. yaim, the tool whose layout the pool has, uses such marks. They
+//!    exist only in version 2 of etcd's API.
+//! 5. Align the entries of versions 2 and 3 of that API, which etcd stores separately.
 
 mod change;
 mod script;
@@ -47,7 +52,7 @@ const POLLS_PER_RENEWAL: u32 = 4;
 const REGISTRATION_TTL_SECS: u64 = 7;
 
 /// A hint about a failing pool. The error is separate, because it may quote settings and so is
-/// redacted for readers.
+/// hidden from read-only API clients.
 #[derive(Clone, PartialEq)]
 pub(crate) struct PoolHint {
     pub summary: String,
@@ -222,6 +227,7 @@ impl PoolReconciler {
         }
 
         self.last_complete_revision = Some(listing.at);
+        // An error of `reconcile` is returned last, so that it does not prevent the alignment.
         let reconciled = self.reconcile(&config, diff, &listing, renews).await;
         let aligned = self.etcd.align(&mut listing, self.last_listing.as_ref()).await;
         aligned.map_err(PoolSyncError::ApiVersionMismatch)?;
@@ -261,7 +267,8 @@ impl PoolReconciler {
     }
 }
 
-/// Submits the edits together, or one by one if that is refused. Returns the first refusal.
+/// Submits the edits together. If the cluster refuses that, submits them one by one, so that one
+/// bad entry does not block the others. Returns the first refusal.
 async fn apply(node: &Handle, edits: Vec<Edit>) -> Result<(), String> {
     if edits.is_empty() || submit_edits(node, edits.clone()).await.is_ok() {
         return Ok(());
@@ -277,7 +284,8 @@ async fn apply(node: &Handle, edits: Vec<Edit>) -> Result<(), String> {
     first.map_or(Ok(()), Err)
 }
 
-/// Submits edits. Only a refusal by the cluster is an error.
+/// Submits edits. Only a refusal by the cluster is an error: a `Late` edit is in effect although no
+/// majority has stored it yet, and `Ended` means that the daemon is stopping.
 async fn submit_edits(node: &Handle, edits: Vec<Edit>) -> Result<(), String> {
     let edit = Command::Edit { edits, local: false, force: false, timeout: EDIT_TIMEOUT };
     match node.command(edit).await {
@@ -287,6 +295,8 @@ async fn submit_edits(node: &Handle, edits: Vec<Edit>) -> Result<(), String> {
 }
 
 /// Returns whether missing entries were removed on purpose, rather than lost with the database.
+/// That is so if the database is the same as at the last good poll, and its revision has not gone
+/// back. Before the first good poll, only an empty list counts as a loss.
 fn has_lost_nothing(last_complete: Option<Revision>, listing: &PoolListing) -> bool {
     last_complete.map_or(!listing.addresses.is_empty(), |before| listing.at.follows(before))
 }

@@ -1,6 +1,10 @@
-//! Pools that a script lists. The first live server of the system calls the script while it has a
-//! quorum, and edits the catalog to match the list. After an error all items stay as they are. The
-//! other servers call its `preflight`.
+//! Keeps the items of a system in line with its pool, where the pool is a list that a Lua script
+//! returns.
+//!
+//! One server is in charge: the first server of the system that is up, provided that it has a
+//! quorum. It calls the script, and edits the catalog (the replicated config) to match the list.
+//! After an error all items stay as they are. The other servers call the script's `preflight`,
+//! which tests whether they could take over.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +26,8 @@ const PREFLIGHT_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The least time between two calls, and between two checks which server is to make them.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the name, the script and the settings of each such system of this server.
+/// Returns the system's name, the script's name and the system's settings, for each system of this
+/// server whose pool is a script.
 pub(super) fn pools(config: &Config) -> Vec<(&str, &str, &Map<String, Value>)> {
     let systems = config.my().systems.iter().map(|system| &config.systems[*system]);
     systems
@@ -30,7 +35,7 @@ pub(super) fn pools(config: &Config) -> Vec<(&str, &str, &Map<String, Value>)> {
         .collect()
 }
 
-/// Follows the pool of a system whenever that is this server's job.
+/// Alternates between running `preflight` and being in charge of the pool, until the node ends.
 pub(super) async fn follow(node: Handle, engine: Arc<Engine>, system: String, problems: PoolProblems) {
     loop {
         tokio::select! {
@@ -46,7 +51,8 @@ pub(super) async fn follow(node: Handle, engine: Arc<Engine>, system: String, pr
     }
 }
 
-/// Reports if this server could not take over from the one in charge. It never returns.
+/// Calls the script's `preflight` repeatedly, and records its failures. This never returns, even if
+/// the script has no `preflight`, so that `follow` keeps waiting to be in charge.
 async fn repeat_preflight(node: &Handle, engine: &Engine, name: &str, problems: &PoolProblems) {
     loop {
         let config = node.config();
@@ -83,6 +89,9 @@ async fn reconcile(node: &Handle, engine: &Engine, name: &str, problems: &PoolPr
     loop {
         let config = node.config();
         let system = config.systems.iter().find(|system| system.name == name)?;
+        // A script that returns a `version` gets it back in the next call, and then waits for a
+        // change itself, so that call can follow at once. No `items` means that the list is
+        // unchanged.
         let (outcome, pause) = match pool::list(engine, system, version.take()).await {
             Ok(list) => {
                 if let Some(listed) = list.items {
@@ -123,6 +132,7 @@ fn edits(system: &str, listed: &[Map<String, Value>], present: &[ListedItem]) ->
             }
             // The entry has changed, so it is set again below.
             Some(value) if is_of_pool && *value != item.entry.value => {}
+            // The item is up to date, or does not belong to the pool, so it needs no edit.
             _ => {
                 wanted.remove(item.name.as_str());
             }

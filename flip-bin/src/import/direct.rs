@@ -1,7 +1,8 @@
-//! Starts a daemon from vippy.conf or yaim.yml without converting it first.
+//! Lets a daemon start directly from the config of an older tool, vippy.conf or yaim.yml. The file
+//! is converted at each start, by the same readers that `flip import` uses.
 //!
-//! Neither file says where the other servers are. flip finds those of vippy by their names, and
-//! those of yaim in etcd (`daemon/etcd_discovery.rs`).
+//! Neither file has the addresses of the other servers. flip finds those of vippy by resolving
+//! their names, and those of yaim in etcd (`daemon/etcd_discovery.rs`).
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
@@ -31,10 +32,10 @@ pub struct YaimServer {
 }
 
 impl YaimServer {
-    /// Reads a file, unless it is of another tool.
+    /// Reads a yaim.yml. Returns `None` for any other file.
     ///
     /// # Errors
-    /// When it cannot be used: one line for the operator.
+    /// When the file cannot be used: one line for the operator.
     pub fn read(path: &Path, id: Option<&str>) -> anyhow::Result<Option<Self>> {
         // If the file is unreadable, the parser of flip's own config reports the error.
         let Ok(source) = SourceFile::read(path) else { return Ok(None) };
@@ -64,7 +65,8 @@ impl YaimServer {
             );
         }
 
-        // yaim asked etcd who may hold an address. Without a quorum, flip leaves it where it is.
+        // yaim asks etcd who may hold an address, so a server that is cut off takes none. `keep`
+        // comes closest: without a quorum, flip leaves each address where it is.
         let system = cluster.systems.first_mut().context("yaim.yml defines no addresses")?;
         system.settings.push(ConfigSetting::new("isolated", "keep"));
 
@@ -163,7 +165,8 @@ fn resolve_servers(
         );
     }
 
-    // Many hosts resolve their own name to a loopback address.
+    // Many hosts resolve their own name to a loopback address. Replace such an address by the one
+    // from which this host reaches another server.
     let other = cluster.servers.iter().filter_map(|server| server.ip).find(|ip| !ip.is_loopback());
     if let Some(own) = other.and_then(source_address) {
         for server in &mut cluster.servers {
@@ -175,8 +178,8 @@ fn resolve_servers(
     Ok(())
 }
 
-/// Returns the address at which other servers reach this one: that from which it reaches a member
-/// of etcd on another host, else that of its interface.
+/// Returns the address at which other servers reach this server: the source address toward a member
+/// of etcd on another host, or else the address of `interface`.
 fn own_address(etcd: Vec<String>, interface: &str) -> Option<IpAddr> {
     let members = etcd.iter().filter_map(|url| resolve_etcd_member(url));
     let by_route = members.filter_map(|member| source_address(member.ip())).find(|own| !own.is_loopback());
@@ -190,8 +193,8 @@ fn resolve_etcd_member(url: &str) -> Option<SocketAddr> {
     with_port.to_socket_addrs().ok()?.next()
 }
 
-/// Returns the address of this host on an interface, or on the only one with neighbours if that is
-/// `auto`.
+/// Returns this host's address on an interface. For `auto`, exactly one interface that has
+/// neighbours must have an address; otherwise the result is `None`.
 pub fn sole_local_address(interface: &str) -> Option<IpAddr> {
     let host = flip_systems::internal::host::read().ok()?;
     let nics = host.nics.iter().filter(|nic| interface == AUTO || host.nic(interface) == Some(nic));
@@ -207,7 +210,7 @@ fn host_address(nic: &Nic) -> Option<IpAddr> {
     nic.addresses
         .iter()
         .map(|address| address.net)
-        // The address of an item may be there too, mostly without a network.
+        // Skip /32 and /128 addresses, which are mostly floating addresses and not the host's own.
         .filter(|net| is_routable(&net.addr()) && net.prefix_len() < net.max_prefix_len())
         .map(|net| net.addr())
         .min_by_key(IpAddr::is_ipv6)

@@ -71,6 +71,7 @@ pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> I
         }
 
         report_split("a group", values.len(), &mut comments, report);
+        // All addresses were omitted. An item with the value `Null` writes only its comments.
         if values.is_empty() && !comments.is_empty() {
             system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value: Value::Null });
         }

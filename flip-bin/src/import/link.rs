@@ -1,4 +1,6 @@
-//! Reads the environment of LINK: lines of `KEY=value`. Its addresses are in etcd.
+//! Imports the settings of LINK, Scalingo's virtual IP manager, from its environment files: lines
+//! of `KEY=value`. LINK keeps its addresses in etcd, so the result has no items, only comments that
+//! tell the operator how to add them.
 
 use serde_json::{Map, json};
 
@@ -29,9 +31,11 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         system.comments.push(format!("\t{list}"));
 
         interfaces.push(get("INTERFACE").unwrap_or("auto"));
+        // The settings that all servers share come from the first file.
         if cluster.servers.is_empty() {
             convert_settings(&settings, &mut cluster, &mut system);
         }
+        // A server gets its own `interface` only if that differs from the first server's.
         let own = interfaces.last().filter(|interface| **interface != interfaces[0]);
         let interface = own.map(|&interface| interface.to_owned());
         cluster.servers.push(ImportedServer { id: server, interface, ..ImportedServer::default() });

@@ -1,9 +1,13 @@
-//! `flip import`: turns the configuration of an older tool into a config of flip.
+//! `flip import`: turns the configuration of an older failover tool into a config of flip.
 //!
-//! ```text
-//! SourceFile -> one reader for each tool -> ImportedCluster -> text
-//!                                         \-> ImportMessages: what is lost, what to fill in
-//! ```
+//! 1. `source` reads the files, and detects their tool.
+//! 2. That tool's reader (`keepalived`, `vippy`, `yaim`, `wackamole` or `link`) builds an
+//!    `ImportedCluster`.
+//! 3. `write` renders the cluster as JSON with comments.
+//!
+//! Whatever cannot be converted is reported in up to two places. `comments` go into the generated
+//! config, beside the part that they concern. `ImportMessages`, mostly called `report`, go to
+//! standard error: lost addresses as errors, and all else as notes.
 //!
 //! [`convert`] reads no file but those that its sources include, and prints nothing.
 

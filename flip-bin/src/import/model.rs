@@ -33,7 +33,8 @@ impl ImportedCluster {
     }
 }
 
-/// Adds the programs in the value of a key.
+/// Adds the programs in the value of a key to `found`, each with whether it is a check. A check is
+/// an object with a `command`, and a hook is an array of words under `alive`, `down` or `notify`.
 fn collect_programs(key: &str, value: &Value, found: &mut Vec<(Executable, bool)>) {
     match value {
         Value::Object(check) if check.contains_key("command") => {

@@ -38,8 +38,9 @@ impl SourceFile {
         Ok(Self { path: path.to_owned(), text })
     }
 
-    /// Returns the name of its server, as far as the path tells: that of the file, or of the first
-    /// folder above it that is not named after the tool.
+    /// Guesses the name of the file's server from the path: the file's name or, if that is generic,
+    /// the nearest folder with a name that is not. So `web1.conf` and
+    /// `web1/etc/keepalived/keepalived.conf` both give `web1`.
     pub fn guess_server_id(&self) -> String {
         let parts = self.path.ancestors().take(4).filter_map(|part| part.file_name()?.to_str());
         let name = parts.map(without_generic_parts).find(|name| !name.is_empty());
@@ -74,7 +75,7 @@ const GENERIC_PATH_PARTS: [&str; 12] = [
     "env",
 ];
 
-/// Returns a text as the id of a server: other characters than those of an id become `-`.
+/// Turns a text into a valid server id. Each character that an id may not have becomes `-`.
 pub fn sanitize_id(text: &str) -> String {
     let id: String = text
         .chars()
@@ -133,6 +134,9 @@ pub fn detect_tool(file: &SourceFile) -> Option<ImportSource> {
     const LINK_WORDS: [&str; 4] = ["INTERFACE", "ETCD_HOSTS", "KEEPALIVE_INTERVAL", "export"];
 
     let text = &file.text;
+    // The first match wins, and the order matters, because the formats share words. wackamole's
+    // `Vips` also matches vippy's key `vips:`, hence the exception. LINK comes last, because its
+    // `INTERFACE` matches in any case, and keepalived and yaim have an `interface` too.
     if content_lines(text).any(|line| KEEPALIVED_PREFIXES.iter().any(|prefix| line.starts_with(prefix))) {
         Some(ImportSource::Keepalived)
     } else if has_first_word(text, &WACKAMOLE_WORDS) && !has_object_key(text, &["vips"]) {

@@ -1,4 +1,6 @@
-//! Reads vippy.conf. The file of one host describes the whole cluster.
+//! Imports vippy.conf, the config of the failover tool vippy. The file is a JavaScript object, and
+//! that of one host describes the whole cluster: `nodes` lists the servers, and `vips` the groups
+//! of addresses that move together.
 
 use anyhow::bail;
 use serde_json::json;
@@ -50,7 +52,8 @@ fn version(node: &JsNode) -> u64 {
     node.get("version").and_then(|version| version.text()?.parse().ok()).unwrap_or(0)
 }
 
-/// Finds the address of each host that its own file names, if the file is named after the host.
+/// Sets the address of each server from the `chat_interface` in that server's own file. A file is
+/// matched to a server by its path.
 fn set_server_ips(read: &[(&SourceFile, JsNode)], cluster: &mut ImportedCluster) {
     for (file, node) in read {
         let own = node.get("chat_interface").and_then(JsNode::text).and_then(parse);
@@ -112,7 +115,7 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
             "plugins" => "vippy plugins are not supported; see `checks`, `notify` and docs/scripts.md",
             _ => super::UNKNOWN_SETTING,
         };
-        // A secret is not repeated.
+        // Show the value only for these two keys, because other values may be secret.
         let setting =
             if matches!(key.as_str(), "interval" | "stale") { format!("{key} {text}") } else { key.clone() };
         ignored.push((setting, reason));
@@ -123,7 +126,8 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
     cluster
 }
 
-/// Reads a group: the name of its home, if it has one, and its addresses.
+/// Reads a group: a list of addresses. A text in the list that is no address names the server that
+/// the group prefers.
 fn read_group(
     node: &JsNode,
     file: &SourceFile,
@@ -182,6 +186,7 @@ fn read_notify(node: &JsNode, report: &mut ImportMessages, file: &SourceFile) ->
             comments.push_unique(format!("{text} is omitted: expected a network of up to 4096 hosts."));
         }
     }
+    // flip's `notify` takes at most 16 targets.
     all.truncate(16);
     ConfigSetting { comments, key: "notify", value: all.into() }
 }

@@ -47,6 +47,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
             add_missing_groups(&mut first.groups, host.groups, file);
         }
 
+        // A host prefers a group by naming the group's first address.
         for group in &mut first.groups {
             if group_ips(group).next().is_some_and(|ip| host.prefer.iter().any(|prefer| prefer == ip)) {
                 group.prefer.push(id.clone());
@@ -145,7 +146,8 @@ fn read_setting(
     let key = words[at].1;
     let lower = key.to_ascii_lowercase();
 
-    // A setting is `key { block }`, `key = value` or `key value`.
+    // A setting is `key { block }`, `key = value` or `key value`. `block` has the tokens between
+    // the braces, and is empty without braces. `value` and `next` are indexes of tokens.
     let open = words.get(at + 1).is_some_and(|(_, word)| *word == "{");
     let end = if open { closing_brace(words, at + 1) } else { at };
     let block = &words[(at + 2).min(end)..end];
@@ -230,6 +232,8 @@ fn preferred_ip(word: &str) -> String {
     split_interface(word).1.split('/').next().unwrap_or_default().to_owned()
 }
 
+/// Reads the tokens in `VirtualInterfaces`. Addresses in braces form one group, and every other
+/// address is a group of its own.
 fn read_groups(
     block: &[WackamoleToken],
     file: &SourceFile,
@@ -302,6 +306,7 @@ fn read_notify(words: &[WackamoleToken], report: &mut ImportMessages, file: &Sou
         }
     }
 
+    // flip's `notify` takes at most 16 targets.
     all.truncate(16);
     ConfigSetting { comments, key: "notify", value: all.into() }
 }

@@ -82,8 +82,11 @@ pub fn render_config(
     text
 }
 
-/// Keeps the behaviour of the other tool where one or two servers have no majority without each
-/// other, and returns the comment that names better ways.
+/// Decides what happens in a network partition, and returns the comment for `servers`, if any.
+///
+/// flip normally takes over an item only with a majority; `"isolated": "take"` lifts that rule. One
+/// or two servers have no majority after a failure, so they always get this setting. Larger
+/// clusters get it only if they come from vippy.
 fn handle_small_cluster(
     cluster: &mut ImportedCluster,
     tool: ImportSource,
@@ -193,6 +196,7 @@ fn write_value(text: &mut String, depth: usize, tree: &CommentedJson) {
         for line in &part.comments {
             write_comment(text, depth + 1, line);
         }
+        // An entry with the value `Null` exists only for its comments.
         if matches!(part.tree, CommentedJson::Plain(Value::Null)) {
             continue;
         }
@@ -263,6 +267,7 @@ fn write_comment(text: &mut String, depth: usize, words: &str) {
         return text.push_str(&format!("//     {line}\n"));
     }
 
+    // Start as if a line were full, so that the first word opens a new one.
     let mut column = MAX_LINE_WIDTH;
     for word in words.split_whitespace() {
         let length = word.chars().count();

@@ -1,7 +1,8 @@
-//! Reads yaim.yml and yaim.yaml.
+//! Imports yaim.yml or yaim.yaml, the config of the failover tool yaim. Each file describes one
+//! server.
 //!
-//! yaim keeps its addresses in etcd, not in the file. The imported system gets a `pool`, which
-//! reads them from the same place.
+//! yaim keeps its addresses in etcd, not in the file. So the imported system has no items but a
+//! `pool`, the setting that makes flip read the addresses from etcd.
 
 use std::collections::BTreeMap;
 
@@ -95,6 +96,7 @@ fn shared_settings(settings: &YaimSettings) -> BTreeMap<String, Vec<String>> {
     settings.iter().filter(|(key, _)| !["nodename", "interface"].contains(&key.as_str())).cloned().collect()
 }
 
+/// Returns the value of a setting that has any of these names; `None` if it is missing or empty.
 fn get<'a>(settings: &'a YaimSettings, keys: &[&str]) -> Option<&'a str> {
     // As in yaim, the last of two equal keys counts.
     let found = settings.iter().rfind(|(key, _)| keys.contains(&key.as_str()));
@@ -124,7 +126,8 @@ fn parse(file: &SourceFile) -> anyhow::Result<YaimSettings> {
             (Event::MappingStart(..), Expect::Mapping) | (Event::SequenceEnd, _) => Expect::Key,
             (Event::SequenceStart(..), Expect::Value) => Expect::ListEntry,
             (Event::Scalar(key, ..), Expect::Key) => {
-                // The shipped file writes `retry_num` where the program reads `retry-num`.
+                // yaim's sample file writes `retry_num` where yaim reads `retry-num`, so accept
+                // both.
                 settings.push((key.replace('_', "-"), Vec::new()));
                 Expect::Value
             }
@@ -254,13 +257,15 @@ fn etcd_folder(path: &str) -> String {
 /// Makes the pool: yaim keeps its addresses in etcd, and flip reads them there.
 fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &mut ImportMessages) {
     let text = |key| get(settings, &[key]).unwrap_or_default();
+    // The folder in etcd is named either by `service`, or by `dcs-namespace` and `dcs-clustername`.
     let parts = match (text("dcs-namespace"), text("service")) {
         ("", service) if !service.is_empty() => [service, "", ""],
         (namespace, _) => [namespace, text("dcs-clustername"), "/"],
     };
 
     let folder = etcd_folder(&parts.join("/"));
-    // yaim puts no slash between the parts.
+    // yaim joins the parts without slashes, so its folder may differ from flip's: for `service: x`,
+    // yaim uses `/xips/`, and flip `/x/ips/`.
     let yaim_folder = etcd_folder(&format!("{}ips", parts.concat()));
     let mut comments = Vec::new();
     if yaim_folder != format!("{folder}ips/") {

@@ -123,7 +123,7 @@ fn parse_virtual_address(
 /// The keys of a route or a rule, or the reason why it cannot be imported.
 type RouteOrRule = Result<Map<String, Value>, String>;
 
-/// Reads a line of `virtual_routes`, and the interface that it names.
+/// Reads a line of `virtual_routes`. Returns the route, and the interface that its `dev` names.
 pub fn parse_route(line: &ConfigBlock) -> (RouteOrRule, Option<String>) {
     let mut keys = Map::new();
     let mut interface = None;
@@ -184,7 +184,8 @@ pub fn parse_rule(line: &ConfigBlock) -> RouteOrRule {
 
     keys.retain(|_, value| !value.is_null());
     if !keys.contains_key("to") {
-        // flip's default is the address of the item.
+        // Without `from` and `to`, keepalived's rule matches all traffic. flip would match only the
+        // item's address, so say `default` (any address) explicitly.
         keys.entry("from").or_insert("default".into());
     }
     let is_valid = keys.get("table").is_some_and(Value::is_number) && is_same_family(&keys, &["from", "to"]);

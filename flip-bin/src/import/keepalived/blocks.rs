@@ -40,7 +40,7 @@ impl ConfigBlock {
         self.words.iter().map(|word| quote_if_needed(word)).collect::<Vec<_>>().join(" ")
     }
 
-    /// Returns whether this block can be inside `outer`. If not, a closing brace is missing.
+    /// Returns whether this block can be inside `outer`. If not, `outer` lacks its closing brace.
     fn may_be_inside(&self, outer: &Self) -> bool {
         let are_both_leaves = LEAF_BLOCKS.contains(&self.keyword()) && LEAF_BLOCKS.contains(&outer.keyword());
         !TOP_LEVEL_BLOCKS.contains(&self.keyword()) && !are_both_leaves
@@ -189,8 +189,12 @@ fn unescape(text: &str) -> (char, usize) {
     (control.unwrap_or(letter), 1)
 }
 
-/// Splits a line. Quotes keep spaces together and are removed; `${NAME}` is no brace, and a command
-/// has none.
+/// Splits a line into words and braces. Quotes keep spaces together and are removed. The braces of
+/// `${NAME}` belong to their word.
+///
+/// With `is_command`, the text is a script's command line: braces are ordinary characters, and a
+/// quote that is not closed gives no tokens at all. Otherwise such a quote is an ordinary
+/// character.
 fn tokenize(text: &str, is_command: bool) -> Vec<BlockToken> {
     let mut tokens = Vec::new();
     let mut word: Option<String> = None;

@@ -1,7 +1,13 @@
-//! Tracked scripts, processes and interfaces, as checks of flip.
+//! Converts the scripts, processes and interfaces that a VRRP instance tracks into flip's health
+//! checks. `read_track_block` reads them for one host, into a `VrrpUnit` (an instance or sync
+//! group). `item_checks` merges them for an `ItemDraft`, which has the units of all hosts for one
+//! item.
 //!
-//! All servers have the same checks. Where hosts check in different ways, one shell command selects
-//! the check by `$FLIP_NODE`.
+//! In flip, all servers have the same checks. Where hosts check in different ways, one shell
+//! command selects the check by `$FLIP_NODE`, the id of the server.
+//!
+//! In keepalived, a failing check with a weight only changes the host's priority, while one without
+//! a weight makes the host give up the addresses. flip has no weights.
 
 use serde_json::Value;
 
@@ -15,8 +21,8 @@ use crate::import::{ImportMessages, PushUnique};
 /// The maximum number of checks of one item.
 const MAX_CHECKS: usize = 16;
 
-/// Reads `track_script`, `track_process` or `track_interface`. `own` is the interface that flip
-/// watches anyway, and `defined` has the scripts above this block.
+/// Reads `track_script`, `track_process` or `track_interface`. `own` is the instance's interface,
+/// which flip watches anyway, and `defined` has the scripts that are defined above this block.
 pub fn read_track_block(
     block: &ConfigBlock,
     own: &str,
@@ -39,6 +45,7 @@ pub fn read_track_block(
             continue;
         };
 
+        // A line is `NAME`, or `NAME weight N` with an optional `reverse` or `noreverse`.
         let is_malformed = line.words.len() == 2 || line.word(1).is_some_and(|word| word != "weight");
         if is_malformed {
             line.report_ignored("only `weight` and a number may follow the name", report);
@@ -62,7 +69,8 @@ pub fn read_track_block(
     }
 }
 
-/// Removes the scripts with a weight, which keepalived ignores where the priority is fixed.
+/// Removes the scripts with a weight, which keepalived ignores where the priority is fixed. `place`
+/// describes that situation, for the comment.
 pub fn remove_weighted(unit: &mut VrrpUnit, place: &str) {
     for script in unit.checks.extract_if(.., |check| check.kind == "track_script" && check.weight != 0) {
         unit.comments.push(format!("{}: ignored, as by keepalived: it has a weight {place}", script.name));
@@ -106,6 +114,8 @@ pub fn item_checks(
             weighted.push(format!("{name} ({})", first.weight));
         }
     }
+    // If all checks have weights, keepalived keeps the addresses on some host even when they all
+    // fail.
     let keep = !found.is_empty() && weighted.len() == found.len();
     if !weighted.is_empty() {
         let when = if keep {

@@ -27,6 +27,7 @@ pub struct KeepalivedHost {
     /// `vrrp_strict`, the default of its instances.
     pub is_strict: bool,
     pub scripts: Vec<TrackScript>,
+    /// Its sync groups, and the instances that are in no group.
     pub units: Vec<VrrpUnit>,
     /// How long it waits after a start, in milliseconds.
     pub start_delay: Option<u64>,
@@ -48,7 +49,8 @@ pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -
         host.read_global_defs(block, &mut ignored);
     }
 
-    // Only scripts that are defined above a block count for it. Groups may stand anywhere.
+    // A block can track only the scripts that are defined above it. A sync group may come before
+    // its instances, so groups are read later, each with the number of scripts above it.
     let mut groups = Vec::new();
     let mut defined = HashSet::new();
     for block in blocks {
@@ -72,7 +74,8 @@ pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -
         }
     }
 
-    // Each group takes its instances out of `units`, and must not find an earlier group there.
+    // Each group takes its instances out of `units`. The groups are added only afterwards, so that
+    // a group cannot take an earlier group for an instance.
     let mut merged = Vec::new();
     for (block, script_count) in groups {
         let scripts = &host.scripts[..script_count];
@@ -120,6 +123,7 @@ fn report_unsupported_block(
                 host.comments.push(format!("{} ({}) is omitted: {why}.", line.text(), line.location));
             }
         }
+        // `strays.rs` reports the addresses in these misplaced blocks.
         "virtual_ipaddress" | "virtual_ipaddress_excluded" => {}
         "static_routes" | "static_rules" => {
             for line in &block.children {

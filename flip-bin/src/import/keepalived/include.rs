@@ -18,6 +18,7 @@ const KEEPALIVED_DIR: &str = "/etc/keepalived/";
 /// Reads the files that a pattern names, in the order of their names. `folder` is that of the file
 /// with the `include` line.
 pub fn find(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
+    // True if the file is in /etc/keepalived itself, and not a copy from another host.
     let is_original = std::path::absolute(folder).is_ok_and(|folder| folder.starts_with(KEEPALIVED_DIR));
     let patterns = expand_braces(pattern);
     let mut files = Vec::new();

@@ -1,6 +1,9 @@
 //! Reads a `vrrp_instance` or `vrrp_sync_group` of one host into a [`VrrpUnit`]: the addresses and
 //! scripts that fail over together. A sync group replaces the units of its instances with one
-//! merged unit.
+//! merged unit. Later, the matching units of all hosts become one item of flip.
+//!
+//! Odd rules here, such as which of two repeated lines counts, copy how keepalived reads its file.
+//! `comments` go into the generated config, and `report` goes to standard error.
 
 use std::net::IpAddr;
 
@@ -55,6 +58,7 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
     let state = initial_state(block);
     let priority = match find("priority") {
         Some(word) => parse_priority(word).unwrap_or(100),
+        // `state MASTER` without a priority means 255.
         None if state == Some(true) => OWNER_PRIORITY,
         None => 100,
     };
@@ -70,6 +74,7 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
     for line in &block.children {
         let value = line.word(1).unwrap_or_default();
         match line.keyword() {
+            // These lines are read above, or by `read_preemption`.
             "state" | "interface" | "preempt" | "nopreempt" | "preempt_delay" => {}
             "priority" if parse_priority(value).is_some() => {}
             "priority" => line.report_ignored("not a number from 1 to 255, so it counts as 100", report),
@@ -98,6 +103,7 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
             "track_script" | "track_process" | "track_interface" => {
                 checks::read_track_block(line, &interface, &host.scripts, &mut unit, report)
             }
+            // The guards of these two arms store the setting if they recognize it.
             word if read_garp_setting(word, value, &mut unit.keys) => {}
             _ if unit.notify.read_line(line, "INSTANCE", &name, unit.priority, report) => {}
             word => match unsupported::reason(word) {
@@ -162,7 +168,9 @@ fn initial_state(block: &ConfigBlock) -> Option<bool> {
     is_master
 }
 
-/// Reads the `failback` of an instance, which depends on its state and priority.
+/// Converts preemption, which means that a returning server takes its addresses back, into flip's
+/// `failback`: `nopreempt` becomes `"never"`, and `preempt_delay` a delay. Where keepalived ignores
+/// these lines because of the state, the priority or strict mode, only a comment is added.
 fn read_preemption(block: &ConfigBlock, mut is_strict: bool, unit: &mut VrrpUnit) {
     let mut never = false;
     let mut delay = 0;
@@ -235,8 +243,10 @@ pub fn attach_routes_and_rules(unit: &mut VrrpUnit, report: &mut ImportMessages)
     }
 }
 
-/// Puts a route or rule beside the first address that fits, preferably in the network of the
-/// gateway, and else on the interface `home`.
+/// Adds a route or rule to the list `key` of one address. The address must have the same family, be
+/// on `interface` if that is given, and have fewer than 16 such entries, which is flip's limit.
+/// Among those, the first choice is an address in the gateway's network, and the second an address
+/// on `home`, the interface of the instance.
 fn attach(
     addresses: &mut [VirtualAddress],
     key: &str,
@@ -268,11 +278,12 @@ fn attach(
     Ok(())
 }
 
-/// Reads a setting of announcements, named without `vrrp_`. Returns false if this is none of them.
+/// Reads a setting for gratuitous ARP, whose name is given without `vrrp_`, into `announce` in
+/// `keys`. Returns false for any other setting, and for an invalid value.
 pub fn read_garp_setting(word: &str, value: &str, keys: &mut Map<String, Value>) -> bool {
     let (key, value) = match word {
         "garp_master_repeat" => ("count", value.parse::<u64>().ok().map(|count| json!(count.clamp(1, 50)))),
-        // 0 means that there is no second set.
+        // A delay of 0 means that the announcements are not repeated.
         "garp_master_delay" => {
             let delay = seconds_to_millis(value, 0, 3_600_000);
             ("again_after", delay.map(|ms| if ms == 0 { json!([]) } else { json!([ms]) }))
@@ -281,8 +292,8 @@ pub fn read_garp_setting(word: &str, value: &str, keys: &mut Map<String, Value>)
             let refresh = seconds_to_millis(value, 0, 86_400_000);
             ("refresh", refresh.map(|ms| json!(if ms == 0 { 0 } else { ms.max(1000) })))
         }
-        // Without a pause, one burst of loss would drop all announcements. flip's default is short
-        // enough.
+        // Do not import an interval of 0: without a pause, one burst of loss would drop all
+        // announcements. flip's default is short enough.
         "garp_interval" if seconds_to_millis(value, 0, 60_000) == Some(0) => return true,
         "garp_interval" => ("interval", seconds_to_millis(value, 10, 60_000).map(Value::from)),
         _ => return false,
@@ -341,7 +352,8 @@ pub fn read_sync_group(
         group.merge(unit);
     }
 
-    // The group's own lines do not repeat those of its instances.
+    // Read the group's own lines into a separate unit, so that they are not taken for duplicates of
+    // its instances' lines.
     let mut own = VrrpUnit::default();
     let mut ignored = Vec::new();
     for line in rest {

@@ -1,4 +1,6 @@
-//! Builds flip's items from the drafts of `merge.rs`, one item for each draft.
+//! Builds flip's items from the drafts of `merge.rs`. A draft lists how each host describes one
+//! VRRP instance or sync group. It becomes one item, or several if it has too many addresses for
+//! one.
 //!
 //! Items with addresses go into the system `ip`. An instance that has only notify scripts gets a
 //! system of its own, whose hooks are those scripts.
@@ -37,6 +39,7 @@ pub fn build_systems(
     addresses.config.push(ConfigSetting::new("interface", main));
 
     let mut others = Vec::new();
+    // Each address, with its interface, that an earlier item has.
     let mut seen: HashSet<(String, Option<String>)> = HashSet::new();
     let mut names: HashSet<String> = HashSet::new();
     let mut system_names = HashSet::from(["ip".to_owned()]);
@@ -44,7 +47,8 @@ pub fn build_systems(
     // The comment on where scripts may write is added only once.
     let mut write_hint_added = false;
     for mut draft in drafts {
-        // The highest priority wins; equal ones stay in the order of the files.
+        // Put the host with the highest priority first, because the first host's settings win.
+        // Hosts of equal priority stay in the order of the files.
         draft.sort_by_key(|(_, unit)| std::cmp::Reverse((unit.priority, unit.is_master)));
 
         let mut comments = Vec::new();
@@ -97,7 +101,7 @@ pub fn build_systems(
             let mut all = name_and_addresses(&name, part);
             all.extend(keys.clone());
 
-            // The scripts run once.
+            // Of a split item, only the first part gets `notify`, so that the scripts run once.
             keys.shift_remove("notify");
             ensure_unique_mac(&mut all, &mut macs, &mut comments, report);
             addresses.items.push(ImportedItem { comments: std::mem::take(&mut comments), value: all.into() });
@@ -150,7 +154,8 @@ fn script_only_system(
     found
 }
 
-/// Returns a name that no other one has.
+/// Returns `name`, or else the first of `name-2`, `name-3` and so on that is not in `names`, and
+/// adds the result to `names`.
 fn unique_name(names: &mut HashSet<String>, name: &str) -> String {
     let mut free = name.to_owned();
     let mut number = 2;

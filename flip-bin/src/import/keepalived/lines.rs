@@ -147,6 +147,8 @@ impl PreprocessedLines {
         let replaced = self.substitute_variables(text);
         // A value may begin a comment, and so switch lines off.
         let replaced = if replaced == text { replaced } else { strip_comments(&replaced) };
+        // A substituted value may contain further lines, directives or variables. Then expand it
+        // again.
         let has_changed = replaced != text;
 
         if has_changed && (replaced.contains('\n') || replaced.starts_with(['@', '~', '$'])) {
@@ -172,7 +174,8 @@ impl PreprocessedLines {
         }
     }
 
-    /// Replaces each `${_ENV NAME}` by the name, because only that host knows the value.
+    /// Replaces each `${_ENV NAME}` by `NAME` and reports it, because only the original host knows
+    /// the value.
     fn replace_env_references(&mut self, text: &str, location: &LineLocation) -> String {
         let mut text = text.to_owned();
         while let Some((before, rest)) = text.split_once("${_ENV ")
@@ -220,6 +223,7 @@ impl PreprocessedLines {
 fn include_pattern(text: &str) -> Option<&str> {
     let (word, pattern) = text.trim().split_once(char::is_whitespace)?;
     let word = word.strip_prefix("include")?;
+    // keepalived also has the variants `includer`, `includem` and so on. All are read alike here.
     ["", "r", "m", "w", "b", "a"].contains(&word).then(|| pattern.trim().trim_matches('"'))
 }
 

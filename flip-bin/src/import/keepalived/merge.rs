@@ -83,9 +83,10 @@ fn identities(unit: &VrrpUnit) -> Vec<UnitIdentity> {
     addresses.chain(instances).collect()
 }
 
-/// Puts together the units of several hosts that are the same item. Units that one host moves
-/// together are one item for all.
+/// Groups the units of all hosts into drafts, one for each item. A unit may connect several drafts:
+/// if one host has two instances in a sync group, they become one item for all hosts.
 fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
+    // A draft that was merged into another one leaves `None`, so that the indexes stay valid.
     let mut drafts: Vec<Option<ItemDraft>> = Vec::new();
     let mut draft_indexes: HashMap<UnitIdentity, usize> = HashMap::new();
     for (at, host) in hosts.iter_mut().enumerate() {
@@ -94,7 +95,8 @@ fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
             let mut same: Vec<usize> = known.collect();
             same.sort_unstable();
             same.dedup();
-            // Two items of one host stay two, unless another host says otherwise.
+            // Ignore drafts that have only this host's units: two units of one host stay separate,
+            // unless a unit of another host connects them.
             same.retain(|&index| drafts[index].iter().flatten().any(|(of, _)| *of != at));
 
             // Merge the unit and all drafts that it connects into the first of them.

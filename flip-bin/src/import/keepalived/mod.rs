@@ -1,8 +1,11 @@
-//! Reads keepalived.conf, of one host or of several.
+//! Imports keepalived.conf, of one host or of several. keepalived has one file for each host, while
+//! flip has one config for all servers. So each host is read alone, and the results are merged:
 //!
-//! ```text
-//! file -> lines (as one host reads them) -> blocks -> KeepalivedHost -> merge -> ImportedCluster
-//! ```
+//! 1. `lines` preprocesses a file as one host would. A line that begins with `@NAME` applies only
+//!    to that host, so one file may describe several hosts.
+//! 2. `blocks` parses the lines into a tree.
+//! 3. `host` reads the tree into a `KeepalivedHost`, with its VRRP instances and scripts.
+//! 4. `merge` combines all hosts into an `ImportedCluster`.
 
 mod address;
 mod blocks;
@@ -33,11 +36,14 @@ use host::KeepalivedHost;
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> Result<ImportedCluster> {
     let mut hosts: Vec<KeepalivedHost> = Vec::new();
     for (at, file) in files.iter().enumerate() {
+        // A first pass, for no host in particular, finds the names in the `@host` lines.
         let named = lines::read(file, "")?.hosts;
         if files[..at].iter().any(|other| other.text == file.text) && !named.is_empty() {
             continue; // The same file for all hosts, with `@host` lines.
         }
 
+        // With several files, a file whose path names one of those hosts describes only that host.
+        // Any other file describes all the hosts that it names.
         let of_this_one = named.iter().find(|name| **name == file.guess_server_id()).cloned();
         let mut names: Vec<Option<String>> = match of_this_one {
             Some(name) if files.len() > 1 => vec![Some(name)],
@@ -45,7 +51,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> Result<Importe
         };
 
         // `None` is a host that no `@host` line matches. It exists if the file has no such lines,
-        // or if the only file names a single host.
+        // or if the only file names a single host, which then must have a peer.
         if names.is_empty() || (names.len() == 1 && files.len() == 1) {
             names.push(None);
         }

@@ -16,7 +16,7 @@ use crate::import::model::ConfigSetting;
 /// The scripts of an instance or a group, by the state that starts them.
 #[derive(Clone, Debug, Default)]
 pub struct NotifyScripts {
-    /// Commands for the shell.
+    /// Each shell command, with the state in which it runs.
     calls: Vec<(NotifyState, String)>,
     /// The keywords that have a script.
     keywords: Vec<String>,
@@ -54,6 +54,7 @@ impl NotifyScripts {
     ) -> bool {
         use NotifyState::{Backup, Fault, Master, Stop};
 
+        // Each state, with the word that the script gets as an argument; empty for no arguments.
         let states: &[(NotifyState, &str)] = match line.keyword() {
             "notify_master" => &[(Master, "")],
             "notify_backup" => &[(Backup, "")],
@@ -152,7 +153,8 @@ pub fn timeout_setting() -> ConfigSetting {
     )
 }
 
-/// Returns the keys of a system whose items are nothing but their scripts.
+/// Returns the keys `alive`, `down` and `notify` for an instance without addresses, whose scripts
+/// then bring the item up and down.
 pub fn hook_keys(hosts: &ScriptsByHost) -> Vec<(&'static str, Value)> {
     let run =
         |state| shell_program(hosts, |notify| notify.commands(state)).unwrap_or_else(|| json!(["/bin/true"]));

@@ -1,4 +1,6 @@
-//! keepalived's health checks: `vrrp_script` and `vrrp_track_process`.
+//! Converts the definitions of keepalived's health checks, `vrrp_script` and `vrrp_track_process`,
+//! into checks of flip in their JSON form. `checks.rs` attaches them to the instances that track
+//! them.
 
 use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
@@ -19,7 +21,7 @@ pub struct TrackScript {
     pub name: String,
     /// The keyword of the blocks that track it.
     pub kind: &'static str,
-    /// Inverted only when a block tracks it.
+    /// The check in flip's notation. `inverted` is applied later, when a block tracks this script.
     pub check: Value,
     pub comments: Vec<String>,
     /// Added to the VRRP priority. With 0, a failure puts the instance into the FAULT state.
@@ -63,6 +65,7 @@ pub fn read_vrrp_script(block: &ConfigBlock, report: &mut ImportMessages) -> Opt
     let mut command = Vec::new();
     for line in &block.children {
         let value = line.number(1);
+        // A time of 0 counts as one second.
         let millis = |max| seconds_to_millis(if value == "0" { "1" } else { value }, 50, max);
         if value.contains('.') && ["interval", "timeout"].contains(&line.keyword()) {
             found.comments.push(format!("{}: keepalived 2.2.7 reads only whole seconds", line.text()));
@@ -108,7 +111,8 @@ pub fn read_track_process(block: &ConfigBlock, report: &mut ImportMessages) -> O
     let name = block.word(1).unwrap_or_default().to_owned();
     let mut found = TrackScript { name, kind: "track_process", ..TrackScript::default() };
     let mut process = None;
-    // The end of the pattern, if it is for the command line and not for the name of the process.
+    // The end of the regular expression for `pgrep -f`, which matches the whole command line.
+    // `None` means `pgrep -x`, which matches only the name of the process.
     let mut end = None;
     for line in &block.children {
         match (line.keyword(), line.word(1)) {
@@ -136,7 +140,8 @@ pub fn read_track_process(block: &ConfigBlock, report: &mut ImportMessages) -> O
         end = Some("( |$)");
     }
 
-    // A dot matches itself too, and is easier to read without a backslash.
+    // Escape the special characters, except the dot: it matches itself too, and is easier to read
+    // without a backslash.
     let mut pattern = process.join(" ");
     for special in "\\^$*+?()[{|".chars() {
         pattern = pattern.replace(special, &format!("\\{special}"));
@@ -176,7 +181,7 @@ pub fn carrier_check(name: &str) -> TrackScript {
 
 /// Returns a check that runs a program.
 fn command_check(program: &str, args: &[String]) -> Value {
-    // A connection to a port, written for bash.
+    // `</dev/tcp/HOST/PORT` is bash's way to test a port, and becomes flip's own TCP check.
     if let Some((host, port)) = program.strip_prefix("</dev/tcp/").and_then(|rest| rest.split_once('/'))
         && let Ok(port @ 1..) = port.parse::<u16>()
     {

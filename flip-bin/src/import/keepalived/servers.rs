@@ -74,8 +74,9 @@ pub fn build_servers(hosts: &[KeepalivedHost], report: &mut ImportMessages) -> V
     servers
 }
 
-/// Infers the address of the host at `at`: it is the one peer that other hosts list, but this host
-/// does not.
+/// Infers the address of the host at index `at`. A host does not list itself as a peer, so its
+/// address is a peer that other hosts list and this host does not. Returns `None` unless exactly
+/// one address fits.
 fn infer_address(hosts: &[KeepalivedHost], at: usize, known: &KnownAddresses) -> Option<IpAddr> {
     let candidates: HashSet<IpAddr> = hosts
         .iter()
@@ -88,6 +89,8 @@ fn infer_address(hosts: &[KeepalivedHost], at: usize, known: &KnownAddresses) ->
     if candidates.len() == 1 { candidates.into_iter().next() } else { None }
 }
 
+/// Returns the server for a host, with the first usable source address as its `ip`. `before` are
+/// the servers of the earlier hosts.
 fn server_for_host(
     host: &KeepalivedHost,
     known: &KnownAddresses,
@@ -128,7 +131,8 @@ fn add_peer_only_servers(
         }
 
         if !added_ids.is_empty() && added_ids.len() == peers.len() {
-            // The same servers in another network, with another address each.
+            // This instance has as many new peers as servers were added so far. Assume that these
+            // are the same servers, with their addresses in another network.
             for (ip, main) in peers.iter().zip(&added_ids) {
                 if let Some(server) = servers.iter_mut().find(|server| server.id == *main) {
                     let instance = &unit.name;

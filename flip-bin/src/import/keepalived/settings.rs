@@ -3,6 +3,8 @@
 //!
 //! flip has one config for all servers, so where the hosts' files differ, the host with the highest
 //! VRRP priority wins, and a comment records the difference.
+//!
+//! The input is an `ItemDraft`: the item as each host describes it, sorted by falling priority.
 
 use serde_json::{Map, Value, json};
 
@@ -64,6 +66,7 @@ fn add_placement(
 
     let (_, main) = &draft[0];
     let priority = main.priority;
+    // `ids` are in the order of priority, which is the order that `prefer` needs.
     let differ = draft.iter().any(|(_, unit)| (unit.priority, unit.is_master) != (priority, main.is_master));
     if differ {
         keys.insert("prefer".into(), json!(ids));
@@ -118,8 +121,9 @@ fn report_differences(
     }
 }
 
-/// Gives an item another MAC address if one before it has the same. Instances of IPv4 and IPv6, and
-/// those of other networks, may share a virtual router id.
+/// Gives an item another virtual MAC address if an earlier item has the same one. `macs` has those
+/// of the earlier items. The address derives from the virtual router id, which instances of IPv4
+/// and IPv6, and those of different networks, may share.
 pub fn ensure_unique_mac(
     keys: &mut Map<String, Value>,
     macs: &mut Vec<Value>,

@@ -52,6 +52,8 @@ fn group_addresses(draft: &ItemDraft) -> Vec<AddressVersions<'_>> {
         for address in &unit.addresses {
             let indexes = indexes_by_ip.entry(address.bare()).or_default();
             let has_host = |at: usize| groups[at].iter().any(|(of, _)| of == host);
+            // Find a group of this address that lacks this host, or that is on the same interface.
+            // If the group has this host already, the host lists the address twice.
             let same = indexes
                 .iter()
                 .copied()

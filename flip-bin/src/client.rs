@@ -1,4 +1,8 @@
-//! Sends requests to a daemon for the command line, over its Unix socket or by TCP.
+//! Sends requests to a daemon for the command line, over its Unix socket or by TCP. All methods
+//! block; each client has a small async runtime inside.
+//!
+//! With `--global`, requests go to the federation (the cluster of clusters) that the daemon's
+//! cluster belongs to. They use the same paths with a prefix.
 
 use std::fmt;
 use std::io;
@@ -434,6 +438,7 @@ impl Iterator for SseStream {
                 }
             }
 
+            // Search the last byte again, because it may be the first of the two line feeds.
             self.searched = self.buffer.len().saturating_sub(1);
             let frame = self.client.runtime.block_on(self.body.frame())?.ok()?;
             self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());

@@ -1,4 +1,9 @@
-//! Reads the config that the command line names, and checks it against this host.
+//! Reads the config that the command line names, for the daemon and for commands such as
+//! `flip check`, and warns about what does not fit this host, such as a missing interface.
+//!
+//! The result is a `ConfigBundle`: the config with its scripts and warnings. `joining` is set if
+//! the file lists no servers and only says how to join a cluster. `elsewhere` is true if this host
+//! is none of the servers, and then nothing is checked against the host.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -101,6 +106,7 @@ fn check_interfaces(read: Result<ConfigBundle, ReadError>) -> Result<ConfigBundl
 }
 
 fn missing_interfaces(source: &ConfigSource, config: &Config) -> Vec<ConfigProblem> {
+    // Without the list of interfaces there is nothing to compare, so there are no warnings.
     let Ok(present) = flip_systems::internal::interfaces::interfaces() else { return Vec::new() };
     let names: Vec<_> = present.iter().map(|interface| interface.name.as_str()).collect();
     let host = flip_systems::internal::host::read().unwrap_or_default();
@@ -130,6 +136,7 @@ fn missing_interfaces(source: &ConfigSource, config: &Config) -> Vec<ConfigProbl
                     continue;
                 }
 
+                // Point to where the name is written: the system's setting, or else the item.
                 let path = if setting == Some(name) {
                     interface_path(source, &config.my().id, &system.name)
                 } else {

@@ -28,6 +28,7 @@ use shared::outcome::{Failure, Outcome};
 pub fn main() -> ExitCode {
     let mut command = help::command();
     let mut matches = command.get_matches_mut();
+    // Only the raw matches tell whether `--config` was given, and parsing them below consumes them.
     let has_default_config = ["check", "export"].iter().any(|name| {
         let arguments = matches.subcommand_matches(name);
         arguments.is_some_and(|arguments| arguments.value_source("config") == Some(ValueSource::DefaultValue))

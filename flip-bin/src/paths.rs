@@ -1,4 +1,13 @@
-//! The paths of a daemon's files: the state dir, and in it one folder per server id.
+//! The paths of a daemon's files, and how commands find a running daemon. Several daemons can share
+//! one state dir:
+//!
+//! ```text
+//! /var/lib/flip/        the state dir
+//!     web1/             the folder of the server web1, only for the daemon's user
+//!         flip.sock     the API socket with full rights
+//!         config_path   the path of the daemon's config file
+//!     .look/web1        the read-only API socket, for every user
+//! ```
 
 use std::env::split_paths;
 use std::ffi::OsString;
@@ -81,8 +90,9 @@ pub fn record_config_path(server_dir: &Path, config: &Path) {
     let Ok(config) = std::path::absolute(config) else { return };
     let record = server_dir.join(CONFIG_PATH_FILE);
 
-    // The folder may belong to the daemon's user, so no link in it is followed. If this fails,
-    // those commands need `--config`.
+    // The folder may belong to the daemon's user, who could plant a symbolic link for root to write
+    // through. So remove the old file and create a new one. Errors are ignored; `flip check` and
+    // `flip export` then need `--config`.
     let _ = std::fs::remove_file(&record);
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&record);
     let _ = file.and_then(|mut file| file.write_all(config.as_os_str().as_bytes()));
@@ -94,7 +104,8 @@ pub fn daemon_config_path(args: &StateArgs, id: Option<&str>) -> Option<PathBuf>
     let recorded = std::fs::read(socket.with_file_name(CONFIG_PATH_FILE)).ok()?;
     let config = PathBuf::from(OsString::from_vec(recorded));
 
-    // A daemon that has dropped root must not make root read a file of its own making.
+    // A daemon that has dropped root could record the path of a file that it has written itself. So
+    // trust only a file that belongs to root or to the current user.
     let metadata = config.metadata().ok()?;
     let is_trusted = [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid());
     (metadata.is_file() && is_trusted).then_some(config)
@@ -143,6 +154,7 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
         return found;
     }
 
+    // This user has no socket with full rights. Look for a read-only one, also in root's state dir.
     let mut dirs = vec![dir];
     if args.state_dir.is_none() {
         dirs.push(PathBuf::from(ROOT_STATE_DIR));

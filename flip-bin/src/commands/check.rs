@@ -1,7 +1,14 @@
 //! `flip check`: validates a config without starting anything.
 //!
-//! The parser finds the errors in the file itself, and [`host`] those that depend on this host. The
-//! latter are skipped if this host is not one of the servers (`elsewhere`).
+//! 1. The parser finds the errors in the file itself.
+//! 2. `names` resolves the host names.
+//! 3. [`host`] finds the problems that depend on this host. This is skipped if this host is not one
+//!    of the servers (`elsewhere`).
+//! 4. `reload` compares the file with the catalog, the cluster's config as this server has stored
+//!    it.
+//! 5. A summary is printed or, with `--downgrade-to`, the result of `downgrade`.
+//!
+//! Despite its name, `bundle.warnings` collects all problems, errors included.
 
 mod downgrade;
 mod host;
@@ -24,6 +31,8 @@ use crate::config::{self, ConfigLoadError};
 use crate::paths::DaemonPaths;
 use crate::shared::outcome::Outcome;
 
+/// Runs `flip check`. Exit code: 0 valid, 1 warnings with `--strict`, 2 errors or a file that a
+/// reload would refuse.
 pub fn run(args: &CheckArgs) -> Outcome {
     let install_path = args.place.as_ref().unwrap_or(&args.config.config);
     let mut bundle = match config::read_as_if_at(&args.config, install_path) {
@@ -86,6 +95,7 @@ fn stored_catalog(args: &CheckArgs, bundle: &ConfigBundle) -> Option<Catalog> {
 
     let paths = DaemonPaths::new(&args.state, &bundle.config.my().id).ok()?;
     let mut catalog = config::stored_catalog(&paths.server_dir)?;
+    // A reload applies only what has changed since the file that was merged last, so add that file.
     let loaded = std::fs::read(paths.server_dir.join(LOADED_FILE)).unwrap_or_default();
     catalog.restore_loaded_file(&loaded, &bundle.local);
     Some(catalog)
@@ -128,6 +138,7 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
 
     let mut items = config.systems.iter().flat_map(|system| &system.items);
     let takes_alone = items.any(|item| item.policy.isolated == IsolationPolicy::Take);
+    // If items can fail over at all, show what the timing settings gain and cost.
     if config.servers.len() > 1 && (config.quorum < config.voters.len() || takes_alone) {
         writeln!(out, "{}", config.trade())?;
     }

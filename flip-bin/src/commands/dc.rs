@@ -1,4 +1,5 @@
-//! `flip dc`: the sites of a federation.
+//! `flip dc`: adds, removes and lists the sites of a federation. A site is a cluster, typically in
+//! one data centre, and global items can move between the sites.
 
 use std::time::Duration;
 

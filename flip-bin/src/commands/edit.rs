@@ -1,9 +1,13 @@
-//! `flip item`, `flip server`, `flip system` and `flip move`: change the config of the running
-//! cluster.
+//! `flip item`, `flip server`, `flip system`, `flip leave` and `flip move`: change the config of
+//! the running cluster.
 //!
 //! Each command line becomes one or more [`Edit`]s, which are posted to the daemon and applied
-//! atomically. The daemon responds when a majority of the voters has saved them. `flip move` also
-//! waits for the item to arrive.
+//! atomically. The daemon responds when a majority of the voters has saved them. If that takes too
+//! long, the response is the error `UNACKNOWLEDGED`: the edits are in effect nevertheless, and the
+//! exit code is `EXIT_PENDING`.
+//!
+//! `flip move` changes an item's home, the server that holds the item when all is well, and then
+//! waits for the item to arrive there.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -55,7 +59,8 @@ pub fn item(command: ItemCommand) -> Outcome {
                 *system = why.system;
                 *item = why.item;
             }
-            // The daemon refuses the edit, and its error suggests the right name.
+            // The item is unknown. Send the edit anyway: the daemon's refusal suggests the right
+            // name.
             Err(ClientError::Refused(_)) if !system.is_empty() => {}
             Err(error) => return report_refusal(&args, error),
         }
@@ -137,6 +142,7 @@ pub fn system_edit(command: SystemCommand) -> (Edit, EditArgs) {
     }
 }
 
+/// Runs `flip move`. The word `home` in place of a server sends the item back to its current home.
 pub fn move_item(args: &MoveArgs) -> Outcome {
     let client = ApiClient::from_args(&args.edit.daemon)?;
     let why = match explain_item(&client, &args.item) {
@@ -171,7 +177,8 @@ pub fn move_item(args: &MoveArgs) -> Outcome {
     Ok(if has_arrived { code } else { ExitCode::from(EXIT_PENDING) })
 }
 
-/// Returns both handlers for one word: `ip`, `memory`, or a script that has both functions.
+/// Returns the keys `alive` and `down` for the argument of `--handler`. A built-in name such as
+/// `ip` stands for a pair of handlers; any other name is a script that has both functions.
 fn handlers(name: &str) -> Map<String, Value> {
     let native =
         flip_core::config::HANDLERS.iter().find(|(alive, _)| alive.strip_suffix("_up") == Some(name));
@@ -258,7 +265,7 @@ fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(),
     let _ = writeln!(io::stdout(), "{line}");
 
     if !args.json && edits.iter().any(sets_checks) {
-        // The edit is done, whatever becomes of this.
+        // Ignore an error here, because the edit has succeeded.
         let _ = super::first_results::print(client, began);
     }
     Ok(())
@@ -306,7 +313,7 @@ enum MoveProgress {
     InProgress(Vec<String>),
     /// It is placed on these servers instead.
     PlacedElsewhere(Vec<String>),
-    /// A server is suspect, and placement waits until it is declared down or refutes that.
+    /// A server is suspect, and placement waits until the voters declare it down or it answers.
     AwaitingVerdict,
     Removed,
 }

@@ -22,7 +22,8 @@ pub fn run(args: &EvictArgs) -> Outcome {
     print_line(&text)
 }
 
-/// Describes what happens to the items of a drained server; an error if that is unknown.
+/// Describes what happens to the items of a drained server; an error if that is unknown. Unclean
+/// items are those whose `down` hook has not succeeded, so that they may still be active there.
 fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
     let unclean = status.items.iter().filter(|item| item.unclean_on.as_deref() == Some(server));
     let unclean: Vec<_> = unclean.map(|item| item.item.as_str()).collect();

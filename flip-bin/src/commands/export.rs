@@ -1,4 +1,7 @@
 //! `flip export`: prints the running config as a file.
+//!
+//! The daemon supplies the catalog, the part of the config that all servers share. Per-server
+//! settings such as `key_file` are not in the catalog, and are copied from the local config file.
 
 use std::io::{self, Write};
 
@@ -25,6 +28,8 @@ pub fn run(args: &ExportArgs) -> Outcome {
     }
 
     let mut file = list.to_file(local_keys);
+    // Only files that replace each other are ordered by `version`. A file that is merged needs
+    // none.
     if let Some(root) = file.as_object_mut()
         && ReloadMode::of(root) == ReloadMode::Merge
     {

@@ -13,8 +13,8 @@ use crate::shared::outcome::Failure;
 const RESULT_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Waits for a result of each check on the answering server that is new since `began`, and prints
-/// it.
+/// Waits until the checks that are new since `began` have a result on the server that was asked,
+/// and prints the results. A check counts as new if its state is younger than the edit.
 pub(super) fn print(client: &ApiClient, began: Instant) -> Result<(), Failure> {
     loop {
         let status: Status = client.get("/v1/status")?;

@@ -1,5 +1,9 @@
-//! `flip hook run`: runs one hook by hand, outside any cluster. It is either native or a script,
-//! which runs in the same sandbox as in the daemon.
+//! `flip hook run`: runs one hook by hand, outside any cluster, so that an operator can test it.
+//!
+//! A hook is an action on an item, such as `alive` (bring it up) or `down`. It is either native
+//! (built in, or an external program) or a function of a Lua script, which runs in the same sandbox
+//! as in the daemon. Hooks really act on this host. Only with `--answers` does a script get the
+//! results of its HTTP requests and programs from a recording, which `--record` makes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -38,6 +42,7 @@ use crate::shared::outcome::Outcome;
 /// The hook could not run at all.
 const EXIT_NOT_RUN: u8 = 2;
 
+/// Runs `flip hook run`. Exit code: 0 success, 1 the hook failed, 2 it could not run.
 pub fn run(args: &HookRunArgs) -> Outcome {
     let bundle = match config::read_cluster_config(&args.config) {
         Ok(read) => read,
@@ -75,6 +80,8 @@ pub fn run(args: &HookRunArgs) -> Outcome {
 
     let spec = &config.systems[system];
     let item = spec.items.iter().position(|item| args.item.as_ref().is_some_and(|name| item.is_called(name)));
+    // Two hooks need no item, because they belong to the system's pool (the script that lists its
+    // items): `items`, and `preflight` if no item is named.
     let code = match item {
         _ if args.hook == HookArg::Items => print_pool(&engine, spec)?,
         None if args.hook == HookArg::Preflight && args.item.is_none() => {
@@ -122,6 +129,7 @@ fn hook_timeout(config: &Config, system: &System) -> Duration {
     system.hooks.timeout.unwrap_or(config.timing.hook_timeout)
 }
 
+/// Runs a hook for one item: by the item's script if that has the function, and otherwise natively.
 fn run_hook(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome {
     let system = &config.systems[at.system];
     let timeout = hook_timeout(config, system);
@@ -132,6 +140,7 @@ fn run_hook(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<E
         HookArg::Observe => (ScriptHook::Observe, Reason::Drift),
         HookArg::Preflight => return run_preflight(config, system, Some(at.item), engine),
         HookArg::Announce => (ScriptHook::Announce, Reason::HookDone),
+        // `Items` never gets here, because `run` handles it.
         HookArg::Post | HookArg::Items => (ScriptHook::Post, Reason::Home),
     };
 
@@ -142,10 +151,14 @@ fn run_hook(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<E
     let script = scripted.as_ref().zip(calls.first()).map(|(scripted, call)| (scripted, &call.script));
 
     let mut checks = system.checks.iter().chain(&system.items[at.item].checks);
+    // A recording replaces only the actions of scripts. So a native hook, or a check that is not
+    // written in Lua, would act on the host in spite of `--answers`.
     let acts_for_real =
         hook != ScriptHook::Check || checks.any(|check| !matches!(check.kind, CheckKind::Lua { .. }));
     let has_checks = !system.checks.is_empty() || !system.items[at.item].checks.is_empty();
 
+    // The order matters: a script's own function wins, and the `--answers` arm guards the native
+    // arms below it.
     match (hook, script) {
         (ScriptHook::Post, _) => run_post(&engine, system, at, &what, timeout),
         (_, Some((scripted, script))) if script.has(hook) => run_script(scripted, calls, &what),

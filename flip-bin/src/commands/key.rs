@@ -1,4 +1,8 @@
-//! `flip key`: lists and changes the keys of the running cluster.
+//! `flip key` and `flip keygen`: make, list and change the keys that encrypt the cluster's traffic.
+//!
+//! A cluster can know several keys. Servers encrypt with one of them (it "seals"), and decrypt with
+//! all (the others only "open"). So a key is replaced without an outage by `add`, `use` and
+//! `remove`.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};

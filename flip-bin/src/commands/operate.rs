@@ -1,5 +1,14 @@
 //! Commands for operators: `flip drain`, `flip undrain`, `flip confirm-released`, `flip retry`,
 //! `flip reload`, `flip announce`.
+//!
+//! Most of them send one request to the daemon and print its answer. `flip drain` does more,
+//! because its exit code promises that the server can be stopped:
+//!
+//! 1. Ask the daemon whether any item would be without a holder if the server stopped.
+//! 2. Mark the server as drained, so that its items move away.
+//! 3. Wait until the items are active elsewhere. If they cannot move, undo step 2.
+//! 4. With `--wait`, wait for the TCP connections that the server still serves for moved addresses,
+//!    and reset those that remain.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -60,8 +69,9 @@ pub fn drain(args: DrainArgs) -> Outcome {
             wait_connections_drained(&client, &server, args.wait)?;
             return Ok(ExitCode::SUCCESS);
         }
-        // The operator has to check that server first; another server can take the items then.
+        // Keep the drain: once the operator has checked the server, another one can take the items.
         DrainOutcome::Unclean(why) => why,
+        // Undo only a drain that this command has made.
         DrainOutcome::Blocked(why) if was_drained => why,
         DrainOutcome::Blocked(why) => {
             client.post(&format!("/v1/undrain/{}", percent_encode(&server)))?;
@@ -134,8 +144,8 @@ enum DrainOutcome {
     Unclean(String),
 }
 
-/// Waits until a server holds nothing that another server may hold, and the items that it had
-/// `before` are active elsewhere.
+/// Waits until `server` holds nothing that another server may hold, and the items that it had in
+/// the status `before` are active elsewhere.
 fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<DrainOutcome, Failure> {
     let started = Instant::now();
     let inbox = client.watch_status()?;
@@ -159,6 +169,8 @@ fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<Drain
                     continue;
                 }
 
+                // `wanted` lists the servers on which placement puts the item. Here it names no
+                // other server.
                 if item.wanted.iter().all(|wanted| wanted == server) {
                     let name = &item.item;
                     let operand = shell_operand(name);

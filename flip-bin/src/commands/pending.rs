@@ -42,7 +42,7 @@ impl WaitProgress {
         for item in items.iter().take(MAX_EXPLAINED_ITEMS) {
             let why = match explain_item(client, item) {
                 Ok(why) => why,
-                // It has just been removed.
+                // The item has just been removed.
                 Err(ClientError::Refused(_)) => continue,
                 Err(error) => return Err(error.into()),
             };

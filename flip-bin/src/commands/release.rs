@@ -1,8 +1,9 @@
-//! `flip release`: removes the addresses that a dead daemon left on this host.
+//! `flip release`: removes the addresses that a dead daemon left on this host. It needs no daemon,
+//! because flip's addresses carry a mark in the kernel.
 //!
-//! systemd runs it from `ExecStopPost=` with `--unless-restarted`, which keeps the addresses if the
-//! daemon is about to be restarted. It needs no daemon: flip's addresses carry a mark in the
-//! kernel.
+//! systemd runs it from `ExecStopPost=` with `--unless-restarted`. That option keeps the addresses
+//! in two cases: if the config says so (`on_exit`), and if the daemon has crashed after a
+//! successful start, because systemd then restarts it.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -33,11 +34,13 @@ const EXIT_DAEMON_RUNNING: u8 = 3;
 /// A daemon that ran for less time has crashed at its start.
 const STARTUP_CRASH_WINDOW: Duration = Duration::from_secs(10);
 
+/// Runs `flip release`. Unless `--force` is given, it refuses while a daemon is running.
 pub fn run(args: &ReleaseArgs) -> Outcome {
     let state_dir = paths::state_dir(&args.state)?;
 
     // With a usable config, only that server's addresses and state dir are affected; otherwise all
-    // are.
+    // are. `siblings` selects the mark of the addresses: it is the number of servers on the same
+    // host that the config lists before this one.
     let mut siblings = None;
     let mut dirs = None;
     if let Some(file) = &args.config {
@@ -50,9 +53,8 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
                 siblings = Some(bundle.config.siblings());
                 dirs = Some(vec![dir]);
             }
-            // The daemon is dead, and its addresses may be on another host as well. So removing
-            // them cannot wait until the config is corrected. No daemon runs with such a config
-            // either.
+            // Continue without the config. The daemon is dead and another host may have taken its
+            // addresses, so removing them cannot wait until the config is corrected.
             Err(ConfigLoadError(_)) => {
                 let file = file.display();
                 let text = format!(
@@ -84,7 +86,7 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
         }
     }
 
-    // After a graceful stop, open connections may keep draining here until the next start.
+    // `release_items` spares the connections that are still draining after a graceful stop.
     let release = if args.unless_restarted { ip::release_items } else { ip::release };
     let found = release(siblings).context("cannot list the addresses of this host")?;
 
@@ -107,8 +109,8 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
     Ok(ExitCode::from(if failures > 0 { EXIT_INCOMPLETE } else { 0 }))
 }
 
-/// Returns whether a daemon leaves all addresses up when it exits. Changes by commands are not in
-/// the config file, but in the catalog beside its state.
+/// Returns whether the daemon leaves all addresses up when it exits. A command may have changed
+/// `on_exit`, so this also reads the catalog (the stored config of the cluster) in `dir`.
 fn keeps_addresses_on_exit(read: &ConfigBundle, dir: &Path) -> bool {
     let stored = config::stored_catalog(dir);
     let startup =
@@ -136,6 +138,7 @@ fn has_crashed() -> bool {
 /// Returns whether the last daemon of this folder ran for a while. If so, the next one will
 /// probably not crash at its start either.
 fn survived_startup(dir: &Path) -> bool {
+    // The daemon writes this file when it starts.
     let started = dir.join("generation").metadata().and_then(|file| file.modified());
     started.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > STARTUP_CRASH_WINDOW))
 }

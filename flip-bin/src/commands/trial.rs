@@ -1,9 +1,18 @@
 //! `flip trial end` and `flip trial begin`: hand the addresses over between another tool, such as
-//! keepalived, and flip without an outage.
+//! keepalived, and flip without an outage. The key `trial` of a system says who has them:
 //!
-//! In a trial (`"trial": true`), the other tool holds the addresses and flip only observes. Both
-//! commands pass through `"trial": "both"`, in which flip keeps an unannounced copy of each address
-//! beside that of the other tool, while the operator stops or starts that tool.
+//! | `trial` | addresses |
+//! | --- | --- |
+//! | `true` | the other tool holds them, and flip only observes |
+//! | `"both"` | flip keeps an unannounced copy of each, beside that of the other tool |
+//! | absent (`null` in an edit) | flip holds them |
+//!
+//! `end` goes down this table, and `begin` goes up. At `"both"`, each waits for the operator to
+//! stop or start the other tool.
+//!
+//! A `TrialSwitchover` evaluates a status for some items. Its `against_` methods list objections:
+//! `against_servers` the servers that are not ready, `against_other` the items that the other tool
+//! does not hold on exactly one server, and `against_flip` the same for flip.
 
 use std::env;
 use std::io::{self, IsTerminal, Write};
@@ -37,6 +46,7 @@ pub fn run(command: TrialCommand) -> Outcome {
     }
 }
 
+/// Hands the addresses to flip.
 fn end(args: &TrialArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
     let status: Status = client.get("/v1/status")?;
@@ -45,6 +55,7 @@ fn end(args: &TrialArgs) -> Outcome {
     let in_trial = TrialSwitchover::new(&status, |item| item.trial && is_selected(args, item));
     if !in_trial.is_empty() {
         ensure_no_objections([in_trial.against_servers(), in_trial.against_other()].concat())?;
+        // `stays` pins each item to the server on which the other tool has it.
         let edits = [in_trial.edits(&json!("both")), in_trial.stays()].concat();
         send_edits_quietly(&client, &edits, EDIT_TIMEOUT)?;
     } else if TrialSwitchover::new(&status, |item| item.both && is_selected(args, item)).is_empty() {
@@ -64,7 +75,8 @@ fn end(args: &TrialArgs) -> Outcome {
         ask_to_stop_tool(&status, &switchover.without_copy());
     }
 
-    // A host that is still to be stopped may take an address from one that was.
+    // The other tool must stay away for a while: a host on which it still runs may take over an
+    // address from a host on which it was stopped.
     let status = wait_until_stable(
         &args.daemon,
         |status| is_flip_alone(&TrialSwitchover::new(status, both)),
@@ -90,7 +102,8 @@ fn describe_other_holders(switchover: &TrialSwitchover) -> Option<String> {
     (!others.is_empty()).then(|| format!("the previous failover tool still holds addresses on {others}"))
 }
 
-/// Tells the operator to stop the other tool. Of the items `without_copy`, flip has no address yet.
+/// Tells the operator to stop the other tool. `without_copy` are the items whose addresses flip
+/// could not add in advance.
 fn ask_to_stop_tool(status: &Status, without_copy: &[&str]) {
     let names = without_copy.join(", ");
     if !names.is_empty() {
@@ -110,6 +123,7 @@ fn ask_to_stop_tool(status: &Status, without_copy: &[&str]) {
     ));
 }
 
+/// Hands the addresses to the other tool.
 fn begin(args: &TrialArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
     let status: Status = client.get("/v1/status")?;
@@ -117,7 +131,7 @@ fn begin(args: &TrialArgs) -> Outcome {
     if held.is_empty() {
         return Err(anyhow!("flip holds no addresses to hand over: see `flip status`").into());
     }
-    // The other tool may have everything already.
+    // An item that flip does not hold is an objection, unless the other tool has all items already.
     let missing = if held.against_other().is_empty() { Vec::new() } else { held.against_flip() };
     ensure_no_objections([held.against_servers(), missing].concat())?;
 
@@ -125,8 +139,8 @@ fn begin(args: &TrialArgs) -> Outcome {
     let ours = |item: &ItemStatus| systems.contains(&item.system);
     send_edits_quietly(&client, &held.edits(&json!("both")), EDIT_TIMEOUT)?;
 
-    // The kernel has an IPv6 address only once on an interface, so the other tool's is not seen
-    // yet.
+    // Only IPv4 addresses can be checked. An interface can have an IPv6 address only once, so the
+    // other tool's is invisible while flip has its copy.
     let has_ipv4 = |item: &ItemStatus| ours(item) && item.addresses.iter().any(|ip| !ip.contains(':'));
     let other_tool_has_all =
         |status: &Status| TrialSwitchover::new(status, has_ipv4).against_other().is_empty();

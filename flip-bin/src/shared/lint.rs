@@ -1,5 +1,8 @@
 //! Scans shell scripts for lines that fail silently under flip: writes to files that the systemd
 //! unit makes read-only, and commands that stop or start the tool that flip replaces.
+//!
+//! `flip check` and `flip import` use this for the hooks and checks of a config. It is a heuristic
+//! on words, and does not parse shell syntax.
 
 use std::path::Path;
 
@@ -40,8 +43,8 @@ pub fn check_program(program: &Executable, is_check: bool) -> Vec<LintWarning> {
     warnings
 }
 
-/// Returns the lines of a program, and of the scripts that its arguments name, that stop or start a
-/// tool that flip replaces.
+/// Warns about commands that stop or start a tool that flip replaces. It searches the program's
+/// command line, the program itself, and the scripts that its arguments name.
 pub fn replaced_tool_warnings(program: &Executable, is_check: bool) -> Vec<LintWarning> {
     let line = format!("{} {}", program.path, program.args.join(" "));
     let own = [("its command line".to_owned(), line)];

@@ -33,7 +33,7 @@ pub struct RemainingItems {
     pub moving: Vec<String>,
     /// Names of items that no other server may hold.
     pub staying: Vec<String>,
-    /// Names of items that may still be there.
+    /// Names of items whose `down` hook has not succeeded, so that they may still be on the server.
     pub unclean: Vec<String>,
 }
 

@@ -73,8 +73,8 @@ impl ServiceNotifier {
         self.supervisor.due()
     }
 
-    /// Reports what a server that has not joined its cluster waits for. With `is_ready`, also
-    /// reports that startup is complete.
+    /// Reports what this process waits for: a daemon that has not joined its cluster, or a
+    /// `flip run` without its item. With `is_ready`, also reports that startup is complete.
     pub fn notify_waiting(&mut self, reason: &str, is_ready: bool) {
         let mut notices = vec![SupervisorNotice::Status(reason.to_owned())];
         if is_ready {

@@ -11,7 +11,8 @@ use crate::shared::outcome::Outcome;
 /// How many keys are listed for each place. A key may be in thousands of items.
 const MAX_LISTED_KEYS: usize = 20;
 
-/// `stored` is the cluster's config in this server's state dir, if this user may read that.
+/// Checks the config file, whose name is `file` and whose content is `text`, and the cluster's
+/// config. `stored` is the cluster's config in this server's state dir, if this user may read that.
 pub(super) fn run(release: &str, file: &str, text: &str, stored: Option<&Catalog>) -> Outcome {
     let mut lines = unreadable_keys(release, file, &to_json(text).unwrap_or_default());
     if let Some(catalog) = stored {
@@ -36,6 +37,8 @@ pub(super) fn run(release: &str, file: &str, text: &str, stored: Option<&Catalog
 
 /// Returns one line for each key of a config that a release does not know.
 fn unreadable_keys(release: &str, place: &str, config: &Value) -> Vec<String> {
+    // Each key has the feature version that introduced it, and each release the last version it
+    // knows.
     let known = EARLIER_RELEASES.iter().find(|(name, _)| *name == release).map(|(_, version)| *version);
     let mut keys = new_keys(config);
     keys.retain(|key| Some(key.version) > known);

@@ -60,6 +60,8 @@ fn check_admin_files(config: &Config, config_dir: &Path, problems: &mut Vec<Host
     let Some(admin) = &config.admin else { return };
 
     if let Err(error) = AccessControl::read(admin, config_dir) {
+        // An unreadable file is only a warning, because the daemon may run as another user than
+        // this check.
         let (severity, help) = if error.chain().any(|cause| cause.is::<io::Error>()) {
             (Severity::Warning, "the daemon cannot start unless it can read this file")
         } else {
@@ -120,9 +122,9 @@ fn check_commands(checks: &[Check], owner: &[String], problems: &mut Vec<HostPro
     }
 }
 
-/// Returns why a client would refuse the certificate of the API, even if it trusts that certificate
-/// or the authority that signed it. None if the certificate is good for one of the names that
-/// clients may use. Files that cannot be read are reported elsewhere.
+/// Returns why a client would refuse the certificate of the API, even if the client trusts that
+/// certificate or the authority that signed it. Returns `None` if the certificate is good for one
+/// of the names that clients may use. `check_admin_files` reports files that cannot be read.
 fn certificate_problem(
     admin: &AdminConfig,
     config_dir: &Path,
@@ -152,6 +154,7 @@ fn check_host_items(config: &Config, problems: &mut Vec<HostProblem>) {
     // Without the kernel's list there is nothing to compare.
     for HostItem { system, item, found } in ip::host_items(config).unwrap_or_default() {
         let spec = &config.systems[system];
+        // In a trial, another tool is expected to have the addresses.
         if spec.trial {
             continue;
         }
@@ -166,7 +169,8 @@ fn check_host_items(config: &Config, problems: &mut Vec<HostProblem>) {
     }
 }
 
-/// Reports a kernel that cannot remove the addresses of expired leases in time.
+/// Reports a kernel that cannot fence. Fencing silences an address as soon as its lease (the
+/// time-limited right to hold it) expires, even if the daemon is dead. Only root can test for it.
 fn check_fencing(config: &Config, problems: &mut Vec<HostProblem>) {
     let mut systems = config.my().systems.iter().map(|system| &config.systems[*system]);
     let leased = systems.find(|system| {

@@ -33,6 +33,7 @@ pub(super) fn resolve_hosts(
     let Lookups { mut answers, errors } = resolve_all(names.iter().chain(&members))?;
 
     let mut problems = Vec::new();
+    // This server's own name should lead to an address of this host, by preference one of IPv4.
     if !elsewhere && let Some(own) = &config.my().host {
         let found = answers.of(&own.name);
         let local = found.iter().copied().filter(|ip| is_routable(ip) && is_local_address(*ip));
@@ -72,7 +73,8 @@ pub(super) fn resolve_hosts(
                 report(message, "all servers must use the same address family, IPv4 or IPv6".to_owned());
             }
         } else if elsewhere || server != config.me {
-            // Many hosts resolve their own name to a loopback address, which is fine.
+            // The name resolves, but to no usable address. This server's own name is exempt,
+            // because many hosts resolve their name to a loopback address.
             if let Some((message, help)) = answers.problem(config, server) {
                 report(message, help);
             }

@@ -1,4 +1,9 @@
-//! Tells what a reload or a restart would do with a file on this server.
+//! Tells `flip check` what a reload or a restart would do with a file on this server.
+//!
+//! That depends on the file's key `reload`. With `"merge"` (`merges_file`), only what the author
+//! has changed in the file is applied. With `"replace"`, the file replaces the previous one as a
+//! whole. The file is compared with the catalog (the cluster's config) in the state dir, or with
+//! the listing of that catalog from the running daemon.
 
 use flip_core::catalog::{self, Catalog, FileRefusal, Listing, MergePreview, MergeScope, ReplaceWarning};
 use flip_core::config::{ConfigProblem, Severity};
@@ -16,7 +21,8 @@ pub(super) struct ReloadEffect {
     pub(super) warnings: Vec<ConfigProblem>,
 }
 
-/// `stored` is the catalog in this server's state dir, if this user may read that.
+/// Returns the effect of a reload. `stored` is the catalog in this server's state dir, if this user
+/// may read that.
 ///
 /// # Errors
 /// The message for the operator, if a reload would refuse the file.
@@ -33,6 +39,8 @@ pub(super) fn effect(
         Some(stored) if bundle.local.merges_file() => {
             Some(format!("`flip reload` {}", preview(bundle, stored)?))
         }
+        // A merge can be previewed only from the state dir. The listing just shows that a daemon
+        // runs.
         None if bundle.local.merges_file() => listing(bundle, state).map(|_| {
             "to see what `flip reload` would change, run this as the user of the daemon, or as root"
                 .to_owned()

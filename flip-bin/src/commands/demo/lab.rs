@@ -58,8 +58,8 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
 
     print_step(&format!("h{HOME} loses power. The other servers declare it down and take over."))?;
     let power_lost_at = probe.mark();
-    // The daemon is suspended first: if it outlived its link even briefly, it would release the
-    // addresses.
+    // Suspend the daemon first. If it outlived its link even briefly, it would release the
+    // addresses, which a host without power cannot do.
     cluster.stop(HOME)?;
     cluster.lab().unplug(HOME)?;
     cluster.kill(HOME)?;

@@ -15,6 +15,7 @@ use super::{STEP_TIMEOUT, format_duration, holder, print_status, print_step};
 pub fn run(binary: &Path, profile: &str) -> anyhow::Result<()> {
     writeln!(io::stdout(), "Servers a and b share two jobs, and c only votes. The profile is {profile}.")?;
     let extra = Map::from_iter([("profile".to_owned(), Value::from(profile))]);
+    // Three servers, of which the last one only votes. Below, 0, 1 and 2 stand for a, b and c.
     let mut local = Local::prepare(binary, 3, 1, &["job1", "job2"], extra)?;
     let is_at_home = |status: &Status| status.healthy() && holder(&status.items[0]) == Some("a");
     let is_on_b = |status: &Status| holder(&status.items[0]) == Some("b");

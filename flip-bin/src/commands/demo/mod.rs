@@ -17,6 +17,8 @@ use crate::shared::outcome::Outcome;
 /// Far longer than any step takes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Runs the demo with real addresses in network namespaces (`lab`) if this host allows that, and
+/// otherwise on loopback (`local`).
 pub fn run(args: &DemoArgs) -> Outcome {
     let binary = std::env::current_exe()?;
     match lab::prepare(&binary, &args.profile) {

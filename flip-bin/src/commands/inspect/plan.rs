@@ -1,4 +1,5 @@
-//! Formats a plan as tables.
+//! Formats the result of `flip plan`: which items would move if some servers failed, returned or
+//! were drained, and how many items each server would then hold (its load).
 
 use std::fmt::Write;
 

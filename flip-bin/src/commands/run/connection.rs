@@ -1,6 +1,9 @@
-//! The connection to the daemon, which reports when the command may run (`daemon/api/run.rs`).
+//! The connection from `flip run` to the local daemon, which reports when the command may run.
+//! `daemon/api/run.rs` describes the protocol.
 //!
-//! Nothing here blocks: the command must be stopped in time even if the daemon is suspended.
+//! It is one HTTP request that stays open. The response is a stream of server-sent events, and this
+//! side writes its reports into the request body bit by bit. HTTP is written by hand, because
+//! nothing here may block: the command must be stopped in time even if the daemon is suspended.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -57,7 +60,7 @@ impl RunConnection {
             extra_query += &format!("&token={token}");
         }
         if *first {
-            // Older daemons refuse these two, and a token.
+            // Send these two only if needed, like `token` above, because older daemons refuse them.
             extra_query += &format!("&first=true&ready={ready}");
         }
 
@@ -77,6 +80,8 @@ impl RunConnection {
     /// When the connection is closed.
     pub fn receive(&mut self) -> io::Result<Vec<RunEvent>> {
         let room = (MAX_RESPONSE_BYTES + 1).saturating_sub(self.buffer.len());
+        // The socket does not block, so `WouldBlock` means that it is open and all data has been
+        // read.
         let closed = match (&self.socket).take(room as u64).read_to_end(&mut self.buffer) {
             Ok(_) => true,
             Err(error) if error.kind() == ErrorKind::WouldBlock => false,
@@ -106,6 +111,7 @@ impl RunConnection {
                     }
                 }
             }
+            // The body of a refusal is complete only when the daemon has closed the connection.
             Some(status) if closed => {
                 let body =
                     serde_json::from_slice::<ErrorBody>(&self.buffer).map_err(|_| protocol_error())?.error;

@@ -1,14 +1,29 @@
-//! `flip run`: runs a command only while this server holds an item.
+//! `flip run`: runs a command only while this server holds an item. This is a separate process,
+//! which learns the item's state from the local daemon (`connection`).
 //!
-//! | state | ends with |
-//! | --- | --- |
-//! | waits for the item | `here`, or the item is gone |
-//! | runs the command | the command, `leaving`, or no renewal for two thirds of the lease |
-//! | stops the command: SIGTERM, later SIGKILL | all its processes have exited |
+//! 1. It waits until the daemon reports that the item is `here`, and starts the command.
+//! 2. It lets the command run until the command exits, the item is `leaving`, or the item's lease
+//!    is about to end.
+//! 3. It sends SIGTERM, later SIGKILL, and exits when all processes of the command have exited.
 //!
-//! Without a command, it runs the item's prerequisites (`first`), which precede its address.
+//! A lease is the permission of a majority of the voters to hold the item until a deadline. Only
+//! items with `"isolated": "drop"` have one. Each renewal moves the deadline, and with it these
+//! times of `KillSchedule`:
 //!
-//! If this process hangs or is suspended, a [`KillTimer`] kills it together with the command.
+//! | name | time | effect |
+//! | --- | --- | --- |
+//! | `begin` | half a lease before the deadline | no command starts after this |
+//! | `ask` | a third of a lease before the deadline | SIGTERM |
+//! | `kill` | shortly before the deadline | SIGKILL |
+//! | `burn` | just after `kill` | the kernel's [`KillTimer`] kills this process and the command |
+//!
+//! So the command ends in time even if this process hangs. At the deadline, an `EgressFence` also
+//! blocks the command's outgoing traffic. The command gets the lease's fencing token, a number that
+//! grows with each new holder.
+//!
+//! There are two variants. Without a command, `flip run` runs the item's prerequisites: the
+//! commands under its key `first`, which must succeed before its address is added. With
+//! `--no-wait`, it exits if another server holds the item (`remote_holder`).
 
 mod connection;
 mod prerequisites;
@@ -55,6 +70,7 @@ const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 /// How long the prerequisites wait for their address to leave, after this process was told to stop.
 const ADDRESS_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Runs `flip run`. The exit code is that of the command, or one of the two above.
 pub fn run(args: &RunArgs) -> Outcome {
     supervise(args).map_err(|error| Failure { code: EXIT_INTERNAL_ERROR, error })
 }
@@ -103,7 +119,7 @@ fn supervise(args: &RunArgs) -> Result<ExitCode> {
     outcome
 }
 
-/// A running command.
+/// A running command, or the running prerequisites.
 struct RunningJob {
     processes: ProcessTree,
     /// How long it may run.
@@ -113,7 +129,7 @@ struct RunningJob {
     started_at: Time,
     /// When this process got a signal that is meant to end the command.
     signalled_at: Option<Time>,
-    /// When it was told to stop.
+    /// When this process began to stop the command.
     stopping_since: Option<Time>,
     killed: bool,
     /// Since when the daemon has reported the item as not held here. Only used without a lease.
@@ -161,6 +177,8 @@ impl CommandSupervisor<'_> {
                     RunAction::Continue => {}
                     RunAction::Exit(code) => return Ok(code),
                     RunAction::Start(deadline) => {
+                        // With `--no-wait`, the job must not run again if the item has just come
+                        // from a server that ran it.
                         if self.confirm_run_elsewhere(now) {
                             return Ok(ExitCode::SUCCESS);
                         }
@@ -203,7 +221,9 @@ impl CommandSupervisor<'_> {
                 let has_address =
                     self.prerequisites.as_ref().is_some_and(|prerequisites| prerequisites.ready);
                 match &mut self.connection {
-                    // The daemon removes the address, and then lets the service stop.
+                    // The address must go before the service that the prerequisites started. So
+                    // report a failure instead of passing the signal on: the daemon then removes
+                    // the address, and lets the service stop afterwards.
                     Some(connection) if has_address && is_first_signal && signal == supervisor::SIGTERM => {
                         connection.report("failed it was told to stop");
                     }
@@ -220,7 +240,8 @@ impl CommandSupervisor<'_> {
         Ok(None)
     }
 
-    /// Checks at once whether the former holder has run the command, as it has in a planned move.
+    /// Returns whether the former holder has run the command, as it has in a planned move. This
+    /// asks the daemon at once, without waiting for the next poll.
     fn confirm_run_elsewhere(&mut self, now: Time) -> bool {
         if let Some(check) = &mut self.remote_holder {
             check.expedite();
@@ -250,8 +271,8 @@ impl CommandSupervisor<'_> {
         let processes = match &mut self.prerequisites {
             Some(prerequisites) => prerequisites.start(containment)?,
             None => {
-                // Such a job often signals a service on its host, which a PID namespace would
-                // prevent.
+                // A `--no-wait` job often signals a service on its host, which a PID namespace
+                // would prevent. Without a lease, a process group is enough to contain the job.
                 let needs_host_pids = self.args.no_wait && deadline.until.is_none();
                 let containment = if needs_host_pids { Containment::Group } else { containment };
                 ProcessTree::start(spec, containment).context("cannot start the command")?
@@ -277,18 +298,23 @@ impl CommandSupervisor<'_> {
         self.forward_progress();
         let Some(job) = self.job.take() else { return exit_code(exit) };
 
-        // Prerequisites are also stopped after a signal, which is no loss of the item.
+        // Normally, a job that this process has stopped means that the item was lost. But this
+        // process also stops the prerequisites after a signal, and that is no loss.
         let was_told_to_stop = job.signalled_at.is_some() && self.prerequisites.is_some();
         if job.stopping_since.is_some() && !was_told_to_stop {
             return ExitCode::from(EXIT_ITEM_LOST);
         }
 
+        // If the command has ended by itself, lift the fence, so that the data left in its sockets
+        // is still sent. Otherwise the fence stays in effect.
         if let Some(fence) = self.egress_fence.take()
             && job.stopping_since.is_none()
         {
             fence.end();
         }
 
+        // A worker is a command that is meant to keep running. If it fails at its start, tell the
+        // daemon.
         let is_worker = !self.args.no_wait && self.prerequisites.is_none() && job.signalled_at.is_none();
         if is_worker
             && exit != CommandExit::Code(0)
@@ -336,7 +362,8 @@ impl CommandSupervisor<'_> {
                 }
                 RunEvent::Refused { status, why } => {
                     self.connection = None;
-                    // A daemon that has just started may not have the cluster's items yet.
+                    // A refusal is final only before the command has started. Later it may come
+                    // from a restarted daemon that does not have the cluster's items yet.
                     if status < 500 && self.job.is_none() {
                         return Err(anyhow!(why));
                     }
@@ -363,6 +390,8 @@ impl CommandSupervisor<'_> {
         };
         let socket = &*self.socket.insert(socket);
 
+        // `deadline` is `None` while no job runs. Then first stop what an earlier `flip run` has
+        // left.
         let deadline = self.job.as_ref().map(|job| job.deadline);
         if deadline.is_none()
             && let Some(prerequisites) = &mut self.prerequisites
@@ -390,8 +419,8 @@ impl CommandSupervisor<'_> {
         Ok(connection)
     }
 
-    /// Undoes what an earlier `flip run` has left, as far as that is due. Returns the exit code if
-    /// this process must exit.
+    /// While no job runs, retries stopping the prerequisites that an earlier `flip run` has left
+    /// running. Returns the exit code if SIGTERM interrupted that.
     fn clean_up(&mut self) -> Result<Option<ExitCode>> {
         if self.job.is_some() {
             return Ok(None);
@@ -409,7 +438,8 @@ impl CommandSupervisor<'_> {
     /// Finds the socket of the daemon.
     fn find_socket(&self) -> Result<PathBuf> {
         let mut state = self.args.state.clone();
-        // systemd sets this variable for the folder of the unit, which is not that of the daemon.
+        // Under systemd, this variable names the state dir of the unit that runs `flip run`, and
+        // not that of the daemon. So use the daemon's default.
         if state.state_dir.is_none() && std::env::var_os("STATE_DIRECTORY").is_some() {
             state.state_dir = Some(PathBuf::from(paths::ROOT_STATE_DIR));
         }
@@ -421,7 +451,8 @@ impl CommandSupervisor<'_> {
         self.args.no_wait && now.since(self.started_at) > DAEMON_RESPONSE_TIMEOUT
     }
 
-    /// Handles an unreachable daemon, which may start later.
+    /// Handles an unreachable daemon, which may start later. A running job continues, because its
+    /// deadline limits it. Returns an error only if `--no-wait` has waited long enough.
     fn handle_no_daemon(&mut self, now: Time, error: anyhow::Error) -> Result<()> {
         if self.job.is_some() {
             return Ok(());
@@ -455,8 +486,8 @@ impl CommandSupervisor<'_> {
                 // A failure is safe: the old timer only fires earlier.
                 let _ = self.arm_kill_timer(deadline);
             }
-            // A daemon that has just started has no items yet. The lease stays valid until it
-            // expires.
+            // Do not stop the command: a restarted daemon has no items at first, and the lease
+            // stays valid until it expires. Without a lease, `away_since` limits this state.
             LeaseStatus::Away | LeaseStatus::Coming(_) => {
                 job.away_since.get_or_insert(now);
             }
@@ -473,7 +504,7 @@ impl CommandSupervisor<'_> {
     fn handle_status_while_waiting(&mut self, lease: LeaseStatus, now: Time) -> RunAction {
         match lease {
             LeaseStatus::Here(deadline) if may_start(deadline, now) => RunAction::Start(deadline),
-            // Its next renewal comes soon.
+            // Too little of the lease is left to start, so wait for the next renewal.
             LeaseStatus::Here(_) => RunAction::Continue,
             LeaseStatus::Unknown => {
                 self.log("the item was removed from the config");
@@ -492,7 +523,7 @@ impl CommandSupervisor<'_> {
         }
     }
 
-    /// Returns the exit code if no command has to run here.
+    /// With `--no-wait`: returns the exit code once it is clear that the command will not run here.
     fn check_remote_holder(&mut self, now: Time) -> Option<ExitCode> {
         if self.job.is_some() {
             return None;

@@ -46,7 +46,9 @@ impl Prerequisites {
         self.undo_log = socket.with_file_name(format!("first-{}", percent_encode(item)));
     }
 
-    /// Undoes what an earlier `flip run` of this item has left. Returns false if it is not due.
+    /// Runs the `stop` commands for what an earlier `flip run` of this item has left running.
+    /// Returns whether it made an attempt: it makes none if nothing is left, or if the last one was
+    /// too recent.
     pub fn undo_leftovers(&mut self, timeout: Duration) -> anyhow::Result<bool> {
         let is_due = self.last_undo_attempt.is_none_or(|last| clock::now().since(last) >= STOP_RETRY_DELAY);
         if self.undo_outcome == Some(UndoOutcome::All) || !is_due {
@@ -61,7 +63,7 @@ impl Prerequisites {
         Ok(true)
     }
 
-    /// Returns whether something is left that an earlier `flip run` has started.
+    /// Returns whether something that an earlier `flip run` has started may still be running.
     pub fn has_leftovers(&self) -> bool {
         self.undo_outcome != Some(UndoOutcome::All)
     }
@@ -96,8 +98,8 @@ impl Prerequisites {
     /// Returns the complete lines that the commands have reported since the last call.
     pub fn read_progress(&mut self) -> Vec<String> {
         let Some(reader) = &mut self.progress_pipe else { return Vec::new() };
-        // The pipe does not block: while it is open, this keeps what it has read and returns an
-        // error.
+        // The pipe does not block. While it is open, `read_to_end` keeps what it has read and
+        // returns an error. So `Ok` means that the commands have closed the pipe.
         if reader.read_to_end(&mut self.buffer).is_ok() {
             self.progress_pipe = None;
         }

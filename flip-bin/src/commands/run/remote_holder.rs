@@ -1,9 +1,10 @@
-//! `flip run --no-wait`: decides whether another server runs the command, so that this one may
-//! exit.
+//! `flip run --no-wait`: decides whether another server runs the command, so that this server may
+//! exit. The option is for cron jobs, which start on all servers at once and should run on one.
 //!
-//! A server that has just died still appears as the holder, and then the item has no holder until
-//! the lease expires. If `flip run` exited on all other servers in these seconds, the job would run
-//! nowhere. So a remote holder counts only after it has stayed up with the item for a while.
+//! A server that has just died still appears as the holder of the item, and after that the item has
+//! no holder until its lease expires. If `flip run` exited on all other servers in these seconds,
+//! the job would run nowhere. So a remote holder counts only after it has stayed up with the item
+//! for a while.
 
 use std::time::Duration;
 
@@ -99,6 +100,7 @@ impl RemoteHolderCheck {
                     return RemoteHolderStatus::HeldElsewhere;
                 }
                 Some(MemberState::Up) => {}
+                // The holder may be dead, so the confirmation period starts again.
                 Some(MemberState::Suspect) => *since = now,
                 _ => self.holder = None,
             }

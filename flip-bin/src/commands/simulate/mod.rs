@@ -1,4 +1,5 @@
-//! `flip simulate`: runs the user's own cluster in the simulator.
+//! `flip simulate`: runs the cluster of a config in flip-core's simulator, in virtual time. Each
+//! kind of fault is run once for each seed, and `results` sums up how long the items were affected.
 
 mod results;
 

@@ -24,6 +24,7 @@ pub use items::{describe_trial, items_table};
 pub(crate) use members::format_loss;
 pub use members::members_table;
 
+/// Styles are the parameters of ANSI escape sequences.
 pub const GREEN: &str = "32";
 pub const YELLOW: &str = "33";
 pub const RED: &str = "31";
@@ -48,8 +49,8 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
     let mut out = String::new();
     write_summary(&mut out, status, colour, verbose);
 
-    // Without a quorum the tables show little, and a hint has the cause, such as the removal of
-    // this server.
+    // Without a quorum the hints come before the tables, because the tables show little and a hint
+    // has the cause, such as the removal of this server. Otherwise the hints follow the tables.
     if !status.has_quorum {
         write_hints(&mut out, status, colour);
     }

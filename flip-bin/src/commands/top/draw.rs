@@ -23,6 +23,8 @@ const MAX_GROUPING_DISTANCE: usize = 3;
 /// The number of lines for events, with their heading, on a small terminal.
 const MIN_EVENT_LINES: u16 = 6;
 
+/// Draws the whole screen. From the top: the title, a problem, a hint, members, the sites of a
+/// federation, suspected servers (cases), items, events and the footer.
 pub fn draw(frame: &mut Frame, model: &TopModel) {
     let Some(status) = &model.status else {
         let text = model.connection_error.clone().unwrap_or_else(|| "connecting to the daemon".to_owned());
@@ -284,9 +286,9 @@ fn draw_events(frame: &mut Frame, model: &TopModel, area: Rect) {
     frame.render_widget(Paragraph::new(lines), rest);
 }
 
-/// Groups events that differ only in their fields, so that a server failure is not pushed off the
-/// screen by the events of its items. Returns the newest of each group with the number of the
-/// others.
+/// Groups events that differ only in their `key=value` fields, so that a server failure is not
+/// pushed off the screen by the events of its items. `events` come newest first. Returns, for each
+/// group, the time and the text of its newest event, and the number of its other events.
 fn group_similar_events<'e>(
     events: impl Iterator<Item = &'e (String, String)>,
     max_groups: usize,

@@ -1,10 +1,10 @@
-//! `flip top`: the cluster live on a terminal, and keys to drain, to move and to ask why.
+//! `flip top`: the cluster live on a terminal, with keys to drain, to move and to ask why.
 //!
-//! ```text
-//!  /v1/status/watch ─► thread ─┐
-//!  /v1/events ───────► thread ─┼─► Message ─► Model ─► draw
-//!  keys ─────────────► thread ─┘                └─► Effect ─► thread that asks ─► Message
-//! ```
+//! 1. Three threads read the daemon's status stream, its event stream and the keyboard. Each sends
+//!    `TopMessage`s into one channel.
+//! 2. The main thread applies the messages to the `TopModel`, and `draw` shows the model.
+//! 3. If a key asks for a request to the daemon, a new thread sends it, and puts the answer into
+//!    the same channel.
 
 mod draw;
 mod model;
@@ -43,6 +43,7 @@ enum TopMessage {
     Event(Box<Record>),
     /// The daemon does not answer, for this reason.
     Disconnected(String),
+    /// The title and the text of an item's explanation.
     Why(String, String),
     /// The answer to a command, and whether it is a refusal.
     Response(String, bool),

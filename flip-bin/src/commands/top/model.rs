@@ -153,6 +153,8 @@ impl TopModel {
         KeyEffect::Nothing
     }
 
+    /// Handles a key while a window is open. The caller has taken the window out of the model, so
+    /// the window closes unless an arm puts it back.
     fn handle_popup_key(&mut self, popup: TopPopup, key: KeyCode) -> KeyEffect {
         match (popup, key) {
             (TopPopup::Confirm { request, .. }, KeyCode::Enter | KeyCode::Char('y')) => {

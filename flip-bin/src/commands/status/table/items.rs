@@ -1,4 +1,13 @@
-//! The table of items in `flip status`.
+//! The table of items in `flip status` and `flip items`.
+//!
+//! An item gets one row for each server that reports a state for it, and further rows for trouble,
+//! such as a failed hook. `items_table` builds these rows, adds the problems that the servers
+//! report, and then merges similar rows. The later steps recognize rows by the text of their cells.
+//!
+//! The status comes from one daemon, the answering node (`me`), which knows details only about
+//! itself. `age` is the time since the status was fetched. In the status, `wanted` lists the
+//! servers on which placement puts an item, and `outside` names a host that has the address without
+//! flip, as in a trial, where another tool still holds the addresses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +59,7 @@ pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
             None => Some(1),
         };
         let mut cells = match count {
-            // The first row of the group covers this one.
+            // The first row of this group has removed the count, and stands for this row too.
             None => continue,
             Some(1) => plain_row(&[&item.system, &display_name(item), &item.isolated]),
             Some(count) => plain_row(&[&item.system, &format!("{count} items"), "-"]),
@@ -63,8 +72,9 @@ pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
     table
 }
 
-/// Adds the problem that a server reports to its row, and shows a server that only lacks a role as
-/// a standby.
+/// Adds the problem that a server reports to its row. A server that only fails a role check, which
+/// tests for a role such as that of a database primary, is shown as a standby instead of as
+/// failing.
 fn explain_failure(row: &mut ItemRow, item: &ItemStatus, status: &Status, is_cluster_healthy: bool) {
     let member = status.members.iter().find(|member| member.id == row.holder.0);
     let key = format!("{}/{}", item.system, item.item);
@@ -73,7 +83,8 @@ fn explain_failure(row: &mut ItemRow, item: &ItemStatus, status: &Status, is_clu
 
     let notes = &mut row.notes.0;
     if let Some(why) = problem {
-        // The answering server has a row of its own for what failed.
+        // The failed hooks of the answering node are explained in a separate row, so skip them
+        // here.
         let hooks_fail_remotely = notes == HOOKS_FAIL_NOTE && row.holder.0 != status.node;
         if notes == "unhealthy" || hooks_fail_remotely {
             notes.push_str(&format!(": {why}"));
@@ -81,7 +92,7 @@ fn explain_failure(row: &mut ItemRow, item: &ItemStatus, status: &Status, is_clu
         return;
     }
 
-    // A server reports every failing check as a problem, except one for a role.
+    // The server reports no problem. It would for any failing check except a role check.
     if is_cluster_healthy && row.state.0 == "failing" && notes.starts_with("unhealthy") {
         row.state = styled("standby", DIM);
         notes.replace_range(.."unhealthy".len(), "does not have the role");

@@ -6,14 +6,16 @@
 //!
 //! 1. It forwards the item's [`LeaseStatus`] to each command, after every turn of the event loop.
 //!    `Here` means "run until this deadline", `Leaving` means "stop gracefully", and `Away` means
-//!    "do not run". `flip run` kills the command at the deadline unless the lease is renewed.
+//!    "do not run". A lease is the time for which a majority of the voters has granted the item to
+//!    this server. `flip run` kills the command at the deadline unless the lease is renewed.
 //! 2. It delays the item's `down` hook until the commands have stopped, so that they never run on
 //!    two servers at once.
 //!
 //! The config key `first` lists commands that start before the item comes up and stop after it is
 //! down. The `flip run` that executes them is their runner; see the module [`first`].
 //!
-//! The daemon cannot see the processes, so it goes by their connections:
+//! The daemon cannot see the processes, so it infers from a command's connection whether the
+//! command is running:
 //!
 //! | a command's connection | counts as running |
 //! | --- | --- |
@@ -44,12 +46,13 @@ use flip_runtime::os::lock;
 /// The longest time that a command may delay a planned move.
 pub const MAX_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
-/// A command that wants to run, or runs already.
+/// The state that a `flip run` reports when it connects. Its command may be waiting to run, or may
+/// be running already.
 #[derive(Clone, Debug)]
 pub struct CommandRegistration {
     /// The time that it gets to stop gracefully in a planned move.
     pub grace: Duration,
-    /// True if it runs already, because the daemon allowed it before a restart.
+    /// True if the command is already running, with a permission from before the daemon restarted.
     pub runs: bool,
     /// The expiry of the last lease that it received.
     pub until: Option<Time>,
@@ -82,10 +85,11 @@ struct CommandTable {
     disconnected_until: BTreeMap<(ItemId, CommandKind), Time>,
     /// The state of each item that has `first`.
     first: BTreeMap<ItemId, FirstState>,
-    /// The commands that have failed right after their start, with the reason, until the node has
-    /// them.
+    /// The commands that failed right after their start, each with the reason. They wait here until
+    /// `take_failures` passes them to the node.
     failures: Vec<(ItemId, String)>,
-    /// The fencing token of this daemon's first lease, for each item of the config.
+    /// For each item, the fencing token of the first lease since this daemon started. See the
+    /// module `tokens`.
     tokens: BTreeMap<ItemId, InitialToken>,
 }
 
@@ -99,13 +103,15 @@ struct RegisteredCommand {
     leaving_since: Option<Time>,
     /// True once it was given permission to run.
     may_run: bool,
-    /// The expiry of the last lease that it was given; `None` if it needs no lease.
+    /// The expiry of the last lease that the command was given; `None` if it has not been given
+    /// one, or if its item needs no lease.
     lease_end: Option<Time>,
     /// The length of that lease.
     lease: Duration,
     /// The last progress report of a runner of `first`; `None` for an ordinary command.
     first_progress: Option<PrerequisiteProgress>,
-    /// The node's fencing token for the item.
+    /// The node's fencing token for the item: a number that grows with each new lease, by which
+    /// other services can reject a former holder.
     token: Option<u64>,
     /// Sends the status and that token to the command's [`CommandHandle`].
     status_sender: watch::Sender<CommandStatus>,
@@ -136,10 +142,13 @@ impl RegisteredCommand {
             LeaseStatus::Leaving(deadline) if !in_grace_period => {
                 LeaseStatus::Leaving(Deadline { until: self.lease_end, ..deadline })
             }
+            // An ordinary command waits until the item is up. For a runner of `first`,
+            // `effective_status` has already replaced `Coming`.
             LeaseStatus::Coming(_) => LeaseStatus::Away,
             status => status,
         };
 
+        // The item is staying or has come back, so the next move gets a whole grace period.
         if matches!(status, LeaseStatus::Here(_)) {
             self.leaving_since = None;
         }
@@ -164,7 +173,8 @@ impl RegisteredCommand {
 }
 
 /// Returns whether a change has to be sent to a command. Leases are renewed constantly, so small
-/// extensions (under 1/16 of the lease) are skipped.
+/// extensions (under 1/16 of the lease) are skipped. A deadline that moves to an earlier time is
+/// always sent.
 fn is_significant_change(sent: LeaseStatus, current: LeaseStatus) -> bool {
     use LeaseStatus::{Here, Leaving};
     let ((Here(sent), Here(current)) | (Leaving(sent), Leaving(current))) = (sent, current) else {
@@ -206,8 +216,9 @@ impl CommandRegistry {
         CommandHandle { commands: self.clone(), item, id, status, token: None }
     }
 
-    /// Sends all commands their current lease status and token. Returns whether any may run under a
-    /// lease.
+    /// Sends each command the current lease status and fencing token of its item, which `status_of`
+    /// returns. The event loop calls this after every turn. Returns true if any command may now run
+    /// under a lease.
     pub(crate) fn update(&self, status_of: impl Fn(ItemId) -> (LeaseStatus, Option<u64>)) -> bool {
         let CommandTable { items, first, .. } = &mut *self.lock();
         let now = clock::now();
@@ -269,6 +280,7 @@ impl CommandRegistry {
                     return;
                 }
 
+                // A change and a timeout both lead to the same check at the top of the loop.
                 let _ = timeout(remaining, changes.changed()).await;
             }
         }

@@ -1,4 +1,6 @@
-//! Blocks the outgoing traffic of a command when its lease expires.
+//! Blocks the outgoing traffic of a `flip run` command when its lease expires, because another
+//! server may run the command from then on. `flip run` creates the fence before it starts the
+//! command, and moves the deadline with each renewal of the lease.
 //!
 //! A killed process leaves data in its sockets, and the kernel keeps sending it: megabytes, if the
 //! peer is slow. So a BPF program checks each packet that leaves the cgroup of the command, and
@@ -146,6 +148,7 @@ impl EgressFence {
         let map = BpfAttr::new(&[BPF_MAP_TYPE_ARRAY, 4, 8, 1]).syscall_fd(BPF_MAP_CREATE)?;
         let program = load_program(&map)?;
         let fence = Self { cgroup, map, program };
+        // A new map contains the deadline zero, with which the program would drop every packet.
         fence.set(None)?;
 
         // The stale programs are listed before this one is attached, because it has the same name.

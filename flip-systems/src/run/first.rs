@@ -2,6 +2,10 @@
 //! such as mounting and unmounting a disk. Each `start` runs in order before the item comes up, and
 //! each `stop` in reverse order after it is down.
 //!
+//! This code runs in a child process of `flip run` (`run_first`). The child reports to its parent
+//! through a pipe, one line for each step: `starts COMMAND`, `ready`, `failed REASON`,
+//! `stuck REASON` or `clean`. The parent asks it to stop with SIGTERM.
+//!
 //! ```text
 //!  starts ──all have succeeded──► ready ──SIGTERM──► stops ──► exits with 0
 //!    └──one fails, or SIGTERM──► stops it and those before ──► exits with 1, or 0
@@ -43,9 +47,13 @@ pub struct UndoLog {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct UndoLogContent {
+    /// The kernel's boot id. A log from an earlier boot is ignored.
     boot: String,
+    /// The commands whose `start` has begun and whose `stop` has not succeeded, in the order of
+    /// their starts.
     first: Vec<StartStopCommands>,
-    /// True if the last `start` has not succeeded yet. A failure of its `stop` is then ignored.
+    /// True if the last `start` in `first` has not succeeded. A failure of its `stop` is then
+    /// ignored, because there may be nothing to stop.
     #[serde(default)]
     half: bool,
 }
@@ -53,11 +61,11 @@ struct UndoLogContent {
 /// The result of [`UndoLog::undo`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UndoOutcome {
-    /// Nothing is left.
+    /// No `stop` is left to run.
     All,
     /// This `stop` fails, for this reason.
     Fails(String),
-    /// It was interrupted by SIGTERM.
+    /// SIGTERM arrived, so some `stop` commands may be left.
     Told,
 }
 
@@ -146,7 +154,8 @@ impl UndoLog {
     }
 }
 
-/// Runs the commands until SIGTERM comes or one fails. Returns the exit code.
+/// Runs each `start`, waits for SIGTERM, and then runs each `stop`. Returns the exit code for this
+/// process. Progress is written to `report`, and the undo log to `path`.
 pub(super) fn run_first(commands: &[StartStopCommands], report: &File, path: &Path) -> i32 {
     let opened = SignalFd::open().and_then(|signals| Ok((signals, UndoLog::new(path)?)));
     let (signals, mut log) = match opened {
@@ -225,8 +234,11 @@ impl FirstRunner {
         self.got_sigterm
     }
 
-    /// Runs a command until it exits. It is killed after `limit`, or on SIGTERM if there is no
-    /// limit. Returns `None` if it was killed.
+    /// Runs a shell command until it exits. Returns `None` if it had to be killed.
+    ///
+    /// A `start` has no `limit`, and is killed on SIGTERM. A `stop` has a `limit`, and is killed
+    /// only when the limit has passed: SIGTERM is the request to run the stops, so it must not
+    /// abort them.
     fn run(&mut self, text: &str, limit: Option<Duration>) -> io::Result<Option<CommandExit>> {
         let shell = ShellProcess::start(text)?;
         let deadline = limit.map(|limit| clock::now() + limit);
@@ -271,7 +283,8 @@ impl FirstRunner {
         }
     }
 
-    /// Runs a `stop`, and returns why it has failed.
+    /// Runs the `stop` of a command. Returns the reason if it fails; `None` if it succeeds or the
+    /// command has no `stop`.
     fn try_to_stop(&mut self, command: &StartStopCommands, limit: Duration) -> Option<String> {
         let stop = command.stop.as_ref()?;
         match self.run(stop, Some(limit)) {

@@ -1,14 +1,24 @@
-//! `flip run`: runs a command only on the server that holds its item.
+//! `flip run ITEM -- COMMAND`: runs a command only on the server that holds an item, such as an
+//! address or a job.
 //!
-//! ```text
-//!  loop ──► CommandRegistry ──► CommandHandle ──► API stream ──► flip run
-//!            ▲    whether each command may run                    └─ kill timer, init, command
-//!  down ─────┘    waits until they have stopped
-//! ```
+//! The daemon and `flip run` are separate processes, which work together like this:
 //!
-//! Any item can have commands. Items of the handler `run_up` have nothing else. A command is killed
-//! when the lease of its item expires, even if neither the daemon nor `flip run` gets to act: see
-//! [`supervisor`].
+//! 1. `flip run` connects to the daemon's API. The daemon adds the connection to its registry of
+//!    commands (the module `commands`).
+//! 2. The daemon's event loop sends each connection whether the command may run, and until when.
+//!    That deadline is the end of the item's lease: the time for which a majority of the voters has
+//!    granted the item to this server.
+//! 3. `flip run` starts and stops the command accordingly ([`supervisor`]). It also sets a kernel
+//!    timer, so the command is killed when the lease expires even if neither the daemon nor
+//!    `flip run` gets to act.
+//! 4. When the item leaves this server, the daemon waits until the item's commands have stopped,
+//!    and only then runs the `down` hook.
+//!
+//! The module `commands` runs in the daemon. The modules `supervisor`, `first` and `egress_fence`
+//! run in `flip run`.
+//!
+//! Any item can have commands. An item of the handler `run_up` exists only for its commands: it has
+//! no address or other resource to bring up. `RunSystem` in this file serves such items.
 
 pub(crate) mod commands;
 #[expect(unsafe_code, reason = "bpf(2) has no safe wrapper")]
@@ -27,8 +37,9 @@ pub use crate::aliases::run::*;
 use crate::system::{Context, HookFuture, ObserveFuture, System};
 use flip_runtime::os::lock;
 
-/// A system whose items only determine where commands run. The loop stops the commands of every
-/// item before its `down` hook, so nothing is left to do here.
+/// The system behind the handler `run_up`, whose items only determine where commands run. The event
+/// loop stops the commands of every item before the `down` hook, so the hooks here only record
+/// which items this server holds.
 #[derive(Debug, Default)]
 pub(crate) struct RunSystem {
     here: Arc<Mutex<BTreeSet<usize>>>,

@@ -1,5 +1,9 @@
 //! The processes of a `flip run` command, and the timer that kills them when the lease expires.
 //!
+//! The `flip run` process uses these parts from its main loop, which is in `flip-bin`. A lease is
+//! the time for which this server may hold the item; after it, another server may start the same
+//! command.
+//!
 //! ```text
 //!  flip run ── kill timer: the kernel kills this process when the lease expires, unless renewed
 //!    │   signals, exit status
@@ -7,13 +11,14 @@
 //!         └─ the command: optionally as another user, with normal priority
 //! ```
 //!
-//! So no program has to be scheduled for a command to be killed, and no process in the namespace
-//! can escape. The kernel clears the parent-death signal of a process that changes its user or
-//! executes a program with other privileges. So init does neither, and the command is its child.
+//! With this layout the kernel alone kills the command: no program of flip has to get CPU time, and
+//! no process in the namespace can escape. The extra init process is needed because the kernel
+//! clears the parent-death signal of a process that changes its user or executes a program with
+//! other privileges. Init does neither, and leaves both to its child, the command.
 //!
-//! Without the right to create a namespace, `flip run` may itself be PID 1 of a container. Its exit
-//! stops the container too, but the kernel ignores the SIGKILL of its own timer for such a process.
-//! So nothing kills a command there while the container is frozen.
+//! Without the right to create a namespace, `flip run` may itself be PID 1 of a container. The exit
+//! of `flip run` then stops the whole container, but the kernel ignores the SIGKILL of its own
+//! timer for such a process. So nothing kills a command there while the container is frozen.
 //!
 //! Everything here needs a single-threaded process: the parent-death signal is tied to the thread
 //! that forked.
@@ -102,6 +107,8 @@ pub fn detect_containment() -> io::Result<Containment> {
     if std::process::id() == 1 {
         return Ok(Containment::Container);
     }
+    // The attempt runs in a throwaway child, because `unshare` would change the namespaces of this
+    // process. The child's exit code is the errno.
     let child = fork_and_run(|| {
         // SAFETY: takes no pointer.
         let result = unsafe { libc::unshare(libc::CLONE_NEWPID | libc::CLONE_NEWNS) };
@@ -176,7 +183,8 @@ pub enum ReceivedSignal {
     Child,
     /// A signal for the command.
     ForCommand(i32),
-    /// A signal of the terminal, which sends it to the command as well.
+    /// A signal from the terminal, such as Ctrl-C. The terminal sends it to the command as well, so
+    /// it need not be forwarded.
     ToAll(i32),
 }
 
@@ -341,9 +349,11 @@ impl ProcessTree {
 
     /// Passes a signal on to the command.
     pub fn signal(&self, signal: i32) {
+        // A negative PID addresses the whole process group.
         let target = if self.containment == Containment::Group { -self.child } else { self.child };
         // SAFETY: takes no pointer. The child was not waited for, so the PID is still its own.
         unsafe { libc::kill(target, signal) };
+        // A stopped process could not handle SIGTERM. In a namespace, init sends this SIGCONT.
         if self.containment == Containment::Container && signal == libc::SIGTERM {
             // SAFETY: as above.
             unsafe { libc::kill(self.child, libc::SIGCONT) };
@@ -400,6 +410,8 @@ impl ProcessTree {
             },
         }
 
+        // The status is missing if init was killed before it could send one. The kernel has then
+        // killed the command with SIGKILL.
         Ok(Some(self.status.map_or(CommandExit::Signal(libc::SIGKILL), CommandExit::from_wait_status)))
     }
 }
@@ -434,6 +446,8 @@ fn run_init(work: &dyn Fn() -> i32, mut parent: UnixStream, pid: libc::pid_t) ->
         fail_init(&format!("cannot mount /proc for the command: {error}"), EXIT_SETUP_FAILED, &mut parent);
     }
 
+    // The same PID inside and outside of the namespace is only a convenience, so a plain fork will
+    // do if the kernel refuses.
     let command = match fork_with_pid(pid).or_else(|_| fork()) {
         Ok(0) => exit(work()),
         Ok(command) => command,
@@ -444,6 +458,8 @@ fn run_init(work: &dyn Fn() -> i32, mut parent: UnixStream, pid: libc::pid_t) ->
 }
 
 /// The loop of init: reaps orphans, forwards signals, and reports the command's wait status.
+/// Signals from the terminal (`SI_KERNEL`) are not forwarded, because the command gets them
+/// directly.
 fn supervise_command(command: libc::pid_t, parent: &mut UnixStream) -> ! {
     let set = signal_set();
     loop {
@@ -483,7 +499,8 @@ fn fail_init(why: &str, code: i32, parent: &mut UnixStream) -> ! {
     exit(0);
 }
 
-/// Mounts a `/proc` that shows the namespace. Mounts of the host still arrive here.
+/// Mounts a `/proc` that shows the new PID namespace. With `MS_SLAVE`, this mount stays invisible
+/// to the host, while later mounts of the host still appear here.
 fn mount_proc() -> io::Result<()> {
     let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     // SAFETY: all pointers are to constant strings, or null where the kernel ignores them.

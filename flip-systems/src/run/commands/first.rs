@@ -1,6 +1,12 @@
-//! The daemon's side of `first`: commands that start before an address is added, and stop after it
-//! is removed. Their runner is a `flip run ITEM` without a command, which waits on each server and
-//! outlives the daemon.
+//! The daemon's side of the config key `first`, which lists pairs of `start` and `stop` commands
+//! for an item. The commands start before the item's address is added, and stop after the address
+//! is removed.
+//!
+//! The daemon does not execute the commands. Their *runner* does: a `flip run ITEM` without a
+//! command, which waits on each server and outlives the daemon. This file tells the runner when to
+//! start and to stop, and makes the item's hooks wait for the runner (`before_hook` and
+//! `stop_after_hook`, which the event loop calls). It also reports a missing runner to the node:
+//! this server is then *unfit* for the item, so the item goes to another server.
 //!
 //! | the item | the runner |
 //! | --- | --- |
@@ -39,8 +45,8 @@ pub(super) struct FirstState {
     system: String,
     name: String,
     commands: Arc<[StartStopCommands]>,
-    /// True if this server never takes the item: the config gives it to others, or another tool has
-    /// it (`trial`).
+    /// True if this server never takes the item: the config gives the item to other servers, or
+    /// another failover tool still manages the item (`trial`).
     is_ineligible: bool,
     /// True from the start of an `alive` hook until the address has left.
     pub(super) is_started: bool,
@@ -50,7 +56,8 @@ pub(super) struct FirstState {
     stop_error: Option<String>,
     /// Since when no runner is connected.
     runner_absent_since: Option<Time>,
-    /// True if the runner exited while the address was here.
+    /// True if the runner exited, or was told to exit, after all its commands had started and
+    /// before the daemon asked it to stop them.
     runner_lost: bool,
     /// The problem with the item's network links, as its system reported it.
     link_problem: Option<String>,
@@ -169,8 +176,8 @@ impl CommandTable {
         commands.filter(|command| command.kind() == CommandKind::FirstRunner)
     }
 
-    /// Returns the result of the `start` commands, once there is one. On success it has the expiry
-    /// of the lease.
+    /// Returns the result of the `start` commands; `None` while there is no result yet. `Ok`
+    /// contains the expiry of the runner's lease, which is `None` if the item needs no lease.
     fn start_result(&self, item: ItemId) -> Option<Result<Option<Time>, String>> {
         if let Some(command) = self.first_runners(item).find(|command| command.is_ready_runner()) {
             return Some(Ok(command.lease_end));
@@ -204,9 +211,13 @@ impl RegisteredCommand {
         }
 
         match status {
+            // The order of the arms matters. A runner that was asked to stop keeps stopping, even
+            // if the item is already coming back.
             Coming(lease) | Here(lease) | Leaving(lease) if self.leaving_since.is_some() => Leaving(lease),
+            // The `alive` hook waits for the runner, so the runner must run before the item is
+            // here.
             Coming(lease) if first_started || self.may_run => Here(lease),
-            // The address is still here.
+            // The address is still here. The runner is asked to stop only after the `down` hook.
             Leaving(lease) if self.may_run => Here(lease),
             Coming(_) | Leaving(_) => Away,
             Unknown | Away | Here(_) => status,
@@ -215,7 +226,8 @@ impl RegisteredCommand {
 }
 
 impl CommandRegistry {
-    /// Switches to the items of another config.
+    /// Updates the state for a new config. An item that is in both configs keeps its fencing token
+    /// and the state of its `first` commands.
     pub(crate) fn configure(&self, config: &Config) {
         let mut table = self.lock();
         let items = config.systems.iter().flat_map(|system| &system.items);
@@ -266,6 +278,8 @@ impl CommandRegistry {
         let ready = if is_needed { Some(self.start_first(item, call.timeout)) } else { None };
 
         async move {
+            // The hook's own lifetime applies unless commands had to start first and the address
+            // needs a lease (`latest` is set).
             let Some(ready) = ready else { return Ok(call_lifetime) };
             let Some(lease_end) = ready.await? else { return Ok(call_lifetime) };
             if call_lifetime.latest.is_none() {
@@ -273,6 +287,8 @@ impl CommandRegistry {
             }
 
             // The commands took time to start, so the lifetime is computed anew from their lease.
+            // Zero seconds means that the nftables fence ends the address on time, rather than the
+            // kernel's lifetime. The new lifetime has to be of the same kind.
             let lifetime = if call_lifetime.seconds == 0 {
                 lease::fenced_lifetime(lease_end, clock::now())
             } else {
@@ -300,8 +316,9 @@ impl CommandRegistry {
         self.lock().first_runners(item).any(|runner| runner.may_run)
     }
 
-    /// Lets the commands of an item start. The future completes when its address may be added, and
-    /// yields the expiry of its lease. Dropping it earlier stops them.
+    /// Lets the `first` commands of an item start. The future completes when the item's address may
+    /// be added, and yields the expiry of the lease. Dropping the future before that stops the
+    /// commands.
     fn start_first(
         &self,
         item: ItemId,
@@ -329,6 +346,8 @@ impl CommandRegistry {
                 if let Some(why) = guard.commands.check_start_timeout(item, deadline, limit, now) {
                     return Err(why);
                 }
+                // Wakes at least once a second, because no notification marks the moment at which
+                // an absent runner becomes overdue.
                 let pause = deadline.since(now).min(RUNNER_RESTART_TIMEOUT / 5);
                 let _ = timeout(pause, changes.changed()).await;
             }
@@ -406,8 +425,9 @@ impl CommandRegistry {
         }
     }
 
-    /// Records the link problem of an item, and returns the problem to report: that one, or else a
-    /// missing runner.
+    /// Records the problem that the item's system reports about its network links, and returns the
+    /// problem to pass to the node: the link problem, or else a missing runner. Both reach the node
+    /// as the same input, so without merging, one report would overwrite the other.
     pub(crate) fn merge_link_problem(&self, at: ItemRef, link: Option<String>) -> Option<String> {
         let mut table = self.lock();
         let Some(first) = table.first.values_mut().find(|first| first.item == at) else { return link };
@@ -415,7 +435,8 @@ impl CommandRegistry {
         first.problem()
     }
 
-    /// Returns the items for which this server has become fit or unfit, and why.
+    /// Returns the items whose runner has gone missing or come back since the last call. Each has
+    /// the reason why this server is unfit for the item, or `None` if the server is fit.
     pub(crate) fn take_problem_changes(
         &self,
         status_of: impl Fn(ItemId) -> LeaseStatus,
@@ -496,8 +517,8 @@ impl CommandHandle {
         Some(Arc::clone(&table.first.get(&self.item)?.commands))
     }
 
-    /// Records the progress of the commands of `first`. Any other command reports only that it has
-    /// failed right after its start.
+    /// Records the progress that a runner of `first` reports. An ordinary command uses this only to
+    /// report `Failed`, if it has failed right after its start.
     pub fn report(&self, progress: PrerequisiteProgress) {
         let mut table = self.commands.lock();
         let runner = table.first_runners(self.item).find(|command| command.id == self.id);
@@ -510,7 +531,8 @@ impl CommandHandle {
 
         if let Some(first) = table.first.get_mut(&self.item) {
             match &progress {
-                // It was told to stop, and waits for the address to leave.
+                // After `Ready`, `Failed` cannot be about a `start`. It means that the runner was
+                // told to exit, and is waiting for the address to leave.
                 PrerequisiteProgress::Failed(_) if was_ready => first.runner_lost = true,
                 PrerequisiteProgress::Failed(why) => first.start_error = Some(first.with_journal_hint(why)),
                 PrerequisiteProgress::Stuck(why) => first.stop_error = Some(first.with_journal_hint(why)),
@@ -520,6 +542,8 @@ impl CommandHandle {
         }
 
         let mut commands = table.items.get_mut(&self.item).into_iter().flatten();
+        // `Stuck` and `Clean` only describe the `stop` commands. They are kept in `stop_error`
+        // above, and do not replace the progress of the `start` commands.
         if let Some(command) = commands.find(|command| command.id == self.id)
             && !matches!(progress, PrerequisiteProgress::Stuck(_) | PrerequisiteProgress::Clean)
         {

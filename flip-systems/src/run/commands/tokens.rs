@@ -1,32 +1,45 @@
-//! Chooses the fencing token that the commands and hooks of a lease get. All get the same.
+//! Chooses the fencing token for the commands and hooks that run under a lease. A fencing token is
+//! a number that grows with each new lease of an item, so that other services can reject a former
+//! holder. All commands and hooks of one lease get the same token.
 //!
-//! That is the node's, with one exception. A command may outlive a crash of the daemon, and cannot
-//! change its environment. If the next daemon's lease begins before the command's ends, no other
-//! server has held the item in between, so the lease keeps the command's token. If the node's token
-//! was handed out first, it counts, and `flip run` stops the command.
+//! Normally they get the token that the node has for the lease. There is one exception. A command
+//! may outlive a crash of the daemon, and the token in its environment cannot be changed. If the
+//! restarted daemon gets a lease before the command's lease ends, no other server has held the item
+//! in between, so the new lease keeps the command's token.
+//!
+//! The first request for a token decides. For example, with token 5 in the surviving command and
+//! token 9 in the node:
+//!
+//! - If the command reconnects first, every user of the lease gets 5.
+//! - If a hook or a new command asks first, every user gets 9, and `flip run` stops the command
+//!   that has 5.
 
 use flip_core::id::ItemId;
 
 use super::{CommandHandle, CommandRegistry};
 
-/// The fencing token of the first lease of an item that had a user since the daemon started.
+/// The tokens of an item's first lease for which a command or a hook has asked since the daemon
+/// started.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InitialToken {
     /// The token that the node has for that lease.
     of_node: u64,
-    /// The token that its users get.
+    /// The token that the commands and hooks of that lease get.
     issued: u64,
 }
 
 impl CommandRegistry {
-    /// Returns the token for a user of the lease for which the node has `of_node`. `running` is the
-    /// token of a command whose own lease has not ended.
+    /// Returns the token to give to a command or a hook. `of_node` is the node's token for the
+    /// current lease. `running` is the token of a command that is already running, under a lease
+    /// that has not ended.
     pub(crate) fn issue_token(&self, item: ItemId, of_node: u64, running: Option<u64>) -> u64 {
         let mut table = self.lock();
         let candidate = InitialToken { of_node, issued: running.unwrap_or(of_node) };
         let initial = *table.tokens.entry(item).or_insert(candidate);
 
-        // Only this daemon's first lease can follow the command's without a gap.
+        // Only this daemon's first lease can follow the command's lease without a gap, so any later
+        // lease uses the node's token. `min` keeps a command from claiming a token above the
+        // node's.
         if initial.of_node == of_node { initial.issued.min(of_node) } else { of_node }
     }
 }

@@ -16,6 +16,8 @@ use crate::net::tls::{self, TrustAnchors};
 /// The maximum size of a body that is compared, in bytes.
 const MAX_BODY_LEN: usize = 1 << 20;
 
+/// Sends the check's request, and compares the status and the body of the response with the
+/// expected ones.
 pub(super) async fn probe(check: &HttpCheck) -> Result<(), CheckFault> {
     let stream = tcp::connect(&check.to).await?;
 
@@ -43,8 +45,9 @@ pub(super) async fn probe(check: &HttpCheck) -> Result<(), CheckFault> {
     };
     let response = response.map_err(http::describe_error)?;
 
-    // A refused login says nothing about the service. Without one, 403 may mean that its files are
-    // gone.
+    // A refused login says nothing about the service's health, so the result is inconclusive
+    // (`NotAsked`). Status 403 counts as a refused login only if the check sent credentials.
+    // Without credentials, 403 may mean that the service's files are gone.
     let has_login = check.identity.is_some()
         || headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization"));
     let is_refused = response.status() == 401 || (response.status() == 403 && has_login);

@@ -1,5 +1,12 @@
 //! Health checks: each run probes once, and reports a failure in one line.
 //!
+//! The node decides when a check is due and what follows from its result. The daemon's event loop
+//! then calls `Checks::probe`. A failure is one of three kinds of `CheckFault`:
+//!
+//! - `Failed`: the service did not respond as expected. A plain `String` error becomes this kind.
+//! - `OtherRole`: a database answered, but is a standby instead of a primary, or the reverse.
+//! - `NotAsked`: the run is inconclusive, because it could not query the service.
+//!
 //! Nothing is kept between two runs: no connection is reused, no redirect followed, no proxy used.
 //! So a check sees what a new client would see. Dropping the future of a run cancels it, together
 //! with everything that it started, such as a program or a query.
@@ -62,7 +69,8 @@ impl Checks {
         Ok(Self { config, scripts })
     }
 
-    /// Switches to another config, the one of `Output::Config`. Runs in progress keep the old one.
+    /// Switches to the config that the node has put into effect (`Output::Config`). Runs in
+    /// progress keep the old config.
     pub fn adopt(&mut self, config: &Arc<Config>) {
         self.config = Arc::clone(config);
         if let Some(scripts) = &self.scripts {
@@ -133,8 +141,8 @@ impl Checks {
         })
     }
 
-    /// Returns the variables that describe the check to a program. A check of a whole system has no
-    /// item.
+    /// Returns the variables that describe the check to a program. `FLIP_ITEM` is missing for a
+    /// check that covers a whole system.
     fn environment(&self, at: CheckRef) -> Vec<(&'static str, String)> {
         let system = &self.config.systems[at.system];
         let mut variables =

@@ -1,4 +1,8 @@
-//! The ping check: one ICMP echo request, sent like those to a witness.
+//! The ping check: sends one ICMP echo request, and waits for the reply. The caller sets the time
+//! limit.
+//!
+//! It reuses `Witness`, the socket with which a node pings an outside address to test its own
+//! network.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,8 +12,8 @@ use flip_core::CheckFault;
 use crate::net::witness::Witness;
 use flip_runtime::os::describe_os_error;
 
-/// The nonce of the only request on this socket. Replies to other sockets are told apart by their
-/// cookie.
+/// The sequence number of the request. A constant is enough: each run has a new socket, which
+/// recognises its replies by a random cookie in the payload.
 const NONCE: u16 = 1;
 
 pub(super) async fn probe(ip: IpAddr) -> Result<(), CheckFault> {

@@ -1,5 +1,13 @@
 //! Checks of PostgreSQL and pgbouncer, both by the simple query protocol. It needs no prepared
 //! statements, which a pooler may not support, and pgbouncer's console speaks nothing else.
+//!
+//! The entry points are `probe` and `probe_pgbouncer`. Each run logs in, sends its queries and logs
+//! out:
+//!
+//! - PostgreSQL: verifies the server's role (primary or standby) if the check names one, then runs
+//!   the check's query.
+//! - pgbouncer: asks the admin console whether the check's database (`pool`) exists and is neither
+//!   paused nor disabled, and whether more than `max_waiting` clients are waiting.
 
 use std::error::Error as _;
 use std::io;
@@ -92,7 +100,8 @@ impl PostgresConnector {
     }
 
     /// Returns whether to retry without TLS after a failed login. Like libpq, `prefer` retries even
-    /// if the server agreed to TLS, because its rules may admit a client only without it.
+    /// if the server agreed to TLS, because the server's rules (`pg_hba.conf`) may admit a client
+    /// only without TLS.
     fn may_fall_back(&self) -> bool {
         let tls_started = self.tls.as_ref().is_some_and(|tls| tls.started.load(Relaxed));
         tls_started && matches!(self.login.tls, DatabaseTlsMode::Prefer)
@@ -207,7 +216,7 @@ impl PostgresSession {
         config.ssl_mode(connector.ssl_mode());
         let stream = connector.connect().await?;
 
-        // The client also gets the errors of the connection.
+        // The task drops the result of the connection, because `client` reports the same errors.
         let mut task = JoinSet::new();
         let client = if let Some(tls) = connector.tls.clone() {
             let (client, connection) =
@@ -252,8 +261,8 @@ fn join_login_errors(with_tls: String, without_tls: &str) -> String {
     if with_tls == without_tls { with_tls } else { format!("{with_tls}; without TLS: {without_tls}") }
 }
 
-/// Returns the fault for an error of the client. A server that refuses the check still works for
-/// its clients.
+/// Returns the fault for an error of the client. A server that only refuses the check may still
+/// work for its real clients, so a refusal is inconclusive (`NotAsked`) rather than a failure.
 fn classify(error: &tokio_postgres::Error) -> CheckFault {
     if error.code().is_some_and(is_refusal) {
         CheckFault::NotAsked(describe(error))
@@ -327,6 +336,7 @@ async fn check_pooler(
     pool: Option<&str>,
     max_waiting: Option<u64>,
 ) -> Result<(), CheckFault> {
+    // Without `pool` and `max_waiting`, an answer to this query is the whole check.
     let version = console.rows("SHOW VERSION").await?;
 
     if let Some(pool) = pool {
@@ -388,9 +398,9 @@ async fn paused_state(
         return Ok(name.map(str::to_owned));
     }
 
-    // Older versions reveal it only as the reason for refusing a command. They log each refusal, so
-    // this is tried only while clients wait and no connection to the server exists or is being
-    // opened.
+    // Older versions reveal the paused state only as the reason for refusing a command. They log
+    // each refusal, so this is tried only while clients wait and no connection to the server exists
+    // or is being opened.
     let pools = console.rows("SHOW POOLS").await?;
     let waiting = sum(&pools, Some(pool), |column| column == "cl_waiting");
     if waiting == 0 || sum(&pools, Some(pool), |column| column.starts_with("sv_")) > 0 {

@@ -1,4 +1,7 @@
 //! The TCP check, and the connections of other checks.
+//!
+//! An error that says nothing about the service, such as a failed name lookup, is
+//! `CheckFault::NotAsked`, which means inconclusive. All others are `CheckFault::Failed`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -43,6 +46,7 @@ pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<T
         }
     }
 
+    // Without a fault, no address was tried: the name has none, or none in the family of `source`.
     Err(match (last_fault, source) {
         (Some(fault), None) => fault,
         (Some(fault), Some(source)) => fault.map(|why| format!("{why} (from {source})")),

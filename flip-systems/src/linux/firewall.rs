@@ -1,5 +1,9 @@
 //! Reads from nftables which interfaces the host's firewall names.
 //!
+//! The host check (`host::findings`) uses the names to warn about items with a virtual MAC address.
+//! Packets for such an item arrive on a macvlan link, so a firewall that drops by default and
+//! admits only the parent interface would block them.
+//!
 //! This includes rules made with `iptables`, except with its legacy backend.
 
 use std::collections::BTreeSet;
@@ -120,7 +124,8 @@ fn has_int(attributes: &[u8], kind: u16, value: c_int) -> bool {
     find_attribute(attributes, kind) == Some(&value.to_be_bytes())
 }
 
-/// Returns the name in an attribute. One without a terminating zero is a prefix, and gets a `*`.
+/// Returns the interface name in an attribute. A name without a terminating zero byte is a prefix
+/// match, and is returned with a trailing `*`.
 fn interface_name(attributes: &[u8], kind: u16) -> Option<String> {
     let value = find_attribute(find_attribute(attributes, kind)?, NFTA_DATA_VALUE)?;
     Some(match value.iter().position(|byte| *byte == 0) {

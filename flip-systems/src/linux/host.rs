@@ -1,5 +1,9 @@
 //! Reads the data that [`flip_core::internal::host`] checks: the interfaces of this host, their
 //! addresses, and their ARP and IPv6 sysctls.
+//!
+//! The daemon and the command line call `findings`, to warn the operator about host settings that
+//! would break an item. The rules are in `flip-core`, which makes no system calls, so this file
+//! only collects their input.
 
 use std::io;
 
@@ -45,7 +49,9 @@ fn nic_address(message: &AddressMessage) -> Option<NicAddress> {
     Some(NicAddress { net: address_of(message)?, duplicate: dad_state(message) })
 }
 
-/// Returns the sysctls that a new link gets, if they are mounted read-only.
+/// Returns the sysctls that a new link inherits, if `/proc/sys/net` is mounted read-only, as in
+/// many containers. flip then cannot adjust them for its macvlans. `None` if the sysctls are
+/// writable.
 fn read_only_sysctls() -> Option<ReadOnlySysctls> {
     let is_read_only = statvfs("/proc/sys/net").is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::RDONLY));
     if !is_read_only {
@@ -64,6 +70,8 @@ fn read_only_sysctls() -> Option<ReadOnlySysctls> {
 /// the privileges to find them.
 #[must_use]
 pub fn findings(config: &Config) -> Vec<HostFinding> {
+    // Findings are only advice. If the interfaces cannot be read, nothing is known and nothing is
+    // reported, so an empty list does not prove that the host is fine.
     let Ok(host) = read() else { return Vec::new() };
     let mut found = host::findings(&host, config);
     // Without nftables, or without the right to read it, nothing is known.
@@ -93,6 +101,9 @@ pub(crate) fn read_sysctl<T: std::str::FromStr>(family: &str, interface: &str, k
     std::fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
+/// Returns the state of IPv6 duplicate address detection (DAD) for an address. An optimistic
+/// address is usable while the detection is still running (RFC 4429), so it does not count as
+/// tentative.
 fn dad_state(message: &AddressMessage) -> DadState {
     if has_flag(message, AddressFlags::Dadfailed) {
         DadState::Failed

@@ -1,4 +1,13 @@
-//! The interfaces of this machine, on which addresses can be put.
+//! Reads the network interfaces of this host and their addresses, over netlink.
+//!
+//! - `interfaces` and `addresses` return a snapshot, such as `flip check` shows.
+//! - `AddressWatch` follows the addresses as they come and go.
+//! - `KernelLink` is the view of one interface (a *link*, in the kernel's terms) that the ip system
+//!   works with.
+//!
+//! A *hidden address* is a copy of a floating address that flip keeps for a while after the address
+//! has moved to another server, to accept packets that still arrive here. It is recognised by its
+//! metric.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -65,7 +74,8 @@ pub fn addresses() -> io::Result<BTreeSet<IpAddr>> {
 pub(crate) const MAX_MARKS: u8 = 16;
 
 /// The metric of hidden addresses, which only serve connections that are being drained (the module
-/// `tcp::drain`). Older releases recognise these by IFA_PROTO or the label, and remove them.
+/// `tcp::drain`). Each daemon on a host adds its own number to this base. Older releases recognise
+/// hidden addresses by IFA_PROTO or the label, and remove them.
 pub(crate) const HIDDEN_METRIC_BASE: u32 = 103_000_000;
 
 /// For a hidden address, returns the number of the daemon on this host that added it.
@@ -143,10 +153,10 @@ pub(crate) fn has_subnet(net: IpNet) -> bool {
     net.prefix_len() < net.max_prefix_len()
 }
 
-/// Returns the interfaces among which `auto` has to choose for an address: those with an address of
-/// their own in a network that contains it, with the longest prefix. One name is a clear choice;
-/// with several names or none the hook fails. Addresses that flip added cannot be distinguished
-/// here and count as well.
+/// Returns the interfaces among which `"interface": "auto"` has to choose for an address: those
+/// with an address of their own in a network that contains it, with the longest prefix. One name is
+/// a clear choice; with several names or none the hook fails. Addresses that flip added cannot be
+/// distinguished here and count as well.
 #[must_use]
 pub fn with_network_of(interfaces: &[InterfaceInfo], address: IpAddr) -> Vec<&str> {
     let Some(longest) = interfaces.iter().filter_map(|nic| longest_prefix_for(nic, address)).max() else {

@@ -58,8 +58,8 @@ impl Netlink {
     }
 
     /// Adds addresses, or changes existing ones to match `wanted`: at most [`MAX_ADDRESS_BATCH`],
-    /// in one system call. Returns for each how the kernel has it afterwards, or why it was not
-    /// changed; `Ok(None)` if the kernel does not report it.
+    /// in one system call. Returns one result for each address, in order: the kernel's entry after
+    /// the change, `Ok(None)` if the kernel reported no entry, or the error for that address.
     ///
     /// IPv4 echoes the address (NLM_F_ECHO). IPv6 does not (inet6_ifa_notify in
     /// net/ipv6/addrconf.c names no receiver), so each request is followed by a query.
@@ -86,7 +86,9 @@ impl Netlink {
                 address_indexes.push(index);
             }
         }
-        // The kernel handles a datagram in order, so this is acknowledged last.
+        // A no-op request marks the end of the batch. The kernel handles a datagram in order, so
+        // the acknowledgement of the no-op is the last reply. The no-op has no entry in
+        // `address_indexes`, which ends the exchange below.
         put_message(&mut requests, NLMSG_NOOP, NLM_F_REQUEST | NLM_F_ACK, |_| {});
 
         self.0.exchange(&mut requests, |request, reply| {
@@ -222,6 +224,8 @@ impl Netlink {
     /// # Errors
     /// The kernel's.
     pub(crate) fn is_local(&mut self, ip: IpAddr) -> io::Result<bool> {
+        // The errors for a missing route, and for routes of the types unreachable, blackhole and
+        // prohibit. In all these cases the address is not local.
         const NO_ROUTE: [i32; 4] = [libc::ENETUNREACH, libc::EHOSTUNREACH, libc::EINVAL, libc::EACCES];
 
         match self.route_to(ip, None) {
@@ -346,6 +350,8 @@ pub(crate) fn messages(datagram: &[u8]) -> impl Iterator<Item = RouteNetlinkMess
     raw_messages(datagram).filter_map(parse_message)
 }
 
+/// Parses a message. A link message that cannot be parsed is tried again with only its essential
+/// attributes, first with the alternative names and then without them.
 fn parse_message(raw: RawMessage<'_>) -> Option<RouteNetlinkMessage> {
     let message = match NetlinkMessage::deserialize(raw.bytes) {
         Ok(message) => message,

@@ -87,7 +87,8 @@ impl RequestSocket {
     }
 
     /// Gives the requests in a datagram their sequence numbers, and sends it. Passes each reply to
-    /// `handle`, with the index of its request, until that breaks with the result.
+    /// `handle`, with the index of the request that it answers, until `handle` returns `Break` with
+    /// the result.
     ///
     /// # Errors
     /// That of `handle`, those of sendmsg(2) and recvmsg(2), or `TimedOut`.

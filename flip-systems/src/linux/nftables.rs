@@ -1,4 +1,6 @@
-//! nftables over netlink, as far as the fence and connection draining need it.
+//! nftables over netlink, as far as flip needs it: for the fence, which blocks an address whose
+//! lease has expired, and for connection draining, which forwards old connections to the former
+//! holder of an address.
 //!
 //! An [`NftTransaction`] collects changes to tables, sets, chains and rules, and [`Nftables`] sends
 //! it. A rule is a list of [`NftExpression`]s. The `put_*` functions encode netlink attributes.
@@ -74,9 +76,10 @@ impl NftType {
 /// Requests that the kernel applies together.
 pub(crate) struct NftTransaction {
     bytes: Vec<u8>,
-    /// The number of messages so far.
+    /// The number of messages so far, including the marker that begins the batch.
     count: u32,
-    /// The offset of the last one.
+    /// The offset of the last request, on which `finish` sets the flag that asks for an
+    /// acknowledgement.
     last_start: usize,
 }
 
@@ -188,6 +191,8 @@ impl NftTransaction {
             fields => fields.iter().map(|field| field.length.next_multiple_of(4)).sum(),
         };
 
+        // The kernel requires an id for a new set. The number of messages so far is unique within
+        // the transaction.
         let id = self.count;
         self.request(libc::NFT_MSG_NEWSET, NLM_F_CREATE, set.family, |data| {
             put_str(data, NFTA_SET_TABLE, set.table);
@@ -331,6 +336,7 @@ impl Nftables {
     /// The kernel's reason for refusing the first request that failed: ENOENT if something does not
     /// exist, EOPNOTSUPP if the kernel lacks a part of nftables.
     pub(crate) fn commit(&mut self, transaction: NftTransaction) -> io::Result<()> {
+        // Message 0 is the marker that begins the batch, so `last` is 0 for an empty transaction.
         let last = transaction.count as usize - 1;
         if last == 0 {
             return Ok(());
@@ -393,7 +399,8 @@ impl Nftables {
     }
 }
 
-/// Subscribes to the changes of nftables. Those that `ignored` makes do not wake this process.
+/// Subscribes to the changes of nftables. Changes made through the socket `ignored` are filtered
+/// out, so that the caller's own changes do not wake it.
 ///
 /// # Errors
 /// As [`Subscription::open`].

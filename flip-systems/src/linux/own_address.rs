@@ -1,5 +1,5 @@
 //! Watches whether the host still has the address from which a node sends: a DHCP lease may expire,
-//! or be renewed with another address.
+//! or be renewed with another address. The event loop runs `watch` as a task.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,9 +11,9 @@ use crate::linux::interfaces::{address_of, octets};
 use crate::linux::netlink::Netlink;
 use crate::linux::netlink_socket::Subscription;
 
-/// Reports each time an address disappears from this host or comes back, until the receiver is
-/// closed. An address that is on no interface at the start is not watched: the kernel handles it by
-/// itself (loopback, a local route).
+/// Sends `false` each time the address `own` disappears from this host, and `true` when it comes
+/// back, until the receiver is closed. An address that is on no interface at the start is not
+/// watched: it is local for another reason, such as loopback or a local route.
 pub(crate) async fn watch(own: IpAddr, changes: UnboundedSender<bool>) {
     if own.is_loopback() || own.is_unspecified() {
         return;
@@ -39,7 +39,8 @@ async fn follow(own: IpAddr, changes: &UnboundedSender<bool>) -> io::Result<()> 
             received = subscription.receive() => received,
         };
         let may_have_changed = match received {
-            // A notification that does not contain the address is not about its removal.
+            // Listing all addresses is avoided where possible. A notification that does not contain
+            // the bytes of the address cannot be about its removal, so a byte search is enough.
             Ok(notifications) => !present || notifications.windows(octets.len()).any(|bytes| bytes == octets),
             Err(_) => {
                 // Notifications were lost.

@@ -2,7 +2,7 @@
 //!
 //! The config determines what is kept (`flip_core::config::privileges`). In Linux, users and
 //! capabilities belong to a thread, so this must happen before any other thread is started. Threads
-//! and processes that are started afterwards inherit the rest.
+//! and processes that are started afterwards inherit only the privileges that were kept.
 
 use std::ffi::{CString, OsString};
 use std::fmt;
@@ -157,6 +157,7 @@ pub fn environment(identity: &Identity) -> Vec<(&'static str, OsString)> {
 /// # Errors
 /// When the process may not switch to that user, or the kernel refuses something.
 pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Result<(), Error> {
+    // A plan without a list keeps all privileges.
     let Some(wanted) = &plan.keep else { return Ok(()) };
     let threads = std::fs::read_dir("/proc/self/task").map_or(1, Iterator::count);
     if threads > 1 {
@@ -172,19 +173,22 @@ pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Res
     }
 
     let keep = capability_set(wanted) & current.permitted;
-    // This limits programs that run as root later, too. It needs CAP_SETPCAP; a process without it
-    // leaves the set as it is.
+    // The bounding set also limits programs that are started as root later. Reducing it needs
+    // CAP_SETPCAP, so a process without that capability leaves the set as it is.
     if current.effective.contains(CapabilitySet::SETPCAP) {
         reduce_bounding_set(keep)?;
     }
 
     if let Some(identity) = other {
         let doing = "become another user";
+        // Without this flag, the kernel clears all capabilities when root becomes another user.
         set_keep_capabilities(true).map_err(kernel(doing))?;
         become_user(identity).map_err(kernel(doing))?;
         set_keep_capabilities(false).map_err(kernel(doing))?;
     }
 
+    // Programs that the daemon starts get the capabilities in `pass_on`, through the ambient set.
+    // The kernel allows a capability there only if it is also permitted and inheritable.
     let pass_on = capability_set(&plan.pass_on) & keep;
     let sets = CapabilitySets { effective: keep, permitted: keep, inheritable: pass_on };
     set_capabilities(None, sets).map_err(kernel("drop capabilities"))?;

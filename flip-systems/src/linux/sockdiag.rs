@@ -1,5 +1,8 @@
 //! Lists and destroys the kernel's TCP connections by address (sock_diag(7)).
 //!
+//! The ip system uses this when a floating address moves: to reset the address's connections, to
+//! count those that are still draining, and to tell other servers which clients are connected.
+//!
 //! Requests and replies are encoded by hand: linux/inet_diag.h is small and has not changed since
 //! Linux 3.3, so a crate would bring nothing.
 
@@ -44,7 +47,8 @@ const ALL_STATES: u32 = 0x1ffe;
 
 /// The states in which a connection may still transfer data.
 pub(crate) const OPEN_STATES: u32 = ALL_STATES & !(TCPF_LISTEN | TCPF_TIME_WAIT | TCPF_CLOSE);
-/// The states in which the other end may wait forever.
+/// The states in which a client may be waiting for this host without a timeout, so that it would
+/// not notice a failover by itself.
 pub(crate) const ESTABLISHED_STATES: u32 = TCPF_ESTABLISHED | TCPF_CLOSE_WAIT;
 
 /// A TCP connection of this network namespace.

@@ -99,7 +99,7 @@ pub(crate) fn set_round_robin(priority: i32) -> io::Result<()> {
     parameters.sched_priority = priority;
     let policy = libc::SCHED_RR | SCHED_RESET_ON_FORK;
 
-    // The function of musl, which the packages have, only returns an error.
+    // A raw system call, because the packages are built with musl, whose wrapper always fails.
     // SAFETY: pid 0 is the calling thread; the pointer is to a live local.
     let result = unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const parameters) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }

@@ -1,7 +1,11 @@
 //! A client for address pools in etcd: directories that list the addresses of a system.
 //!
+//! The daemon reads its pools through this client, and also uses it to find the other servers
+//! (`Etcd::set`, `Etcd::folder`, `Etcd::get_or_create`).
+//!
 //! etcd stores the keys of its v2 and v3 APIs separately, so both are queried. A server *marks* an
-//! address that it holds by writing its name below the address's key.
+//! address that it holds by writing its name below the address's key. In the table, `SERVICE` is
+//! the pool's folder from the config.
 //!
 //! | | version 3 | version 2, if the server has it |
 //! | --- | --- | --- |
@@ -9,8 +13,9 @@
 //! | its holder | `SERVICE/ips/ADDRESS/marked` | the same, with a TTL |
 //! | a healthy server | | `SERVICE/nodes/SERVER`, with a TTL |
 //!
-//! Newer servers have no version 2, and an API that is missing is not an empty list. So
-//! [`Etcd::align`] copies to version 3 what only version 2 lists, while both are there.
+//! Newer etcd servers have no version 2, so an address that only version 2 lists would vanish from
+//! the pool when etcd is upgraded. To prevent that, [`Etcd::align`] copies such addresses to
+//! version 3 while both versions are available.
 
 mod listing;
 
@@ -47,6 +52,7 @@ const V2_COPY_MARKER: &str = "from version 2";
 #[derive(Debug)]
 pub struct Etcd {
     pool: Arc<EtcdPool>,
+    /// The index in `pool.etcd` of the etcd member to try first.
     member: usize,
     credentials: Option<EtcdCredentials>,
 }
@@ -56,6 +62,7 @@ pub struct Etcd {
 struct EtcdCredentials {
     /// `None` if authentication is disabled for version 3.
     token: Option<String>,
+    /// The `Authorization` header for version 2.
     basic: String,
 }
 
@@ -189,6 +196,7 @@ impl Etcd {
             }
 
             self.member = (self.member + 1) % self.pool.etcd.len();
+            // The failure may be an expired token, so the next attempt logs in again.
             self.credentials = None;
         }
         Err(why)
@@ -196,7 +204,8 @@ impl Etcd {
 
     /// Gets all entries whose keys begin with `folder`, which ends with a slash.
     async fn range(&self, folder: &str) -> Result<RangeResponse, String> {
-        // The first key after all that begin with the folder: `0` follows the slash.
+        // The end of the range is exclusive. In ASCII, `0` comes right after `/`, so `a/b0` is the
+        // first key after all keys that begin with `a/b/`.
         let end = format!("{}0", folder.trim_end_matches('/'));
         let body = json!({ "key": STANDARD.encode(folder), "range_end": STANDARD.encode(end) });
         self.request_v3("/v3/kv/range", &body.to_string()).await
@@ -244,8 +253,9 @@ impl Etcd {
         let is_empty = json.as_ref().is_some_and(|json| json["errorCode"] == ECODE_KEY_NOT_FOUND);
         match (response.status, json) {
             (200, Some(json)) => listing.add_v2_tree(&json["node"], folder),
-            // The server has only version 3.
+            // A 404 without JSON means that the server has no version 2 at all.
             (404, None) => return Ok(()),
+            // The server has version 2, but the pool's folder does not exist there.
             (404, Some(_)) if is_empty => {}
             _ => return Err(describe_unexpected(&response)),
         }
@@ -322,6 +332,8 @@ impl Etcd {
         listing: &PoolListing,
         seconds: u64,
     ) -> Result<(), String> {
+        // An earlier mark of this server has recreated the folder of an address that had just been
+        // removed. The folder is deleted again.
         for (address, _) in listing.remains.iter().filter(|(_, by)| *by == server) {
             self.delete_v2(*address).await?;
         }
@@ -340,6 +352,7 @@ impl Etcd {
         let response = self.request("PUT", path, body.to_owned()).await?;
         let code = serde_json::from_slice::<Value>(&response.body).map(|json| json["errorCode"].clone());
         match response.status {
+            // etcd answers 404 or 412 if the condition (`prevValue`, `prevExist`) does not hold.
             200 | 201 | 404 | 412 => Ok(()),
             _ if code.is_ok_and(|code| code == ECODE_NOT_DIR) => Ok(()),
             _ => Err(describe_unexpected(&response)),

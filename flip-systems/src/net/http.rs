@@ -2,6 +2,9 @@
 //!
 //! Each request gets its own connection. No redirect is followed, and no proxy is used unless the
 //! request names one, so the response comes from the requested server.
+//!
+//! `send` does a whole request, from the URL to the body. The HTTP health check opens its own
+//! connection, and uses only `build_request`, `exchange` and `read_body`.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -81,9 +84,9 @@ pub(crate) enum HttpErrorKind {
     Tls,
     /// The response exceeds the limit.
     TooLarge,
-    /// The name was not resolved, or the connection was refused or lost. That may pass.
+    /// The name was not resolved, or the connection was refused or lost. A retry may succeed.
     Connection,
-    /// No whole response came in time. That may pass.
+    /// No whole response came in time. A retry may succeed.
     Timeout,
 }
 
@@ -220,7 +223,8 @@ impl Target {
             return Ok(stream);
         }
 
-        // With 5xx the proxy has not reached the target. Otherwise it does not serve this host.
+        // With 5xx the proxy has not reached the target. Any other status means that the proxy does
+        // not serve this host.
         let kind = if status.starts_with('5') { HttpErrorKind::Connection } else { HttpErrorKind::Local };
         Err(kind.with(format!("refused with status {}", status.escape_default())))
     }
@@ -331,6 +335,9 @@ pub async fn exchange(
         .max_headers(MAX_HEADERS)
         .handshake(TokioIo::new(stream))
         .await?;
+    // hyper does I/O only while its connection future is polled. No task is spawned for that
+    // future: it is polled here until the head arrives, and then by the response body. The wrapper
+    // never completes, so it can still be polled after the connection has ended.
     let mut connection: Connection = Box::pin(async {
         // hyper also reports an error of the connection through the response or its body.
         let _ = connection.await;

@@ -47,6 +47,7 @@ pub(crate) fn client_config(trust: TrustAnchors<'_>) -> Result<ClientConfig, Str
 
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?;
+    // rustls calls every custom verifier "dangerous". Only `AcceptAny` skips verification.
     Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 pub use flip_runtime::net::udp::*;
 
-/// Returns whether this host has an address on which it can listen. If the attempt fails for
-/// another reason, the address counts as local.
+/// Returns whether this host has `ip` and can listen on it. Only the bind error `AddrNotAvailable`
+/// counts against the address, because other errors say nothing about it.
 #[must_use]
 pub fn is_local_address(ip: IpAddr) -> bool {
     let bound = std::net::UdpSocket::bind((ip, 0));
@@ -14,7 +14,8 @@ pub fn is_local_address(ip: IpAddr) -> bool {
     !is_absent && is_on_interface(ip)
 }
 
-/// Returns the first address of a server that this host has, or else its first one.
+/// Returns the first of a server's addresses that this host has. If the host has none of them,
+/// returns the server's first address.
 pub(crate) fn first_local_address(server: &flip_core::config::Server) -> IpAddr {
     let first = server.addr.ip();
     if server.more.is_empty() {
@@ -24,7 +25,8 @@ pub(crate) fn first_local_address(server: &flip_core::config::Server) -> IpAddr 
 }
 
 /// Returns whether an address is on an interface. A successful bind does not prove it: with
-/// `ip_nonlocal_bind`, which flip switches on itself, it succeeds for every address.
+/// `ip_nonlocal_bind`, which flip switches on itself, a bind succeeds for every address. If the
+/// addresses cannot be listed, the result is true.
 #[cfg(feature = "ip")]
 fn is_on_interface(ip: IpAddr) -> bool {
     ip.is_loopback()

@@ -1,7 +1,8 @@
 //! Pings a witness with ICMP echo requests, like ping(8).
 //!
 //! A witness is an address outside of the cluster, such as the default gateway. Its answer shows
-//! that this host's own network works.
+//! that this host's own network works. A node whose witness is silent does not vote that other
+//! servers are down. The ping health check uses the same socket type.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -82,7 +83,8 @@ impl Witness {
 
         let to = SocketAddr::new(self.addr, 0).into();
         let socket = SockRef::from(&self.socket);
-        // The first error may be that of an earlier request, and is cleared by reporting it.
+        // A send may fail with a pending error from an earlier request. The kernel clears that
+        // error when it returns it, so the send is tried once more.
         if let Err(error) = socket.send_to(&message, &to).or_else(|_| socket.send_to(&message, &to)) {
             tracing::debug!(witness = %self.addr, %error, "cannot ping the witness");
         }
@@ -96,7 +98,8 @@ impl Witness {
         let mut buffer = [0; 256];
         loop {
             self.socket.readable().await?;
-            // An error belongs to an earlier request, and is cleared by reporting it.
+            // An error here belongs to an earlier request, and the kernel clears it when it returns
+            // it.
             let Ok((length, from)) = self.socket.try_recv_from(&mut buffer) else { continue };
             if from.ip() == self.addr
                 && let Some(nonce) = self.nonce(&buffer[..length])

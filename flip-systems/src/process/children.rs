@@ -2,8 +2,8 @@
 //!
 //! PID 1 of a container inherits the orphans that checks and hooks leave behind, and a process that
 //! replaced a shell inherits its children. They stay as zombies until their parent waits for them.
-//! [`reap`] does so for the inherited ones only: the exit status of the others belongs to the code
-//! that started them.
+//! [`reap`] does so for the inherited ones only: the exit status of a process that flip started
+//! belongs to the code that started it.
 //!
 //! ```text
 //!  spawn: read lock on SPAWN_LOCK ─► fork ─► add the PID to OWN_PIDS
@@ -73,7 +73,8 @@ const SERVICE_MANAGER_VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "
 /// # Errors
 /// Those of [`Command::spawn`], and `PermissionDenied` if other users may change the program.
 pub(crate) fn spawn(command: &mut Command) -> io::Result<ChildProcess> {
-    // A name without a path is looked up in directories of the operating system.
+    // Only a program with a path is checked. A bare name is looked up in `PATH`, whose directories
+    // belong to the operating system.
     let program = Path::new(command.as_std().get_program());
     if program.components().count() > 1
         && let Some(why) = trust::refusal(program)
@@ -144,8 +145,11 @@ pub async fn reap() -> io::Result<Infallible> {
     }
 }
 
-/// Reaps inherited processes that have exited. If one of our own is first in the queue and its
-/// starter has not waited for it yet, those behind it stay until then.
+/// Reaps inherited processes that have exited.
+///
+/// The kernel shows only one zombie at a time. If that zombie is a process that flip started, it
+/// must be left to its starter, and it hides the other zombies until the starter has waited for it.
+/// `OWN_PIDS_CHANGED` then causes another call.
 fn reap_zombies() {
     // A start in progress notifies `OWN_PIDS_CHANGED` when it is done.
     let Ok(_no_spawns) = SPAWN_LOCK.try_write() else { return };

@@ -1,4 +1,9 @@
 //! Runs programs for checks, hooks and `notify`. A program succeeds if it exits with code 0.
+//!
+//! The entry point is `run`. This layer turns the outcome into one line for the operator, which
+//! quotes the end of the program's output. It also refuses to start a program whose previous run
+//! was killed but has not exited (the module `stuck_processes`). `run` has no time limit, so
+//! callers wrap it in `with_timeout`.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
@@ -23,7 +28,8 @@ const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The exit code of `env` and of shells for a program that is not there.
 const EXIT_NOT_FOUND: i32 = 127;
 
-/// The variable with the fencing token. No program inherits it.
+/// The environment variable with the fencing token, the number that identifies a lease. It is
+/// removed from the inherited environment, so a program has it only if its caller passes it.
 pub(crate) const TOKEN_VARIABLE: &str = "FLIP_TOKEN";
 /// The variables that distinguish runs of the same program.
 const RUN_KEY_VARIABLES: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"];
@@ -152,7 +158,9 @@ fn run_key(command: &str, args: &[String], environment: &[(&'static str, String)
     format!("{command} {args:?} {variables:?}")
 }
 
-/// Returns why a program is not started while its last run, which was killed, has not exited yet.
+/// Returns the fault for a program that is not started because its last run was killed and has not
+/// exited yet. A hanging disk counts as a failure, whereas a busy server only makes the run
+/// inconclusive (`NotAsked`).
 async fn still_running_fault(command: &str, group: Pid) -> CheckFault {
     let in_disk_sleep = tokio::task::spawn_blocking(move || stuck_processes::is_in_disk_sleep(group)).await;
     if in_disk_sleep.unwrap_or(false) {

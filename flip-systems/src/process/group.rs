@@ -1,4 +1,5 @@
-//! A process group: a process with everything that it started.
+//! Kills a program together with everything that it started, when its run is cancelled or times
+//! out. `runner` holds a `ProcessGroup` guard for as long as the program runs.
 
 use rustix::process::{Pid, Signal, kill_process_group};
 

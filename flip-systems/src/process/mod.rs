@@ -1,4 +1,8 @@
-//! Child processes: how they are started, limited and reaped.
+//! Child processes of checks, hooks and scripts: how they are started, limited and reaped.
+//!
+//! There are three layers. `external` turns the run of a program into a result for the operator. It
+//! calls `runner`, which serves the pipes and kills the process group if the run is cancelled.
+//! `runner` starts the process through `children`.
 
 mod background_output;
 pub mod children;

@@ -24,9 +24,10 @@ pub(crate) struct RunOptions<'a> {
 
 /// The reason why a program has no exit status, in one line for the operator.
 pub(crate) enum RunError {
-    /// The text names the program.
+    /// The program could not be started. The text includes the program's name.
     NotStarted(String),
-    /// The text does not name the program.
+    /// An output callback returned an error, or waiting for the program failed. The text lacks the
+    /// program's name, which the caller has to add.
     Aborted(String),
 }
 
@@ -75,6 +76,8 @@ pub(crate) async fn run(
             }
         }
     };
+    // The program has exited by itself, so its group is not killed: processes that it left in the
+    // background keep running.
     group.mark_reaped();
 
     if is_reading {

@@ -1,4 +1,7 @@
 //! Explains why a program does not start.
+//!
+//! The kernel's error is misleading for a script: "No such file or directory" may refer to the
+//! interpreter in the shebang line. So this module reads the start of the file to find the cause.
 
 use std::io::{self, Read};
 use std::path::Path;

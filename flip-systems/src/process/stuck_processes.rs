@@ -2,6 +2,10 @@
 //! disk or a network file system, dies only when the I/O completes; on a busy host, other processes
 //! take a while too. Until then, the same program is not started again: each run would leave one
 //! more such process.
+//!
+//! `ProcessGroup` calls `record` when it kills a run, and `external` calls `surviving_group` before
+//! it starts the next run. The *key* of a run is made of the program, its arguments, and the action
+//! and item for which it runs.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -40,8 +44,9 @@ pub(crate) fn is_in_disk_sleep(group: Pid) -> bool {
     states.any(|(state, pgid)| state == 'D' && pgid == group.as_raw_nonzero().get())
 }
 
-/// Reads the state of a process and its group from /proc/PID/stat. The name before them may contain
-/// anything.
+/// Reads the state of a process and its group from /proc/PID/stat. The process name precedes these
+/// fields in parentheses, and may itself contain spaces and parentheses, so the text is split at
+/// the last `)`.
 fn parse_state_and_pgid(stat: &str) -> Option<(char, i32)> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_whitespace();

@@ -1,5 +1,11 @@
 //! Refuses scripts and programs that other users may change. A process with special privileges must
 //! not run them, because their authors would gain these privileges.
+//!
+//! `refusal` is called before a program is started or a script is loaded. It checks the file and
+//! every directory above the file. Each must belong to a trusted user, and must not be writable by
+//! everybody or by an untrusted group (except for a sticky directory, such as `/tmp`). The trusted
+//! users are root, the user of this process, the owner of the config, and the owners of flip's own
+//! executable and its directories.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -36,6 +42,8 @@ impl TrustedWriters {
     fn of_this_process() -> Self {
         let mut owners = vec![0, geteuid().as_raw(), CONFIG_OWNER.load(Ordering::Relaxed)];
         owners.extend(owners_of_program());
+        // In a container with a partial UID map, files of unmapped users, such as the host's root,
+        // appear with this owner.
         if !has_full_uid_map() {
             owners.push(OVERFLOW_UID);
         }
@@ -65,7 +73,8 @@ fn others_may_write(file: &Path) -> Option<String> {
     let file = std::fs::canonicalize(file).ok()?;
 
     let trusted = TrustedWriters::of_this_process();
-    // A link can be replaced as well as its target.
+    // `file` is now the target of any symbolic link, and `folder` is the directory that contains
+    // the link. Both are checked, because replacing the link is as good as replacing its target.
     let mut paths = file.ancestors().chain(folder.ancestors());
     let (culprit, command) = paths.find_map(|path| Some((path, check_path(path, &trusted)?)))?;
 

@@ -1,7 +1,8 @@
 //! The matches and statements of nftables rules, and their encoding.
 //!
 //! The kernel runs a rule as a program with registers. A `load_*` function appends an instruction
-//! that fills a register, and a `match_*` function those that end the rule unless the packet fits.
+//! that fills a register, and a `match_*` function appends instructions that end the rule unless
+//! the packet matches.
 
 use libc::{
     NFT_PAYLOAD_LL_HEADER, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, NFT_REG_1, c_int,
@@ -18,15 +19,16 @@ pub(crate) enum IpVersion {
 
 /// One match or statement of a rule. If a match fails, the packet continues with the next rule.
 ///
-/// The kernel accepts more than the syntax of `nft` can express. Such a rule would break the host's
-/// firewall when somebody saves and reloads it, so each variant has an equivalent in that syntax.
+/// The kernel accepts more than the syntax of `nft` can express. A rule that `nft` cannot express
+/// would break the host's firewall when somebody saves and reloads the ruleset, so each variant has
+/// an equivalent in the syntax of `nft`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum NftExpression<'a> {
     /// The packet's protocol family is this one (NFPROTO).
     IsFamily(u8),
     /// The bytes at this offset of the network header, with this length, are in a set.
     NetworkIn(u32, u32, &'a str),
-    /// The same are not in a set.
+    /// The bytes at this offset of the network header, with this length, are not in a set.
     NetworkNotIn(u32, u32, &'a str),
     /// The destination is an address of this host.
     HasLocalDestination,

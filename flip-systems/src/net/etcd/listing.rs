@@ -1,5 +1,9 @@
 //! The content of an etcd pool as both versions of the API list it, and the steps that make the two
 //! agree. No request is made here.
+//!
+//! A *pool* is a folder in etcd with one entry for each address. etcd stores the keys of API
+//! versions 2 and 3 separately, so an address may be listed in either or in both. The server that
+//! holds an address *marks* it, by writing its name to the key `ADDRESS/marked`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +21,8 @@ pub struct PoolListing {
     pub at: Revision,
     /// True if holders can mark their addresses: the server has version 2 of the API.
     pub has_marks: bool,
-    /// The addresses that version 3 lists. True if the entry is a copy of one of version 2.
+    /// The addresses that version 3 lists. The value is true if flip copied the entry from
+    /// version 2.
     pub in_3: BTreeMap<IpAddr, bool>,
     /// The addresses that version 2 lists.
     pub in_2: BTreeSet<IpAddr>,
@@ -55,14 +60,18 @@ pub(super) enum SyncStep {
 }
 
 impl PoolListing {
-    /// Returns how to make the two versions list the same. Only what `before` lists can have been
-    /// removed since: everything else may come from a backup, or from a server that had lost a part
-    /// of its data.
+    /// Returns the steps that make the two versions list the same addresses. `before` is the
+    /// previous listing.
+    ///
+    /// An address that one version lacks counts as removed only if that version had it in `before`.
+    /// Without this proof, the gap may come from a restored backup or from lost data, so nothing is
+    /// deleted. An address that somebody created only in version 3 is left alone.
     pub(super) fn sync_steps(&self, before: Option<&Self>) -> Vec<(IpAddr, SyncStep)> {
         if !self.has_marks {
             return Vec::new();
         }
 
+        // If the database was restored or has lost changes, the previous listing proves no removal.
         let before = before.filter(|before| self.at.follows(before.at));
         let mut steps = Vec::new();
 
@@ -98,8 +107,10 @@ impl PoolListing {
         Some(address)
     }
 
-    /// Returns the condition under which a server may mark an address. Writing a mark would
-    /// recreate the entry of the address, so an address without one gets no mark.
+    /// Returns the query parameter that makes writing a mark conditional: the address has no mark,
+    /// or has the mark of `server`. `None` means that no mark may be written, because another
+    /// server has marked the address, or because version 2 has no entry for the address and writing
+    /// the mark would create one.
     pub(super) fn mark_condition(&self, address: IpAddr, server: &str) -> Option<String> {
         if !self.in_2.contains(&address) {
             return None;

@@ -1,7 +1,7 @@
 //! Parses the parts of an X.509 certificate that rustls does not expose, also of version 1.
 //!
-//! It is used only for certificates that are trusted themselves, and for messages. It verifies no
-//! signatures.
+//! The module `verifiers` uses it for a server certificate that is itself in the trust store, and
+//! to explain why a certificate was refused. This module verifies no signatures.
 
 use std::net::IpAddr;
 
@@ -183,6 +183,7 @@ impl<'a> DerElement<'a> {
             _ => return None,
         };
         let year: i64 = year.parse().ok()?;
+        // A two-digit year stands for 1950 to 2049 (RFC 5280 §4.1.2.5.1).
         let year = match self.tag {
             UTC_TIME if year < 50 => year + 2000,
             UTC_TIME => year + 1900,
@@ -201,6 +202,8 @@ fn days(year: i64, month: i64, day: i64) -> i64 {
     // With years that start in March, the leap day comes last.
     let (year, month) = if month < 3 { (year - 1, month + 9) } else { (year, month - 3) };
     let leaps = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
+    // `(153 * month + 2) / 5` is the number of days from March 1 to the start of the month, and
+    // 719,468 is the number of days from 0000-03-01 to 1970-01-01.
     365 * year + leaps + (153 * month + 2) / 5 + day - 1 - 719_468
 }
 

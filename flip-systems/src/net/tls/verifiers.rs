@@ -1,4 +1,12 @@
 //! Decides whether to accept the certificate of a server.
+//!
+//! `TrustStoreVerifier` is the normal verifier, and `AcceptAnyVerifier` serves configs that turn
+//! verification off. `TrustStoreVerifier` works in three steps:
+//!
+//! 1. It lets rustls verify the chain up to a trusted authority.
+//! 2. If rustls refuses, but the server's certificate is itself in the trust store, it checks only
+//!    the certificate's dates and name. A certificate for the wrong purpose stays refused.
+//! 3. Otherwise it refuses the certificate, with a remedy for the operator if it knows one.
 
 use std::fmt;
 use std::sync::Arc;
@@ -92,6 +100,8 @@ impl ServerCertVerifier for TrustStoreVerifier {
     }
 
     fn verify_tls12_signature(&self, message: &[u8], cert: &Der<'_>, dss: &Signature) -> SignatureResult {
+        // rustls cannot parse a certificate older than X.509 version 3, so the handshake signature
+        // is verified here, with the key from our own parser. The same applies to TLS 1.3 below.
         let Some(pre_v3) = Certificate::parse(cert).filter(|parsed| parsed.is_pre_v3) else {
             return self.authorities.verify_tls12_signature(message, cert, dss);
         };

@@ -1,23 +1,28 @@
-//! The announcer: the task that sends announcements at the pace that the module `pace` decides, and
-//! that drives the takeover check, the LAN watch and the exchange of neighbours.
+//! The announcer: the background task that tells the network which MAC address now has a floating
+//! address, by gratuitous ARP or neighbour advertisements.
 //!
-//! ```text
-//!  hooks, links, SIGUSR1 ─► start_announcing ─► Pacer ─► broadcasts ─► unicasts to neighbours
-//!                                                            │
-//!                                                     TakeoverChecks ─► bus ─► another server
-//!                                                                                   │ resolves
-//!                                     event, status ◄─ response ◄─ bus ◄────────────┘
-//! ```
+//! `start_announcing` begins the schedule of an item, and sends the first frames itself. The task
+//! then works in *turns* (`run_announcer_turn`), and sleeps in between. A turn does whatever is due
+//! of the following:
 //!
-//! One task does all of this, under the lock that hooks hold too, so that no frame can follow a
-//! `down`.
+//! 1. It sends the announcements that the pacer (the module `pace`) allows.
+//! 2. It chooses the neighbours that also get a unicast announcement of an address.
+//! 3. It probes for hosts that use an item's virtual MAC address or its IP address.
+//! 4. It reports this host's neighbour cache to the other servers, so that the next holder of an
+//!    address knows whom to notify. Messages between servers go over the *bus*.
+//! 5. It runs the *takeover check*: it asks another server which MAC address answers for an address
+//!    that was announced here.
+//! 6. It runs the *LAN watch*, which tests whether this server reaches the clients' network.
+//! 7. It resolves addresses for the takeover checks and LAN watches of other servers.
+//!
+//! A turn holds the same lock as the hooks, so no frame can follow the `down` hook of its item.
+//!
+//! Besides its arrival, an address is announced after a repair, when its link gets a carrier or a
+//! new MAC address, when a server or the quorum returns, when the former holder has released it,
+//! and when another host answers for it. A holder stops announcing before it hands an item over.
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`.
-//!
-//! An address is also announced after a repair, when its link gets a carrier or a new MAC address,
-//! when a server or the quorum returns, when the former holder has released it, and when another
-//! host answers for it. A holder stops announcing before it hands an item over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -54,10 +59,12 @@ const NEIGHBOUR_CACHE_TTL: Duration = Duration::from_secs(1);
 const MAX_TURN_INTERVAL: Duration = Duration::from_secs(10);
 /// How soon the neighbours are reported after the start, or after a member has come up.
 const FIRST_NEIGHBOUR_REPORT_DELAY: Duration = Duration::from_millis(500);
-/// The time from a former holder's frame to the response, so that the response follows its burst.
+/// The delay before this server announces an address again that a former holder has claimed
+/// (`reclaim`). The delay lets the former holder finish its burst of announcements, so that ours
+/// comes last.
 const RECLAIM_DELAY: Duration = Duration::from_millis(250);
-/// The minimum time between two such responses. It exceeds two delays, so that two servers which
-/// have declared each other down do not respond to each other forever.
+/// The minimum time between two reclaims of an address. It exceeds twice `RECLAIM_DELAY`, so that
+/// two servers which have declared each other down do not respond to each other forever.
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(750);
 
 /// The announcements of a daemon that are still to be sent and confirmed, with the data that they
@@ -89,6 +96,7 @@ pub(crate) struct AnnouncerState {
     neighbour_cache: Option<(Time, Arc<[NeighbourEntry]>)>,
     /// When to report this server's neighbours to the others next.
     next_neighbour_report: Time,
+    /// The other servers that were up in the last turn.
     pub(crate) members: Vec<usize>,
     /// The time of the announcer's next turn.
     next_turn: Option<Time>,
@@ -118,8 +126,9 @@ impl AnnouncerState {
         self.pacer.is_announcing(part)
     }
 
-    /// Skips the announcements that became due while this process was stopped. Those that start
-    /// after this call are not affected.
+    /// Skips the overdue announcements if the announcer has missed its turn by more than
+    /// `MAX_TURN_DELAY`. This process was stopped then, and another server may have taken the
+    /// addresses. Announcements that start after this call are not affected.
     pub(crate) fn skip_if_stalled(&mut self, now: Time) {
         let Some(planned) = self.next_turn.take() else { return };
         if now.since(planned) > MAX_TURN_DELAY {
@@ -187,8 +196,8 @@ impl IpManager {
         self.announcer_wakeup.notify_one();
     }
 
-    /// Sends the announcements that are due, and returns when there are more; `None` if there are
-    /// none.
+    /// Sends the announcements that are due. Returns the time at which to call this again; `None`
+    /// if no announcement is left.
     pub(crate) fn send_due_announcements(&self, state: &mut AddressState, now: Time) -> Option<Time> {
         state.announcer.skip_if_stalled(now);
 
@@ -214,6 +223,8 @@ impl IpManager {
             if matches!(kind, AnnounceKind::Broadcast(_)) && state.addresses[part].macvlan.is_some() {
                 state.announcer.pending_mac_checks.insert(part);
             }
+            // The first broadcast of an address starts the unicasts and the takeover check. The
+            // addresses of scripts have no bus, and get neither.
             if kind == AnnounceKind::Broadcast(0) && self.bus.is_some() {
                 state.announcer.pending_unicast.insert(part);
                 self.start_takeover_check(state, part, now);
@@ -231,8 +242,9 @@ impl IpManager {
         self.wake_announcer(state, now);
     }
 
-    /// Announces an address again, because a member that is down has claimed it. Behind a link that
-    /// works in one direction, a former holder attracts clients whose requests never reach it.
+    /// Announces an address again, because a member that counts as down has claimed it. If that
+    /// member's link can still send but not receive, its announcements attract clients whose
+    /// requests never reach it.
     pub(crate) fn reclaim(self: &Arc<Self>, state: &mut AddressState, part: usize) {
         let now = clock::now();
         let is_too_soon =
@@ -285,8 +297,9 @@ impl IpManager {
         let frames = match kind {
             AnnounceKind::Broadcast(round) => {
                 let mut frames = frames::announcement(address, mac, router);
-                // Alternate between ARP request and reply, unless the config has a schedule of its
-                // own.
+                // For IPv4, `frames` has an ARP request and an ARP reply. The default schedule
+                // sends only one of them in each round, in turns. A schedule from the config sends
+                // both.
                 if state.items[item].announce == AnnounceSchedule::default() {
                     frames = vec![frames.swap_remove(round as usize % frames.len())];
                 }
@@ -307,7 +320,7 @@ impl IpManager {
         u32::try_from(frames.len()).unwrap_or(u32::MAX)
     }
 
-    /// Does everything that is due, and returns when there is more.
+    /// Does everything that is due, and returns the time of the next turn.
     fn run_announcer_turn(self: &Arc<Self>) -> Time {
         let mut state = self.lock();
         let state = &mut *state;
@@ -335,7 +348,8 @@ impl IpManager {
         next
     }
 
-    /// Does the part of a turn that involves other servers, and returns when there is more.
+    /// Does the part of a turn that involves other servers, and returns the time at which more of
+    /// that work is due.
     fn run_exchanges(self: &Arc<Self>, state: &mut AddressState, bus: &Bus, now: Time) -> Time {
         self.report_neighbours(state, bus, now);
         self.send_takeover_check_requests(state, bus, now);
@@ -422,7 +436,8 @@ impl AddressState {
         let neighbours =
             cached.iter().filter(|entry| links.contains(&entry.ifindex)).map(|entry| (entry.ip, entry.mac));
 
-        // Its own addresses come first: another server may know nobody on that network.
+        // This host's own addresses come first, so that the limit never cuts them off: another
+        // server may know no other host on that network.
         let all = own.chain(neighbours).filter(|(ip, _)| !is_link_local(*ip));
         all.take(neighbour_cache::MAX_NEIGHBOURS_PER_REPORT).collect()
     }
@@ -465,7 +480,8 @@ impl AddressState {
             |ip| own.contains(&ip) || self.conflicts.is_item_address(ip),
             now,
         );
-        // Clients come before the other servers.
+        // Targets with a known MAC address come first. Within each of the two groups, clients come
+        // before the other servers.
         targets.sort_by_key(|target| (target.mac.is_none(), self.peer_ips.contains(&target.ip)));
         targets
     }

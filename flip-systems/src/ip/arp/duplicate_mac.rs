@@ -1,8 +1,10 @@
 //! Detects other hosts that use an item's virtual MAC (`"mac"`), such as VRRP routers with the same
 //! router id. A switch forwards the frames for both to whichever sent last.
 //!
-//! Candidates come from the neighbour caches of all servers. These may be stale, so a duplicate
-//! counts only if it replies to a request.
+//! The check runs before an item that nobody holds is taken, and after each broadcast announcement.
+//! It searches the neighbour caches of all servers for another IP address with the item's MAC
+//! address. The caches may be stale, so that IP address is then resolved by ARP or NDP, and counts
+//! as a duplicate only if it replies with the item's MAC address.
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`.
@@ -46,6 +48,8 @@ impl IpManager {
             if now.since(previous.sent_at) < MIN_PROBE_INTERVAL {
                 return;
             }
+            // A confirmed duplicate is probed again. If the last probe got no reply, there is no
+            // duplicate any more, and the core is told so.
             if previous.answered {
                 known_host = Some(previous.host);
             } else {

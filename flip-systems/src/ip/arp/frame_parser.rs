@@ -35,7 +35,8 @@ pub(crate) struct NeighbourReply {
     pub(crate) mac: Mac,
     /// The destination of the Ethernet frame.
     pub(crate) to_mac: Mac,
-    /// The address that is replied to. `None` for an ARP request, which also reveals its sender.
+    /// The IP address to which the reply is sent. `None` if the frame is an ARP request, which
+    /// counts here because it also reveals the addresses of its sender.
     pub(crate) to_ip: Option<IpAddr>,
 }
 
@@ -49,7 +50,8 @@ enum NeighbourMessage {
     Ndp { advertises: bool, from: Ipv6Addr, to: Ipv6Addr, target: Ipv6Addr, by: Mac, option: Option<Mac> },
 }
 
-/// Parses a frame; `None` if it is truncated, of another protocol, or must be ignored.
+/// Parses a frame; `None` if it is truncated, of another protocol, or invalid. The module `frames`
+/// has diagrams of both layouts, with the offsets that are used here.
 fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     match frame.get(12..14)?.try_into().ok()? {
         ETH_P_ARP => parse_arp(frame.get(14..42)?),
@@ -88,6 +90,9 @@ pub(crate) fn parse_address_use(frame: &[u8]) -> Option<ObservedAddressUse> {
         }
         NeighbourMessage::Arp { .. } => return None,
         NeighbourMessage::Ndp { advertises, from, target, by, option, .. } => {
+            // An advertisement claims its target. A solicitation from the unspecified address is a
+            // probe for its target. Any other solicitation shows that the sender uses its source
+            // address.
             let (address, kind) = if advertises {
                 (target, AddressUse::Claim)
             } else if from.is_unspecified() {
@@ -124,6 +129,8 @@ fn parse_ndp(frame: &[u8]) -> Option<NeighbourMessage> {
     let to = Ipv6Addr::from(bytes_at::<16>(packet, 24)?);
 
     let is_valid_header = packet[0] >> 4 == 6 && packet[6] == IPPROTO_ICMPV6 && packet[7] == ND_HOP_LIMIT;
+    // A message has 24 bytes before its options, options come in units of 8 bytes, and the ICMP
+    // code must be 0.
     let is_valid_message = message.len() >= 24 && message.len() % 8 == 0 && message[1] == 0;
     if !is_valid_header || !is_valid_message || icmpv6_checksum(from, to, message) != [0; 2] {
         return None;

@@ -1,14 +1,16 @@
 //! Builds the Ethernet frames of ARP and neighbour discovery (NDP): announcements and requests.
 //!
 //! Neighbours keep the old holder's MAC address in their caches for up to minutes. IPv4 hosts
-//! correct it when they see an ARP packet from the address (RFC 826, "Packet Reception"; RFC 5227
-//! §3), IPv6 hosts when they see an unsolicited neighbour advertisement with the override flag (RFC
-//! 4861 §7.2.6). Routers among the latter create an entry even for an address that they did not
-//! know (RFC 9131 §4.1). Neither is acknowledged, so both are repeated.
+//! correct it when they see an ARP packet from the floating address (RFC 826, "Packet Reception";
+//! RFC 5227 §3), IPv6 hosts when they see an unsolicited neighbour advertisement with the override
+//! flag (RFC 4861 §7.2.6). IPv6 routers create an entry even for an address that they did not know
+//! (RFC 9131 §4.1). Announcements are not acknowledged, so the announcer repeats them.
 //!
 //! Some hosts and switches ignore gratuitous ARP, or never see a broadcast. They get unicast frames
-//! ([`unicast_announcement`]), with packets that no host can ignore: a request for its own address,
-//! and a reply.
+//! ([`unicast_announcement`]), with packets that no host can ignore: an ARP request for the
+//! receiver's own address, and an ARP reply.
+//!
+//! In the functions here, `mac` is the sender's MAC address, and `at` is the receiver's.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -5,7 +5,16 @@
 //! A *LAN* here is one network on one link. A *witness* is another server that is asked to resolve
 //! the same hosts: if it gets replies and this server gets none, this server is cut off.
 //!
-//! Silence alone moves nothing, because all hosts of that network may be off.
+//! Silence alone moves no item, because all hosts of that network may be off.
+//!
+//! `LanWatch` in `flip-core` has the rules. This file keeps one watch for each LAN that has
+//! addresses of items, sends the requests, and feeds the replies back. The announcer task calls
+//! `watch_lans`. A watch can find these problems (`LanProblems`):
+//!
+//! - `cut_off`: no host answers this server, but a host answers another server.
+//! - `dropped`: hosts answer this server's own address, but not an item's address.
+//! - `new`: the link has just come up, and no host has answered yet.
+//! - `silent`: no host answers any server. This is only logged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -162,6 +171,8 @@ impl IpManager {
                 work.questions.iter().filter_map(|probe| state.lan_request(lan.ifindex, probe)).collect();
             self.send_requests(state, &requests, now);
 
+            // The watch wants other servers to resolve the hosts in `look_for`, and the item's
+            // address in `confirm`. The takeover check does the second of these.
             if !work.look_for.is_empty() {
                 lans.ask_witnesses(&work.look_for, &state.witnesses(), bus);
             }
@@ -228,6 +239,8 @@ impl AddressState {
     /// or if its link does not work anyway.
     pub(crate) fn lan_of(&self, part: &ItemAddress, networks: &BTreeSet<LinkNetwork>) -> Option<LinkNetwork> {
         let address = part.net.addr();
+        // `named` is the link to which the search is limited, if there is one. An address with a
+        // macvlan is installed on that macvlan, whereas its network is on the host's interface.
         let named = match &part.interface {
             Interface::Name(name) => Some(plan::link_by_name(name, &self.links)?.index),
             Interface::Auto if part.macvlan.is_some() => None,

@@ -1,9 +1,14 @@
 //! Packet sockets with BPF filters, which wake up only for the frames that matter: conflicts for
-//! our addresses, replies to our requests, and path probes.
+//! our addresses, replies to our requests, and path probes (test segments that a new holder sends
+//! before it forwards connections to this host).
 //!
-//! The kernel does not report that an address is used twice. For IPv4 it does not check, and for
-//! IPv6 flip disables the check (`IFA_F_NODAD`), because it takes a second and would lose against a
-//! former holder that is just leaving.
+//! flip has to watch for conflicts itself, because the kernel does not report that an address is
+//! used twice. For IPv4 the kernel does not check. For IPv6 flip disables the check
+//! (`IFA_F_NODAD`), because it takes a second and would fail against a former holder that is just
+//! leaving.
+//!
+//! In the filters, `jump_if_equal(value, a, b)` skips `a` instructions if the loaded value is
+//! equal, and `b` instructions if it is not. Offsets count from the start of the Ethernet frame.
 
 use std::io;
 use std::net::IpAddr;
@@ -260,9 +265,12 @@ fn nd_filter(addresses: &[u32]) -> Vec<SockFilter> {
         return filter;
     }
 
-    // The number of instructions that compare the source address.
+    // The number of instructions that check the source address: one load, two for each address, and
+    // two that reject everything but a probe.
     let source_check_len = 1 + 2 * addresses.len() + 2;
-    // Advertisements may come from any address of the host, so only their target counts.
+    // Advertisements may come from any address of the host, so only their target counts. The first
+    // jump takes a solicitation to the source check, and the second takes an advertisement past
+    // that check. Only unconditional jumps can skip more than 255 instructions.
     filter.push(instruction(libc::BPF_JMP | libc::BPF_JA, 0, 0, 1));
     filter.push(instruction(
         libc::BPF_JMP | libc::BPF_JA,

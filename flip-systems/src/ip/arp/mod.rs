@@ -1,4 +1,14 @@
-//! ARP and NDP: announcements of addresses, and probes for other hosts that answer for them.
+//! ARP and its IPv6 counterpart, neighbour discovery (NDP): announces the addresses of this server,
+//! and probes for other hosts that answer for them.
+//!
+//! - `announcer` sends the announcements, at the times that `pace` decides, also to the hosts in
+//!   `neighbour_cache`.
+//! - `conflicts` detects a host outside of the cluster that uses one of our IP addresses, and
+//!   `duplicate_mac` a host that uses one of our virtual MAC addresses.
+//! - `takeover_check` has another server verify that only the new holder answers for an address.
+//! - `lan` checks that this server can reach the network of its clients at all.
+//! - `frames`, `frame_parser`, `listener`, `probe` and `probe_io` build, parse, receive and send
+//!   the frames for all of these.
 
 pub(crate) mod announcer;
 pub(crate) mod conflicts;

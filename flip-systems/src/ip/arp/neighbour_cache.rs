@@ -1,13 +1,13 @@
 //! The neighbours that this server's interfaces have seen, and those that other servers reported.
 //!
-//! Every server sends its neighbours to the others (vippy's `arp-cache`), so that a new holder of
-//! an address can notify those that communicated with the former one. These reports are bounded and
-//! expire. They only decide to whom a frame is sent, so a wrong entry costs no more than that
-//! frame.
+//! Every server sends the entries of its ARP and NDP caches to the other servers (the setting
+//! `arp_cache`). So the new holder of an address can send a unicast announcement to each host that
+//! communicated with the former holder. These reports are bounded and expire. They only decide to
+//! whom a frame is sent, so a wrong entry costs no more than that frame.
 //!
-//! A server reports at most 1,024 neighbours, remembers 8,192 for three intervals of `arp_cache`,
-//! and notifies 8,192 for one address. Only hosts in the address's subnet are notified: that of the
-//! item's prefix, or else the longest network of its interface.
+//! A server reports at most 1,024 neighbours, stores at most 8,192 reported neighbours for three
+//! report intervals, and notifies at most 8,192 hosts of one address. Only hosts in the address's
+//! subnet are notified: that of the item's prefix, or else the longest network of its interface.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,6 +32,7 @@ const FORMAT_VERSION: u8 = 1;
 /// The neighbours that other servers reported.
 #[derive(Debug, Default)]
 pub(crate) struct ReportedNeighbours {
+    /// The MAC address of each neighbour, and the time at which the entry expires.
     by_ip: BTreeMap<IpAddr, (Mac, Time)>,
 }
 
@@ -67,11 +68,12 @@ impl ReportedNeighbours {
 }
 
 /// Returns the neighbours that get unicast announcements of an address: the known ones in its
-/// subnet, and the hosts of the networks that the config wants to be notified. Hosts outside its
-/// subnet and on this host are never included.
+/// subnet, and the hosts of the networks that the config wants to be notified. Hosts outside of the
+/// subnet, and addresses for which `is_mine` is true, are never included.
 ///
-/// `own` are the neighbours of its interface. IPv6 neighbours are often known only by their
-/// link-local addresses, which are always on the link.
+/// `own` are the neighbours that this host has seen on the address's interface, and `nets` are the
+/// networks from the config. IPv6 neighbours are often known only by their link-local addresses,
+/// which are always on the link.
 pub(crate) fn unicast_targets(
     address: IpAddr,
     subnet: IpNet,

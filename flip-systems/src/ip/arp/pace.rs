@@ -1,28 +1,26 @@
-//! Decides which announcement is sent next, and when. Pure logic: time is an argument.
+//! Decides which announcement of an address is sent next, and when. The announcer calls
+//! `Pacer::poll`, sends the frames, and reports them with `Pacer::record_sent`. Pure logic: time is
+//! an argument.
 //!
-//! ```text
-//!  start ──▶ due ──▶ sent: round n ──▶ due: round n + 1 … until the schedule is exhausted
-//!             │            └ round 0 is sent: the known neighbours, one by one
-//!             └ waits while the daemon has sent as many frames as it may
-//! ```
+//! Each address has a schedule of broadcasts, whose *rounds* are counted from 0. Many addresses may
+//! move at once, and switches limit broadcasts and ARP packets. So two leaky buckets limit the
+//! whole daemon:
 //!
-//! Many addresses may move at once, and a switch forwards only so many broadcasts a second to its
-//! hosts, or to its own processor. So the frames of the whole daemon go through one leaky bucket.
-//! The most important frames are sent first: the first announcement of every address comes before
-//! the second of any. Unicast announcements are sent when nothing else is due, one for each address
-//! in turn.
+//! - The *rate* (`announce_rate` in the config) limits all announcements. At most half of the rate
+//!   is sent at once.
+//! - The [`ArpBudget`] limits the frames that can wait, normally to seven ARP packets a second.
+//!   Some switches shut down a port that sends more than 15 ARP packets within a second.
 //!
-//! Some switches shut down a port that sends more than 15 ARP packets within a second. Only the
-//! first announcement of an address is urgent, and those of a schedule from the config. Everything
-//! else is *deferrable*: it also waits for the [`ArpBudget`].
+//! Frames are sent in this order:
 //!
-//! Other switches drop the excess instead, and may hit the same address in every round. So with
-//! many addresses, each gets one *slow repeat*, which is sent only after a pause in all other
-//! frames.
-//!
-//! IPv4 announcements alternate between a request and a reply, or send both if the config has an
-//! `announce`. At most half of `announce_rate` is sent at once. Deferrable frames wait until the
-//! port has sent fewer than seven ARP packets in a second.
+//! 1. *Urgent* broadcasts: round 0 of every address, and all rounds of a schedule that the config
+//!    has changed from the default. They wait only for the rate. Lower rounds go first.
+//! 2. *Deferrable* broadcasts: the later rounds of the default schedule. They also wait for the ARP
+//!    budget, as does everything below.
+//! 3. Unicast announcements to the known neighbours, one for each address in turn.
+//! 4. *Slow repeats*. Some switches drop excess packets, and may hit the same address in every
+//!    round. So with many addresses, each gets one extra broadcast, which is sent only after a
+//!    pause in all other frames.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -37,8 +35,8 @@ use crate::linux::interfaces::Mac;
 /// broadcasts.
 pub(crate) const MAX_UNICAST_TARGETS: usize = 8192;
 
-/// The ARP packets a second, of all kinds, above which deferrable ones wait. This leaves room for
-/// those of the kernel.
+/// The number of ARP packets a second, of all kinds, above which deferrable packets wait. It is
+/// well below the 15 that some switches allow, to leave room for the kernel's own ARP packets.
 const ARP_BUDGET_PER_SECOND: usize = 7;
 /// With more addresses than this, their first announcements alone are too many for a switch that
 /// limits ARP. The budget then grows with the number of addresses.
@@ -78,12 +76,15 @@ pub(crate) enum PacerAction<K> {
 pub(crate) struct Pacer<K> {
     /// The largest number of frames in any second. Half of them may be sent at once.
     rate: u32,
-    /// When the whole burst will be available again; in the past if it is.
+    /// The state of the rate limit: the time at which the whole burst is available again. Each
+    /// frame moves it later by `frame_cost`. A time in the past means that the whole burst is
+    /// available.
     refilled_at: Time,
     announcements: BTreeMap<K, AnnounceProgress>,
     /// Announcements that are not due yet.
     waiting: BTreeSet<(Time, K)>,
-    /// Announcements that are due; the earliest rounds come first.
+    /// The urgent announcements that are due, as (round, due time, address), so the lowest round
+    /// comes first.
     urgent: BTreeSet<(u32, Time, K)>,
     /// The same for deferrable ones.
     deferrable: BTreeSet<(u32, Time, K)>,
@@ -97,6 +98,13 @@ pub(crate) struct Pacer<K> {
 
 /// A leaky bucket that counts all ARP packets and limits the deferrable ones. It holds three fifths
 /// of the budget of a second and leaks two fifths a second, so that no second exceeds the budget.
+///
+/// With a budget of `per_second` frames, and 5000 units for a frame:
+///
+/// ```text
+/// capacity = 3/5 * per_second frames          = per_second * 3000 units
+/// leak     = 2/5 * per_second frames a second = per_second * 2 units a millisecond
+/// ```
 #[derive(Debug, Default)]
 struct ArpBudget {
     /// The fill level, in fractions of a frame ([`ArpBudget::UNITS_PER_FRAME`]).
@@ -112,6 +120,8 @@ impl ArpBudget {
     fn leak(&mut self, per_second: u64, now: Time) {
         let passed = u64::try_from(now.since(self.updated_at).as_millis()).unwrap_or(u64::MAX);
         self.level = self.level.saturating_sub(passed.saturating_mul(per_second * 2));
+        // Only whole milliseconds were subtracted, so the remaining fraction is kept for the next
+        // call.
         self.updated_at = if self.level == 0 { now } else { self.updated_at + Duration::from_millis(passed) };
     }
 
@@ -160,6 +170,7 @@ impl<K: Copy + Default + Ord> Pacer<K> {
         let addresses = self.announcements.len();
         let budget =
             if addresses <= MAX_ADDRESSES_FOR_FIXED_BUDGET { ARP_BUDGET_PER_SECOND } else { 2 * addresses };
+        // With a budget below 2, the bucket's capacity would be less than one frame.
         u64::try_from(budget).unwrap_or(u64::MAX).min(self.rate.into()).max(2)
     }
 
@@ -291,7 +302,8 @@ impl<K: Copy + Default + Ord> Pacer<K> {
                 if round == 0 && !progress.targets.is_empty() {
                     self.unicast_queue.push_back(key);
                 }
-                // After the initial burst, the other addresses of a failover have arrived too.
+                // The slow repeat is decided in the first round after the initial burst. By then
+                // the other addresses of a failover have arrived too, so `has_many` counts them.
                 if has_many && round == progress.schedule.count && progress.is_deferrable(round) {
                     self.slow_repeats.insert(key);
                 }
@@ -346,8 +358,9 @@ impl<K: Copy + Default + Ord> Pacer<K> {
         (self.refilled_at.since(now) > depth).then(|| self.refilled_at - depth)
     }
 
-    /// Returns the share of a frame in the bucket, which holds one second. Half of the rate goes
-    /// into the burst, so that no second has more frames than the rate.
+    /// Returns how far one frame moves `refilled_at`: `2 s / rate`. The bucket holds one second, so
+    /// a burst has `rate / 2` frames, and another `rate / 2` follow in each second. So no second
+    /// has more frames than the rate.
     fn frame_cost(&self) -> Duration {
         Duration::from_secs(2) / self.rate
     }

@@ -4,9 +4,10 @@
 //! Conflict detection, the LAN watch, the duplicate MAC check and the takeover check all describe
 //! what they send as a [`NeighbourRequest`], and all receive the same [`NeighbourReply`].
 //!
-//! [`AddressProber`] resolves addresses on behalf of other servers. It retransmits each request,
-//! because frames may be lost. After the first reply it briefly waits for more: if two hosts have
-//! the address, both reply.
+//! [`AddressProber`] resolves addresses on behalf of other servers: a server that has taken an
+//! address cannot see who answers for it, so it asks this server to find out. The prober
+//! retransmits each request, because frames may be lost. After the first reply it briefly waits for
+//! more: if two hosts have the address, both reply.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -102,6 +103,8 @@ struct AddressProbe {
     request: NeighbourRequest,
     requester: ProbeRequester,
     requests_sent: u32,
+    /// When to send the next request. After the first reply or the last request, when to report the
+    /// result.
     due: Time,
     responders: Vec<Mac>,
 }

@@ -14,7 +14,8 @@ use crate::ip::{AddressState, IpManager};
 use crate::linux::{clock, sys};
 
 impl IpManager {
-    /// Sends requests now, and charges them to the ARP budget.
+    /// Sends requests at once, and counts them against the ARP budget, which delays less urgent ARP
+    /// packets (the module `pace`).
     pub(super) fn send_requests(&self, state: &mut AddressState, requests: &[NeighbourRequest], now: Time) {
         let mut charged = 0;
         for request in requests {
@@ -45,7 +46,8 @@ impl IpManager {
         }
 
         let requests = targets.iter().map(|&target| {
-            // A request from an address for itself would be a gratuitous ARP.
+            // A request with the same source and target would be a gratuitous ARP, so this host's
+            // own address is asked for from 0.0.0.0.
             let source = if target == own { Ipv4Addr::UNSPECIFIED.into() } else { own };
             NeighbourRequest::new(lan.ifindex, mac, source, target)
         });

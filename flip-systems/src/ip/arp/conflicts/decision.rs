@@ -1,6 +1,10 @@
 //! Decides what to do about a host outside the cluster that uses one of our addresses (RFC 5227,
 //! RFC 4862 §5.4).
 //!
+//! Such a host is called *foreign*. This file is pure logic: the parent module passes in the frames
+//! that it has seen and the time, and carries out the result. Each address has an `AcdState`
+//! (address conflict detection):
+//!
 //! ```text
 //!       start_probe         timeout without a reply             hold        release
 //!  Idle ───────▶ Probing ───────────────────────────────▶ Idle ───────▶ Held ──────▶ Idle
@@ -11,16 +15,20 @@
 //!                                                         release: give the item up
 //! ```
 //!
-//! In a make-before-break move the current holder replies, as it should. So it matters who replied,
-//! and members send each other their MAC addresses ([`MemberMacs`]). Until a member has done so, an
-//! unknown host may be that member: the member is asked for its MAC addresses, and the host is
-//! ignored until it is identified. If that member is down, a host that does not reply for the
-//! member's own IP address is a different one. A member may also have replaced a network card, so
-//! all members that are up are asked once more before a host counts as foreign.
+//! In a planned move the current holder keeps the address until the new holder has it, so the
+//! current holder replies to the probes. It therefore matters who replied, and members send each
+//! other their MAC addresses ([`MemberMacs`]). A host with an unknown MAC address is ignored until
+//! a *query* has identified it:
+//!
+//! - All members that are up are asked for their MAC addresses again, because a member may not have
+//!   reported yet, or may have replaced a network card.
+//! - A member that is down cannot be asked. It is ruled out if the unknown host does not reply for
+//!   that member's own IP address.
 //!
 //! A gateway or a cloud's virtual switch may reply for every address of its network (proxy ARP). So
 //! requests are also sent for addresses that are known to belong to other hosts. If the unknown
-//! host replies for all of them, its replies for ours mean nothing.
+//! host replies for all of them, it is such a proxy, and its replies for our addresses mean
+//! nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -40,8 +48,8 @@ pub(super) const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long after the start an unknown host may be a member that has not sent its MAC addresses. A
-/// member that is still silent by then has no running daemon, and none of its addresses are left
-/// either (`on_daemon_death`).
+/// member that is still silent by then has no running daemon, and its floating addresses have
+/// expired (`on_daemon_death` is 60 s by default).
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// How long members may take to report whether an unknown MAC address is theirs.
@@ -92,7 +100,8 @@ pub(crate) enum AcdState {
     /// The address is not here, and no probe is running.
     #[default]
     Idle,
-    /// Probes were sent. An unknown host may have answered.
+    /// Probes were sent. Contains the MAC address of a host that has answered and is not identified
+    /// yet, if there is such a host.
     Probing(Option<Mac>),
     /// Probes were sent, and a foreign host has the address.
     InUse(Mac),
@@ -227,7 +236,8 @@ impl MemberMacs {
     }
 
     /// Stores a member's report, which replaces its previous one. Invalid reports are ignored.
-    /// Returns whether the member asks for ours in return.
+    /// Returns true if the member asks for this host's MAC addresses in return. `encode_mac_report`
+    /// describes the format.
     pub(super) fn receive_report(&mut self, server: usize, report: &[u8]) -> bool {
         let Some((&flag @ (0 | 1), macs)) = report.split_first() else { return false };
         if !macs.len().is_multiple_of(6) || macs.len() > 6 * MAX_REPORTED_MACS {
@@ -280,6 +290,7 @@ impl MemberMacs {
             awaited_members: up.iter().copied().collect(),
             proxy_test_addresses: test_addresses.clone(),
         };
+        // A new query that is not pending has no member to ask and no address to test.
         if !query.is_pending(now) || self.queries.len() >= MAX_MAC_QUERIES {
             return MacQueryStatus::Finished;
         }
@@ -302,8 +313,8 @@ impl MemberMacs {
         proven_before.is_none()
     }
 
-    /// Returns whether a host was asked about one of these addresses, and did not answer for it.
-    /// Then it is not the server that has them.
+    /// Returns whether the host with `mac` was asked about one of `addresses` in a finished query,
+    /// and did not answer. If so, that host is not the server to which `addresses` belong.
     pub(super) fn did_not_answer_for(&self, mac: Mac, addresses: &[IpAddr], now: Time) -> bool {
         let Some(query) = self.queries.get(&mac.0) else { return false };
         !query.is_pending(now) && addresses.iter().any(|address| query.proxy_test_addresses.contains(address))

@@ -1,5 +1,9 @@
 //! Exchanges MAC addresses with the other members, so that conflict detection can tell their frames
 //! from those of foreign hosts.
+//!
+//! A *report* lists the sender's MAC addresses, and may ask for the receiver's report in return.
+//! Reports can be lost, so the background task `run_mac_exchange` asks every second until each
+//! member has answered, and sends this host's report to all members once a minute.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -35,7 +39,8 @@ impl IpManager {
             let before = std::mem::replace(&mut state.conflicts.members_up, up.clone());
 
             let members = &mut state.conflicts.member_macs;
-            // Reports that were sent while it was unreachable are lost.
+            // A member that has just come up has missed the reports that were sent while it was
+            // unreachable.
             members.mark_outdated(up.iter().copied().filter(|server| !before.contains(server)));
             members.unreported_members().chain(members.outdated_members(&up)).collect()
         };
@@ -54,8 +59,8 @@ impl IpManager {
         }
         state.conflicts.last_mac_report.clone_from(&report);
 
-        // The network may have gone with the previous card, so this is repeated until the members
-        // confirm it.
+        // This host may be unreachable just now, because its network card has changed. So the
+        // members are marked as outdated, and get the report again until they answer.
         let up = self.peers_up(state);
         state.conflicts.member_macs.mark_outdated(up);
         self.send_mac_report(None, report);

@@ -1,14 +1,30 @@
-//! Address conflict detection (RFC 5227): probes before an address is taken, and listens while it
-//! is held. The module `decision` decides on the reaction.
+//! Address conflict detection (RFC 5227): finds a *foreign* host, one outside of the cluster, that
+//! uses one of our addresses. This file sends the probes and handles the frames. The module
+//! `decision` decides on the reaction.
+//!
+//! - Before an address is taken, the `alive` hook calls `probe_before_taking`, which fails if a
+//!   foreign host answers. A failover does not wait for probes, and sends one afterwards
+//!   (`probe_after_failover`).
+//! - While an address is held, a listener passes frames about it to `handle_conflict_frame`, which
+//!   defends the address or gives it up.
+//! - `probe_for_holder` sends the same probes for another purpose: to learn whether a member whose
+//!   daemon is unreachable still answers for an address.
+//!
+//! In a planned move the current holder answers the probes, so the sender of each reply has to be
+//! identified (`identify_mac`). The members tell each other their MAC addresses for this, and are
+//! asked again about an unknown one. So a planned move may take five times as long as the setting
+//! `probe`. A host that also answers for two other addresses of the network is an ARP proxy, not a
+//! conflict.
+//!
+//! An *exclusive* item (`"isolated": "drop"`) must never be on two servers, so nobody holds it
+//! during a move. To keep that gap short, it is not probed when another server hands it over
+//! (`has_time_to_probe`).
+//!
+//! A foreign host goes unnoticed if a switch drops its frames, or if it has the MAC address of a
+//! member.
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`.
-//!
-//! Servers exchange their MAC addresses. An unknown one is first checked with the others, so a
-//! planned move may take five times `probe`. A host that also answers for two other addresses of
-//! the network is a proxy, not a conflict. A host behind a switch that drops its frames, or with
-//! the MAC address of a server, is not seen. `drop` items have no holder during a move, so they are
-//! probed only if they were nowhere before.
 
 mod decision;
 mod mac_exchange;
@@ -49,19 +65,22 @@ pub(crate) struct ConflictSettings {
     /// How long to wait for answers before an address is taken in a planned move; zero disables
     /// probes.
     pub(crate) probe_wait: Duration,
-    /// True if an item must never be on two servers. In a planned move nobody has it until it is
-    /// here, so there is no time to wait.
+    /// True if the item must never be on two servers, and so needs a lease (`"isolated": "drop"`).
+    /// In a planned move nobody serves the item until it is here, so there is no time for probes.
     pub(crate) is_exclusive: bool,
 }
 
 impl ConflictSettings {
-    /// Reads `conflict` and `probe`. They do not apply to global items: the federation decides on
-    /// their site, and two sites may have one for a moment.
+    /// Reads the settings `conflict` and `probe` of an item's system.
     pub(crate) fn read(system: &System, item: &Item) -> Result<Self, OpenError> {
         let is_exclusive = item.policy.isolated == IsolationPolicy::Drop;
-        // Then the federation, the other tool or a provider decides which host has the item. Clouds
-        // answer ARP for every address.
+        // Conflict detection is off where another host may rightly answer for the address:
+        //
+        // - Another failover tool has the item, or shares it with flip (`trial`, `both`).
+        // - Another site of a federation may have the item for a moment (`global`).
+        // - A cloud provider routes the item (`via`), and clouds answer ARP for every address.
         if system.trial || item.global || system.both || system.hooks.via.is_some() {
+            // In trial mode flip adds no address, so there is nothing to fence.
             let is_exclusive = is_exclusive && !system.trial;
             return Ok(Self { policy: ConflictPolicy::Ignore, probe_wait: Duration::ZERO, is_exclusive });
         }
@@ -172,8 +191,9 @@ impl IpManager {
         }
         let Some(wait) = self.start_probing(item) else { return Ok(()) };
 
-        // A duplicate MAC does not block a planned move, because it affects the current holder as
-        // well.
+        // These four reasons are planned moves, in which another server still holds the item. A
+        // duplicate of the virtual MAC address does not block such a move, because it affects the
+        // current holder as well.
         let is_unheld =
             !matches!(reason, Reason::Leave | Reason::Failback | Reason::Drain | Reason::Inactive);
         if is_unheld {
@@ -183,11 +203,13 @@ impl IpManager {
             }
         }
 
-        // Another host may send probes at the same time.
+        // Another host may probe for the same IPv6 address at the same time. Its probes arrive only
+        // while this host is in the address's multicast group.
         let _groups = self.join_solicited_node_groups(item);
 
-        // Repeat while a member has yet to report whether the reply was its own. An item under a
-        // lease has less time.
+        // A round is inconclusive if an unidentified host replied, which may be a member. It is
+        // then repeated while the members report their MAC addresses. An exclusive item gets fewer
+        // rounds, because its lease is running.
         let rounds = if is_exclusive { 2 } else { MAX_PROBE_ROUNDS };
         let deadline = clock::now() + 2 * decision::MAC_QUERY_TIMEOUT;
         for round in 1.. {
@@ -206,6 +228,8 @@ impl IpManager {
 
         let inconclusive = self.is_probe_inconclusive(item);
         let mut state = self.lock();
+        // The item is taken although the host is still unidentified. `reprobe_inconclusive` probes
+        // again once all members have reported.
         if inconclusive {
             state.conflicts.inconclusive.insert(item);
         }
@@ -236,7 +260,8 @@ impl IpManager {
     }
 
     /// Probes whether an unreachable member still answers for an item that is to be taken over, and
-    /// reports the result (rule K6).
+    /// reports the result to the core (the setting `arp_witness`; rule K6 in
+    /// `docs/internals/guarantees.md`).
     pub(crate) async fn probe_for_holder(self: &Arc<Self>, item: usize) {
         let wait = {
             let mut state = self.lock();
@@ -264,7 +289,8 @@ impl IpManager {
         }
 
         let mut state = self.lock();
-        // An item that was removed is missing in the list.
+        // If the item was removed from the config meanwhile, its entry is gone and nothing is
+        // reported.
         if state.conflicts.holder_probes.remove(&item).is_some() {
             self.drift.report(state.items[item].item_ref, SystemReport::Looked(found));
         }
@@ -408,9 +434,9 @@ impl IpManager {
     /// Returns the owner of a MAC address that replies for one of our addresses, as far as it is
     /// known.
     ///
-    /// For a new one, this sends the requests that identify it. The members are asked for theirs,
-    /// because one of them may have an unreported network card. Requests for the addresses of other
-    /// hosts show whether it is an ARP proxy.
+    /// For a MAC address that is new, this sends the requests that identify it. The members are
+    /// asked for their MAC addresses, because one of them may have an unreported network card.
+    /// Requests for the addresses of other hosts show whether it is an ARP proxy.
     pub(crate) fn identify_mac(
         self: &Arc<Self>,
         state: &mut AddressState,
@@ -438,8 +464,9 @@ impl IpManager {
             return MacOwner::Foreign;
         }
 
-        // A member without a report is ruled out if it is down, and this host does not answer for
-        // that member's own address.
+        // Some members have not reported their MAC addresses, and `mac` may belong to one of them.
+        // Such a member is ruled out if it is down and the host with `mac` did not answer for that
+        // member's own IP address.
         let members = &state.conflicts.member_macs;
         let is_no_member = members.unreported_members().all(|server| {
             !up.contains(&server) && members.did_not_answer_for(mac, state.peer_addresses(server), now)
@@ -486,8 +513,9 @@ impl AddressState {
         self.links.values().filter_map(|link| link.mac)
     }
 
-    /// Returns two addresses of different hosts on the network of this address, one of them this
-    /// host's if necessary. Only an ARP proxy replies for both.
+    /// Returns up to two addresses of different hosts on the network of the address `part`: those
+    /// of other servers, and this host's own address if there are too few. Only an ARP proxy
+    /// replies for both.
     fn proxy_test_addresses(&mut self, part: usize, now: Time) -> BTreeSet<IpAddr> {
         let networks = self.lan_networks();
         let Some(lan) = self.lan_of(&self.addresses[part], &networks) else { return BTreeSet::new() };
@@ -530,7 +558,7 @@ impl AddressState {
     ) -> ConflictAction {
         let item = self.item_of(part);
         if owner == MacOwner::Unknown && self.addresses[part].present {
-            // This is checked again when it is identified.
+            // The item is probed again once the sender can be identified.
             self.conflicts.inconclusive.insert(item);
         }
 
@@ -546,7 +574,8 @@ impl AddressState {
         }
 
         let ItemAddress { acd, present, .. } = &mut self.addresses[part];
-        // If the address is also configured outside of flip, conflicts are left to whatever
+        // `acd` learns only here whether the address is held. If the address is also configured
+        // outside of flip, it does not count as held, and conflicts are left to the tool that
         // configured it.
         if *present && self.items[item].host_copy.is_none() {
             acd.hold();

@@ -1,18 +1,21 @@
-//! Checks a takeover: the server that announced an address asks another one which MAC address
-//! answers for it.
+//! The takeover check: a server that has announced an address asks another server which MAC address
+//! answers for it. Announcements are never acknowledged, so their sender cannot see by itself
+//! whether a switch dropped them, or whether the former holder still answers.
 //!
-//! This module exchanges the messages for both sides. The module `protocol` decides which server is
-//! asked and when, and `arp::probe` resolves the address on that server.
+//! 1. Half a second after the announcement, the holder sends a request to another server
+//!    (`send_takeover_check_requests`).
+//! 2. That server resolves the address by ARP or NDP, and responds with the MAC addresses that
+//!    replied (`handle_resolve_request`, `arp::probe`).
+//! 3. The holder reports the outcome to the core, and announces the address again if another host
+//!    replied (`handle_resolve_response`). Any interface of the holder counts as the holder, and an
+//!    ARP proxy is ignored.
+//!
+//! If a server has no result, the next server is asked. After three rounds through all servers,
+//! five seconds apart, the check is given up. The module `protocol` has this schedule and the
+//! message format.
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`.
-//!
-//! The check comes half a second after an announcement. If a server cannot tell, the next one is
-//! asked, all of them three times, five seconds apart. Another interface of the holder counts as
-//! the holder, and a proxy ARP host does not count.
-//!
-//! Announcements are never acknowledged, and their sender cannot see what a switch or a former
-//! holder makes of them.
 
 mod protocol;
 
@@ -95,15 +98,19 @@ impl IpManager {
         if is_link_local(ip) && state.conflicts.indexes_of(ip).nth(1).is_some() {
             return Some(ResolveResult::NotOnLink);
         }
+        // This server has the address too, so it reports its own MAC address.
         if let Some(mac) = state.present_part(ip).and_then(|part| state.link_at(part)?.mac) {
             return Some(ResolveResult::Responders(vec![mac]));
         }
 
         let Some(request) = state.request_for(ip) else { return Some(ResolveResult::NotOnLink) };
-        // A host does not receive its own requests, so a probe would miss this one's replies.
+        // A host does not receive its own requests, so a probe would not reveal that this host
+        // answers as an ARP proxy.
         if state.answers_by_proxy(&request) {
             return Some(ResolveResult::Responders(vec![request.source_mac]));
         }
+        // Without a listener no reply can be seen. `NotOnLink` makes the requester ask another
+        // server.
         if !self.ensure_reply_listener(state, ip.is_ipv6()) {
             return Some(ResolveResult::NotOnLink);
         }

@@ -10,12 +10,13 @@
 //!                      confirmed
 //! ```
 //!
-//! After several announcements without success, the check is only repeated from time to time, until
-//! no other host replies.
+//! After another MAC address has replied three times, the address is not announced again. The check
+//! is then repeated every ten seconds, until no other host replies.
 //!
 //! Announcements are not acknowledged. The former holder may still answer, a switch may send frames
-//! to its old port, or a filter may drop them; from here, all of this looks fine. So a member on
-//! the same network resolves the address again, and reports the MAC address that answered.
+//! to its old port, or a filter may drop them; the server that announces cannot see any of this. So
+//! a member on the same network resolves the address again, and reports the MAC address that
+//! answered.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -37,8 +38,8 @@ const RECHECK_DELAY: Duration = Duration::from_secs(1);
 const NEXT_ROUND_DELAY: Duration = Duration::from_secs(5);
 /// The time between checks once another MAC address has answered [`MAX_ATTEMPTS`] times.
 const SLOW_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the address is announced against another MAC address, and how often all members are
-/// asked if none sees one.
+/// A limit for two things: the number of replies from another MAC address that are reported, and
+/// the number of rounds through all members while none of them has a result.
 const MAX_ATTEMPTS: u32 = 3;
 /// Requests are sent at multiples of this time, so that many addresses fit into one message.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
@@ -88,6 +89,7 @@ struct PendingTakeoverCheck {
     in_flight: Option<(usize, u32)>,
     /// The members that had no result in this round.
     tried: Vec<usize>,
+    /// How many times all members were asked without a result.
     rounds: u32,
     /// How often another MAC address answered.
     wrong_mac_count: u32,

@@ -1,5 +1,14 @@
 //! Carries out the actions of the draining protocol, and runs the background tasks that count the
 //! draining connections and restore the forwarding table.
+//!
+//! In connection draining, the *former holder* of an address keeps serving its open TCP connections
+//! after a planned move, and the new holder forwards their packets with an nftables table. The
+//! module `protocol` decides without any I/O, and queues `DrainAction`s. `drive` gives the protocol
+//! an input, and then performs the queued actions.
+//!
+//! A *path probe* is a test segment from the new holder, which shows whether the network lets
+//! forwarded packets through. A *host probe* is an ARP or NDP request, which shows whether the host
+//! of a former holder is still alive while its daemon is down.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -38,6 +47,7 @@ impl IpManager {
         let host = HostView { manager: self, state: self.lock() };
         let mut driver = self.draining.lock();
         let result = input(&mut driver.protocol, &host, clock::now());
+        // `host` holds the lock of the address state, which the actions do not need.
         drop(host);
 
         while let Some(action) = driver.protocol.next_action() {
@@ -46,8 +56,8 @@ impl IpManager {
         result
     }
 
-    /// Repeats an input after each received message and at the time that it returns, until it
-    /// returns `None`.
+    /// Calls `input` repeatedly until it returns `None`. `input` returns the time of its next call,
+    /// and is called earlier if a message arrives from another server.
     pub(super) async fn drive_until_done(
         self: &Arc<Self>,
         mut input: impl FnMut(&mut DrainProtocol, &HostView<'_>, Time) -> Option<Time>,
@@ -134,7 +144,8 @@ impl IpManager {
         }
 
         for datagram in message::pack(messages) {
-            // A lost message is repeated, or the address moves as without `finish`.
+            // A lost message is repeated. If all attempts are lost, the address moves without
+            // draining.
             let _ = bus.send(to, topic::DRAINING, datagram);
         }
     }
@@ -193,7 +204,8 @@ impl IpManager {
             }
         }
 
-        // The table tracks the connections that are opened while this list is read.
+        // Connections that are open on this server must not be forwarded. Tracking has already
+        // started, so a connection that opens while this list is read is not missed.
         let listed = self.open_connections(vec![path.address]).await;
         let local: Vec<_> = listed.into_iter().flat_map(|(_, open)| open).collect();
         let started = {
@@ -251,6 +263,8 @@ impl IpManager {
         self.count_draining_connections().await;
 
         let delay = if self.probe_down_former_holders() { HOST_PROBE_INTERVAL } else { POLL_INTERVAL };
+        // The connections of a former holder that has fallen silent are lost, so their clients are
+        // reset as after a failover.
         for address in self.drive(|protocol, _, now| protocol.expire_silent_holders(now)) {
             let state = self.lock();
             for part in state.conflicts.indexes_of(address).filter(|part| state.addresses[*part].present) {
@@ -261,7 +275,8 @@ impl IpManager {
         self.notify_drain_changed();
         let mut driver = self.draining.lock();
         if driver.protocol.is_idle() {
-            // This is the calling task, which ends before its next await.
+            // Dropping the handle aborts the task that is running this function. That is harmless,
+            // because the task returns before its next await.
             driver.poll_task = None;
         }
         driver.poll_task.is_some().then_some(delay)

@@ -1,5 +1,10 @@
-//! The nftables table with which the new holder of an address forwards the packets of connections
-//! that were opened before the move to the former holder. It has these sets:
+//! The nftables table on the new holder of an address during connection draining. It forwards the
+//! packets of TCP connections that were opened before the move to the former holder, which still
+//! serves them.
+//!
+//! The drain driver calls `start_tracking` and then `start_forwarding` for an address, and
+//! `stop_forwarding` when the former holder has finished. In the diagram, a *path probe* is a test
+//! segment that another server sends before it forwards to this server. The table has these sets:
 //!
 //! ```text
 //!  moved    the addresses that are forwarded
@@ -41,8 +46,9 @@ const MAX_LOCAL_CONNECTIONS: u32 = 262_144;
 /// How many elements one transaction adds.
 const ELEMENTS_PER_TRANSACTION: usize = 2000;
 
-/// The TTL or hop limit that marks a frame as forwarded once, or twice. The second server forwards
-/// it to its own former holder, and the third one keeps it, so frames cannot loop.
+/// The TTL or hop limit that marks a frame as forwarded once, or twice. After two moves in a row (A
+/// to B to C), C forwards a frame to B, and B may forward it to A. A never forwards it again, so
+/// frames cannot loop.
 const HOP_LIMIT_FORWARDED_ONCE: u8 = 254;
 const HOP_LIMIT_FORWARDED_TWICE: u8 = 253;
 
@@ -214,7 +220,9 @@ impl Forwarder {
     pub(super) fn stop_forwarding(&mut self, address: IpAddr) -> io::Result<()> {
         let sets = sets_of(address);
         let key = octets(address);
-        // In this order: no rule forwards an address that is only in `former`.
+        // `moved` goes first, which stops the forwarding at once: no rule forwards an address that
+        // is only in `former`. Each set has its own transaction, because a missing element fails
+        // the whole transaction.
         for set in [sets.moved, sets.former] {
             self.commit(|table, transaction| transaction.delete_elements(id(table, set), &[&key]))
                 .or_else(ignore(&[libc::ENOENT]))?;
@@ -223,7 +231,7 @@ impl Forwarder {
     }
 
     pub(super) fn table_exists(&mut self) -> bool {
-        // Opens the socket if there is none.
+        // An empty transaction sends nothing, but opens the socket if there is none.
         if self.commit(|_, _| {}).is_err() {
             return false;
         }

@@ -1,6 +1,10 @@
 //! Hides an address on its former holder: open connections keep working, but nobody else finds the
 //! address on this host.
 //!
+//! This is the former holder's half of connection draining: after a planned move, the new holder
+//! forwards the packets of old TCP connections to this host. A hidden address consists of these
+//! parts in the kernel, each shown with its purpose:
+//!
 //! ```text
 //!  address on lo, with a lifetime      lets the sockets send
 //!  local route in a table of its own   accepts the packets that the new holder forwards
@@ -102,12 +106,14 @@ impl HiddenAddress {
     }
 }
 
+/// Converts a lifetime for the kernel, which refuses 0 and takes `u32::MAX` for "forever".
 fn seconds(ttl: Duration) -> u32 {
     u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX).clamp(1, u32::MAX - 1)
 }
 
-/// Lets programs of this host reach the new holder. The kernel makes the local route of an IPv6
-/// address some time after the address, so this has to be repeated.
+/// Deletes the route that the kernel adds to the table `local` for an address. With that route,
+/// programs of this host would connect to the hidden address instead of the new holder. For IPv6
+/// the kernel adds the route some time after the address, so the deletion has to be repeated.
 pub(super) fn delete_local_route(netlink: &mut Netlink, address: IpAddr) -> io::Result<()> {
     netlink.delete_route(local_route(address, RT_TABLE_LOCAL, 0))
 }
@@ -145,7 +151,8 @@ pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, is_last: 
 /// have expired while no daemon ran.
 pub(super) fn remove_stale(netlink: &mut Netlink, mark: u8, in_use: &[IpAddr]) -> io::Result<()> {
     let rules: Vec<_> = netlink.rules()?.into_iter().filter(|rule| is_drain_rule(rule, mark)).collect();
-    // The list of all routes is long on a router.
+    // Without a rule, the routes are not searched, because the list of all routes is long on a
+    // router.
     if rules.is_empty() {
         return Ok(());
     }

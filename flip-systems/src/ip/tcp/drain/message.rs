@@ -1,4 +1,6 @@
-//! The wire format of connection draining. A datagram has one or more messages.
+//! The wire format of connection draining. With these messages, the former holder of an address
+//! arranges that the new holder forwards the packets of its open TCP connections. The module
+//! `protocol` shows their sequence. A datagram has one or more messages.
 //!
 //! ```text
 //!  0        1      2        3          3 + address
@@ -31,7 +33,7 @@ pub(super) enum DrainMessageBody {
     HolderQuery,
     /// The sender holds the address, and asks for its connections to be forwarded to this MAC.
     ForwardRequest(Mac),
-    /// The sender does not have the address.
+    /// The answer to `HolderQuery` from a server that does not have the address.
     NotHolder,
     /// The sender forwards older connections to the receiver, from this MAC address.
     ForwardConfirmed(Mac),

@@ -1,5 +1,5 @@
-//! Connection draining (`finish`): after a planned move, the former holder of an address serves its
-//! open TCP connections until they close.
+//! Connection draining (the setting `finish`): after a planned move, the former holder of an
+//! address serves its open TCP connections until they close.
 //!
 //! The kernels carry the traffic. The new holder forwards the packets of older connections with
 //! nftables ([`forwarder`]), and the former holder accepts them on an address that nobody else can
@@ -8,22 +8,29 @@
 //! either daemon is gone for good, kernel timeouts clean up.
 //!
 //! [`protocol`] decides, and documents the states and messages. This module has the lock, and feeds
-//! the protocol with the inputs of hooks and of the bus. [`driver`] carries out its actions.
+//! the protocol with the calls of the hooks and with the messages of other servers, which arrive
+//! over the *bus*. [`driver`] carries out the protocol's actions. The hooks call this module in the
+//! following order:
 //!
-//! A server that does not know these messages never answers, and the address moves as without
-//! `finish`. The same happens after a failed check or the death of the holder, which then cannot
-//! serve its connections anyway.
+//! - `alive`, on the new holder: `query_former_holder`, `start_item_forwarding`, and after the
+//!   address was added, `confirm_forwarding` (or `cancel_forwarding` if that failed).
+//! - `down`, on the former holder: `request_forwarding`, `start_draining`, and after the address
+//!   was removed, `report_draining`.
+//!
+//! A server of an older release never answers these messages, and the address moves as if `finish`
+//! were not set. There is also no draining after a failed health check or the death of the holder,
+//! because the holder then cannot serve its connections anyway.
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`.
 //!
 //! An operator sees the `netdev` table `flip-older` on the new holder, and a rule for the routing
-//! table 1718380912 on the former one. Both are restored if a firewall or systemd-networkd deletes
-//! them.
+//! table 1718380912 ("flip" in ASCII) on the former holder. Both are restored if a firewall or
+//! systemd-networkd deletes them.
 //!
-//! A list of connections would have to cross the wire before the address moves, and would miss
-//! those that begin meanwhile. So the new holder forwards whatever did not begin there. The former
-//! holder accepts only TCP, so it answers no ARP without any filter.
+//! The new holder forwards every connection that did not begin on the new holder. The alternative,
+//! a list of connections from the former holder, would have to be sent before the address moves,
+//! and would miss the connections that begin meanwhile.
 
 mod driver;
 mod forwarder;
@@ -142,6 +149,8 @@ impl DrainDriver {
 
             tracing::info!(%address, "still draining connections from before the restart");
             let until = now + lifetime.saturating_sub(KERNEL_EXPIRY_MARGIN);
+            // The real number is unknown until the next count. Zero would tell the other servers
+            // that draining has finished.
             self.protocol.on_address_hidden(DrainingAddress { hidden, until, connections: 1 });
         }
 
@@ -230,8 +239,9 @@ impl IpManager {
 
     /// Starts forwarding to the former holders that asked for it, right before an item comes up.
     pub(crate) async fn start_item_forwarding(self: &Arc<Self>, item: usize, reason: Reason) {
-        // The items of a server that stops gracefully arrive by failover. Unlike a dead server, it
-        // has sent a `ForwardRequest`.
+        // `Failover` is let through because the items of a server that stops gracefully can arrive
+        // with that reason. Such a server has sent a `ForwardRequest`. A dead server has not, so
+        // nothing is forwarded to it.
         if !is_planned(reason) && reason != Reason::Failover {
             return;
         }
@@ -272,7 +282,8 @@ impl IpManager {
     }
 
     /// Asks the new holder to forward the open connections of an item that is about to leave.
-    /// Returns those for which it has confirmed that.
+    /// Returns the addresses for which the new holder has confirmed the forwarding, each with its
+    /// open connections.
     pub(crate) async fn request_forwarding(
         self: &Arc<Self>,
         item: usize,

@@ -1,6 +1,7 @@
-//! Probes the path to a former holder before connections depend on it. Some switches, hypervisors
-//! and clouds drop packets whose source address is not the server's own, and forwarded connections
-//! would hang there.
+//! Tests whether forwarded packets reach the former holder of an address, before the new holder
+//! promises to forward its old TCP connections. A forwarded packet keeps the client's source
+//! address. Some switches, hypervisors and clouds drop packets whose source address is not the
+//! server's own, and forwarded connections would hang there.
 //!
 //! ```text
 //!  new holder                                      former holder
@@ -62,6 +63,8 @@ impl ForwardRequest {
 pub(super) struct PathProbes {
     /// When a path was verified, by the former holder's number and whether it is for IPv6.
     verified: BTreeMap<(usize, bool), Time>,
+    /// The requests that wait for the acknowledgement of a probe, each with the time at which the
+    /// wait began.
     pending: BTreeMap<IpAddr, (ForwardRequest, Time)>,
 }
 

@@ -1,5 +1,10 @@
-//! The protocol of connection draining. This is pure logic, driven with the time: each method takes
-//! an input and queues [`DrainAction`]s, which the driver in the parent module carries out.
+//! The protocol of connection draining: after a planned move, the former holder of an address keeps
+//! serving its open TCP connections, and the new holder forwards their packets. The former
+//! holder *hides* the address: its kernel still accepts those packets, but no longer answers ARP or
+//! NDP for the address. The setting `finish` switches draining on, and gives its time limit.
+//!
+//! This is pure logic, with the time as an argument. Each method takes an input and queues
+//! [`DrainAction`]s, which the module `driver` carries out.
 //!
 //! A planned move:
 //!
@@ -15,8 +20,9 @@
 //!  stops forwarding        ◄─── Report(0) ──────────  none is left, or the deadline has passed
 //! ```
 //!
-//! Each server has two states for an address, one for each role. The middle server of two moves in
-//! a row is in both: it drains its own connections, and forwards those of the first server.
+//! Each server has two states for an address, one for each role. After two moves in a row (A to B
+//! to C), B has both roles: C forwards to B, which drains its own connections and forwards those of
+//! A. A is then B's *next hop*.
 //!
 //! ```text
 //!  As new holder:
@@ -324,7 +330,9 @@ impl DrainProtocol {
             DrainMessageBody::ForwardConfirmed(mac) => {
                 self.refused.remove(&address);
                 self.confirmed.insert(address);
-                // This server is the middle one of a chain, and has to count the hops.
+                // This server still forwards to an earlier holder. Frames from the new holder have
+                // been forwarded once already, and must be counted as such, so that they cannot
+                // loop.
                 if self.forwardings.contains_key(&address) {
                     let ttl = drain_timeout + KERNEL_EXPIRY_MARGIN;
                     self.actions.push_back(DrainAction::AddSender { address, mac, ttl });
@@ -397,6 +405,7 @@ impl DrainProtocol {
         }
 
         let (mut request, accepted_at) = self.forward_requests.remove(&address)?;
+        // A request of this age belongs to an earlier move.
         if now.since(accepted_at) >= HANDOVER_TIMEOUT {
             return None;
         }
@@ -415,6 +424,7 @@ impl DrainProtocol {
         let device = host.device_for(address)?;
         let is_here = host.device_holding(address).is_some();
         let former_holder = self.forwardings.get(&address).map(|session| session.former_holder);
+        // This is a repeated request, and forwarding is already set up.
         if is_here && former_holder == Some(request.from) {
             return Some(DrainMessageBody::ForwardConfirmed(device.mac));
         }
@@ -425,11 +435,14 @@ impl DrainProtocol {
         }
 
         self.actions.push_back(DrainAction::ProbePath(request.path(device)));
+        // Only a server that holds the address may refuse. A request goes to all servers, and a
+        // refusal would end the draining although the real new holder can forward.
         let has_failed = is_here && self.path_probes.has_failed(address, now);
         has_failed.then_some(DrainMessageBody::ForwardRefused)
     }
 
-    /// Acts on a request whose path is verified.
+    /// Acts on a request whose path is verified. If the address is here already, forwarding starts
+    /// now. Otherwise the request is stored for `take_forward_request`.
     fn accept_forward_request(&mut self, request: ForwardRequest, host: &dyn DrainHost, now: Time) {
         if let Some(device) = host.device_holding(request.address) {
             let session = ForwardingSession::new(request, device, now);
@@ -525,7 +538,8 @@ impl DrainProtocol {
         match self.forwardings.get(&address) {
             // Our former holder forwards to the sender, or may still report that it does.
             Some(session) if session.next_hop.is_none_or(|next_hop| next_hop == mac) => None,
-            // The sender is more than two hops away.
+            // The sender is more than two hops away. Frames are forwarded at most twice, so its
+            // connections cannot be reached and have to be reset.
             Some(_) => Some(DrainMessageBody::Terminate),
             // The table from before the restart still forwards, and this report shows where to.
             None if self.table_may_exist && now.since(self.recovered_at) < REPORT_TIMEOUT => {
@@ -534,13 +548,15 @@ impl DrainProtocol {
                 self.on_forwarding_started(session);
                 None
             }
-            // This server took the address from one that died, and forwards in its place.
+            // The server that forwarded to the sender has died, and this server has taken the
+            // address from it. The report is treated as a request to forward.
             None => self.on_forward_request(request, host, now),
         }
     }
 
-    /// Stops forwarding to a former holder that has no connections left. If it was forwarding to a
-    /// server that still drains, forwards there directly.
+    /// Stops forwarding to a former holder that has no connections left, or has fallen silent. If
+    /// that former holder was itself forwarding to a server that still drains, this server now
+    /// forwards to that server directly.
     fn bypass_former_holder(&mut self, address: IpAddr, now: Time) {
         let Some(session) = self.forwardings.get_mut(&address) else { return };
         let mut reports = self.reports.iter();
@@ -597,7 +613,8 @@ impl DrainProtocol {
             self.bypass_former_holder(*address, now);
         }
 
-        // After a restart, the table is in use before the first reports arrive.
+        // After a restart, the table from the previous run still forwards, while `forwardings` is
+        // empty until the first reports arrive. So the table is kept for one report timeout.
         let is_unused = self.forwardings.is_empty() && now.since(self.recovered_at) >= REPORT_TIMEOUT;
         if self.table_may_exist && is_unused {
             self.actions.push_back(DrainAction::DeleteTable);

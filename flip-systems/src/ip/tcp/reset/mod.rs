@@ -1,15 +1,16 @@
-//! Handles the TCP connections to an address that moves. The leaving holder kills its own
-//! connections, and a new holder resets the clients of one that has died.
+//! Handles the TCP connections to an address that moves. The holder that gives up the address kills
+//! its own connections. If the holder has died, the new holder resets its clients. There are three
+//! mechanisms, two of which the config has to switch on.
 //!
-//! **Always**, the connections that an address leaves behind are destroyed a moment after it has
-//! gone, when no packet of theirs can arrive any more. Otherwise a client on this host would wait
-//! for a quarter of an hour. One elsewhere that connects again from the same port, as NFS does,
-//! would hang when the address is back here, because the old connection would still answer.
+//! **The sweep** always runs: it destroys the sockets that an address leaves behind, a moment after
+//! the address has gone. Otherwise a client on this host would wait for a quarter of an hour. And a
+//! remote client that reconnects from the same port, as NFS does, would hang once the address is
+//! back here, because the old socket would still answer.
 //!
 //! **`kill_connections`**: before the address is removed, every connection to it is destroyed in
 //! the kernel (sock_diag(7), like `ss -K`). The kernel sends each client a reset while the address
 //! is still here, so the client reconnects at once, and the service's sockets are freed. When a
-//! lease ends, nothing may delay the release, so the sockets are destroyed after it.
+//! lease ends, nothing may delay the release, so the sockets are left to the sweep.
 //!
 //! **`tickle`**: the holder publishes its connected clients to the other servers ([`publisher`],
 //! [`page`], [`table`]). The server that takes the address sends each client a "tickle ACK", as
@@ -19,9 +20,9 @@
 //!
 //! All of this is best effort: a failure is logged once, and the address moves anyway.
 //!
-//! Each client is tickled three times in three seconds; one behind a NAT only while the NAT knows
-//! the connection. The lists hold 1,024 clients of one address and 131,072 in all, and cost at most
-//! 40 datagrams a second for each server.
+//! Each client is tickled three times in three seconds; a client behind a NAT is reached only while
+//! the NAT knows the connection. The lists hold 1,024 clients of one address and 131,072 in all,
+//! and cost at most 40 datagrams a second for each server.
 
 pub(crate) mod packet;
 mod page;
@@ -53,8 +54,9 @@ use crate::system::bus::{Bus, topic};
 use crate::system::capability_missing;
 use flip_runtime::os::lock;
 
-/// When a tickle ACK is sent, and with which sequence number: one of the two numbers is outside any
-/// window. The first packet may be sent before the neighbours know the new holder.
+/// The delay and the sequence number of each tickle ACK to a client. The client's receive window is
+/// unknown, but it cannot contain both 0 and 2^31, so at least one round is out of the window. The
+/// first round is repeated, because it may be sent before the neighbours know the new holder.
 const TICKLE_ROUNDS: [(Duration, u32); 3] =
     [(Duration::ZERO, 0), (Duration::from_secs(1), 1 << 31), (Duration::from_secs(3), 0)];
 /// How many tickle ACKs are sent at once.
@@ -89,7 +91,8 @@ pub(crate) fn connection_policy(system: &System, items: &[&Item]) -> ConnectionP
     let mut policy = ConnectionPolicy::default();
     for item in items {
         let Some(ip) = &item.ip else { continue };
-        // An item that must never be on two servers is not served by two either.
+        // Draining lets two servers serve an address at once, so it is off for an item that must
+        // never be on two servers.
         let may_drain = item.policy.isolated != IsolationPolicy::Drop;
 
         for address in ip.parts.iter().map(|part| part.net.addr()) {
@@ -140,7 +143,7 @@ struct ResetterState {
     pending_sweep: Mutex<BTreeSet<IpAddr>>,
     /// Held by the task that is sending tickle ACKs.
     send_permit: Semaphore,
-    /// The failures that were already logged.
+    /// For each `ResetOperation`, whether a failure was already logged.
     logged: [AtomicBool; 3],
 }
 
@@ -182,8 +185,9 @@ impl ConnectionResetter {
         this
     }
 
-    /// Kills the connections that addresses have left behind, unless these are back soon. Needs a
-    /// runtime. If that shuts down earlier, they are killed at once.
+    /// Kills the connections of these addresses after `SWEEP_DELAY`, except for addresses that are
+    /// back on this host by then. Needs a runtime. If the resetter is dropped earlier, the
+    /// connections are killed at once.
     pub(crate) fn schedule_sweep(&self, addresses: impl Iterator<Item = IpAddr>) {
         let mut departed = lock(&self.0.pending_sweep);
         let is_scheduled = !departed.is_empty();
@@ -286,7 +290,8 @@ impl ConnectionResetter {
             let next_scan = tokio::time::Instant::now() + SCAN_INTERVAL;
             let Some(addresses) = held() else { return };
 
-            // A list that could not be read is not an empty one.
+            // If the connections cannot be listed, nothing is published: an empty list would make
+            // the other servers forget the clients.
             if let Some(lists) = self.list_clients(addresses).await {
                 for address in publisher.update(lists, clock::now()) {
                     tracing::warn!(
@@ -466,8 +471,8 @@ impl ResetterState {
         }
     }
 
-    /// Kills the connections of addresses that have left and are not back. Those from this host to
-    /// the new holder stay.
+    /// Kills the connections of addresses that have left and are not back. Only the local end is
+    /// matched, so connections from this host to the new holder stay.
     fn sweep(&self) {
         let departed = std::mem::take(&mut *lock(&self.pending_sweep));
         if departed.is_empty() {

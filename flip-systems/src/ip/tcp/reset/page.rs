@@ -1,5 +1,6 @@
-//! The format in which a holder reports its connections to others: pages, each of which fits into
-//! one message of the bus.
+//! The format in which the holder of an address sends the list of its TCP clients to the other
+//! servers, so that the next holder can reset those clients after a failover. A list is split
+//! into *pages*, each of which fits into one message between servers.
 //!
 //! ```text
 //!  0        1        2      3       4                8         12

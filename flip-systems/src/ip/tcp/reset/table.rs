@@ -56,6 +56,8 @@ impl ClientList {
             }
             self.received_at = now;
         } else if is_newer {
+            // Until all pages of the new version have arrived, the old clients are kept too, so
+            // that a failover in between misses none. A version with one page is complete at once.
             let previous_clients = if page.pages == 1 {
                 Vec::new()
             } else {
@@ -86,7 +88,8 @@ impl PeerClientTable {
         let address = page.address;
         match self.lists.get_mut(&address) {
             Some(list) if list.from == from && list.generation == page.generation => list.update(page, now),
-            // A new holder does not know the connections of the previous one.
+            // A list from another server or another run of the daemon replaces the stored list,
+            // because their versions are not comparable.
             _ => {
                 self.lists.insert(address, ClientList::new(from, page, Vec::new(), now));
             }

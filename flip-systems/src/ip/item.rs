@@ -2,6 +2,9 @@
 //!
 //! [`ManagedItem`] and [`ItemAddress`] combine the config of an item and of one address with their
 //! last known state in the kernel. [`AssignedItems`] collects them while the config is read.
+//!
+//! An *item* is a group of addresses that moves between servers as a unit. Fields that say "last
+//! reported" store what the core was told last, so that only changes are reported.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -103,13 +106,16 @@ pub(crate) struct ManagedItem {
     pub(crate) conflict: ConflictSettings,
     /// Which neighbours get unicast announcements.
     pub(crate) notify: Arc<NotifySettings>,
-    /// True if only this server has it, so that another one can confirm it.
+    /// True if the item is meant to be on one server at a time, and no provider script (`via`)
+    /// routes it. Only then can another server check by ARP or NDP that this server alone answers.
     pub(crate) single_holder: bool,
-    /// True if it is no longer served, and its slot can be reused.
+    /// True if this server no longer serves the item, so that its index can be reused for another
+    /// item.
     pub(crate) vacant: bool,
     /// True in trial mode, in which another tool such as keepalived manages it.
     pub(crate) trial: bool,
-    /// True while another tool and flip have it (`"trial": "both"`).
+    /// True during a migration from or to another tool, in which both that tool and flip may have
+    /// the item's addresses (`"trial": "both"`).
     pub(crate) shared_with_tool: bool,
     /// True while flip hands it back to that tool.
     pub(crate) is_handing_back: bool,
@@ -142,12 +148,14 @@ pub(crate) struct ItemAddress {
     pub(crate) rules: Vec<IpRule>,
     /// True if the kernel has it, as far as is known.
     pub(crate) present: bool,
-    /// The address that `alive` added or `observe` found, which a refresh may extend.
+    /// The kernel's entry that the `alive` hook added or `observe` found. A refresh extends only
+    /// this entry.
     pub(crate) installed: Option<InstalledAddress>,
     /// The route to its network, if the host has no address of its own there.
     pub(crate) prefix_route: Option<IpRoute>,
     /// True if that route exists.
     pub(crate) has_prefix_route: bool,
+    /// The state of address conflict detection (RFC 5227).
     pub(crate) acd: AcdState,
 }
 
@@ -168,6 +176,7 @@ impl ItemAddress {
         }
     }
 
+    /// Returns the address in the form that the planning functions of `address::plan` take.
     pub(crate) fn wanted(&self) -> WantedAddress<'_> {
         WantedAddress {
             net: self.net,

@@ -1,5 +1,9 @@
 //! The ip system: puts addresses on interfaces and announces them to the neighbours.
 //!
+//! The *core* (`flip-core`) decides which server holds an item, and calls the *hooks* in the module
+//! `system` to bring the item up or take it down. The hooks call `IpManager`, which this file
+//! defines and most submodules extend. *Here* means on this host.
+//!
 //! An item is a group of addresses (`IpItem`), often just one. The group is handled as a unit: the
 //! item is here when all its addresses are, and a partial one is taken down again. If one address
 //! is lost, the others are removed too until all are back. In the code, `part` is one address of an
@@ -12,7 +16,8 @@
 //! recognises it after a restart. Before Linux 5.18, a metric and a label serve that purpose.
 //! Servers of one config that share an IP address are assumed to be *siblings* on one host, as in a
 //! demo on one machine, and use consecutive marks. A sibling's address does not count as present or
-//! as a leftover, and is not taken down. Bringing it up takes it over.
+//! as a leftover, and is not taken down. Bringing up an item whose address a sibling has takes the
+//! address over from the sibling.
 //!
 //! **Takeover** takes one exchange with the kernel and one or two frames, on open sockets and with
 //! a link table that netlink notifications keep up to date: some tens of microseconds. All of it is
@@ -21,7 +26,9 @@
 //! `address::ipv6_ready`.
 //!
 //! **Lifetimes.** The kernel itself removes an address when its lifetime ends, whether this process
-//! runs or not; see the module `address::lifetime`.
+//! runs or not; see the module `address::lifetime`. An item that must never be on two servers
+//! (`"isolated": "drop"`) also needs a *lease*, a time-limited grant from a majority of the voters.
+//! The *fence* blocks the item's packets as soon as the lease expires; see the module `fence`.
 //!
 //! **TCP connections** to an address that moves are reset or drained, if the config asks for it;
 //! see the module `tcp`.
@@ -30,9 +37,10 @@
 //! daemon. Known neighbours are also notified by unicast, and another server checks who answers for
 //! the address; see the module `arp`.
 //!
-//! **Drift.** Netlink notifications only show that something may have changed. The reported state
-//! comes from the kernel's list, which is read under the same lock that hooks hold. So our own
-//! changes are never reported, in whatever order notifications arrive.
+//! **Drift** is a change of an item's addresses that flip did not make, and is reported to the
+//! core. Netlink notifications only show that something may have changed. The reported state comes
+//! from the kernel's list, which is read under the same lock that hooks hold. So our own changes
+//! are never reported, in whatever order notifications arrive.
 
 mod address;
 pub(crate) mod arp;
@@ -84,15 +92,18 @@ use flip_runtime::os::lock;
 /// The state and the sockets that the ip systems of this server share.
 pub(crate) struct IpManager {
     state: Mutex<AddressState>,
+    /// The queue of reports to the core: items that came or went without a hook, and problems.
     drift: Arc<Drift>,
     /// Sends frames; receives nothing, because its protocol is 0 (packet(7)).
     packet_socket: Socket,
-    /// Unset for addresses that belong to no system.
+    /// Resets the TCP connections of addresses that move. Unset in the manager for the addresses of
+    /// scripts, which belong to no system.
     connections: OnceLock<ConnectionResetter>,
     /// The connections that are being drained on a former holder.
     draining: ConnectionDrain,
     tasks: Mutex<IpManagerTasks>,
-    /// `None` for addresses that belong to no system: then no other server is involved.
+    /// Carries messages to and from the ip systems of other servers. `None` in the manager for the
+    /// addresses of scripts, which involve no other server.
     bus: Option<Arc<Bus>>,
     /// Wakes the announcer when there is something to do before the end of its sleep.
     announcer_wakeup: Arc<Notify>,
@@ -137,6 +148,9 @@ fn kernel(doing: &'static str) -> impl FnOnce(io::Error) -> OpenError {
 }
 
 impl IpManager {
+    /// Opens the sockets, deals with the addresses that the previous run left in the kernel, and
+    /// starts the background tasks. Returns the manager, and the leftover addresses that it adopted
+    /// or removed.
     fn open(
         assigned_items: AssignedItems,
         mark: u8,
@@ -216,6 +230,7 @@ impl IpManager {
         reason: Reason,
     ) -> Result<Vec<(Ipv6Addr, u32)>, String> {
         let mut state = self.lock();
+        // This hook changes the item, so a drift report that is still queued is out of date.
         self.drift.forget(state.items[item].item_ref);
         state.remove_dad_failed(item)?;
         // The hook has spent part of the lease waiting for probes and for other tasks.
@@ -225,8 +240,9 @@ impl IpManager {
             lock(&self.tasks).background.push(BackgroundTask::spawn(fence::watch(Arc::downgrade(self))));
         }
 
-        // An item that was adopted from the previous run is announced when the node decides so. One
-        // that another tool also has here is announced by that tool.
+        // Two kinds of items are not announced here. An item that was adopted from the previous run
+        // is announced later, when the node asks for it. An item whose address another tool also
+        // has on this host (`host_copy`) is announced by that tool.
         if reason == Reason::Adopted || state.items[item].host_copy.is_some() {
             return Ok(Vec::new());
         }
@@ -252,10 +268,13 @@ impl IpManager {
         Ok(())
     }
 
+    /// Announces an item, and resets the connections that clients had with its former holder.
     fn start_serving(self: &Arc<Self>, state: &mut AddressState, item: usize) {
         state.announcer.skip_if_stalled(clock::now());
         self.start_announcing(state, item);
-        // After the announcement, so that the clients' replies arrive here.
+        // The resets come after the announcement, so that the clients' replies arrive here. An
+        // address whose old connections are forwarded to the former holder is skipped, because
+        // those connections still work.
         for part in state.items[item].addresses.clone() {
             if !self.draining.is_forwarding(state.addresses[part].net.addr()) {
                 self.start_client_resets(state, part);
@@ -288,7 +307,8 @@ impl IpManager {
         here.filter(|address| connections.is_shared(*address)).collect()
     }
 
-    /// Takes an item down. The connections in `kept` are drained here.
+    /// Removes an item's addresses. The connections in `kept` are not dropped: this host keeps
+    /// serving them on a hidden copy of their address (the module `tcp::drain`).
     fn take_down(self: &Arc<Self>, item: usize, kept: ConnectionsByAddress) -> Result<(), String> {
         let mut state = self.lock();
         self.drift.forget(state.items[item].item_ref);
@@ -308,6 +328,8 @@ impl IpManager {
         }
     }
 
+    /// Extends the lifetime of these items, and returns those that are gone. The core learns of
+    /// them through the result, so their queued drift reports are discarded.
     fn refresh(self: &Arc<Self>, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
         let mut state = self.lock();
         let gone = state.refresh(items, lifetime);
@@ -333,11 +355,11 @@ impl IpManager {
 
         for item in items.iter().copied() {
             for part in state.items[item].addresses.clone() {
-                // The core learns of this address through the result.
+                // No drift is reported for a change found here, because the result tells the core.
                 let address = &mut state.addresses[part];
                 address.present = found[part].ours.is_some();
                 address.installed = match (address.installed, found[part].ours) {
-                    // The known entry also has the end of its lifetime.
+                    // The known entry is kept, because only it has `expires_at`.
                     (Some(known), Some(actual)) if known.is_same_as(&actual) => Some(known),
                     (_, Some(actual)) => Some(InstalledAddress::from(&actual)),
                     (_, None) => None,

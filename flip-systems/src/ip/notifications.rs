@@ -1,6 +1,11 @@
 //! Handles rtnetlink notifications about links, addresses, routes and rules: updates the cached
 //! state, and reports to the core when an item was lost or a link changed. The module `monitor`
 //! receives them.
+//!
+//! A datagram is handled in two passes. `apply_notification` looks at each message and notes in
+//! `PendingWork` what may have changed. `handle_notifications` then does that work once. An address
+//! notification is only a hint: `check_addresses` reads the kernel's list and reports the
+//! differences, so flip's own changes are never mistaken for those of another program.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -87,6 +92,7 @@ impl IpManager {
             if let Err(error) = state.add_routes(item) {
                 tracing::warn!("{error}");
             }
+            // An item that is being handed over has stopped announcing, and must not start again.
             if announcing {
                 self.start_announcing(state, item);
             }
@@ -122,8 +128,8 @@ impl IpManager {
         loaded_links.is_ok() && has_read_addresses
     }
 
-    /// Reports items that lost a route or a rule. They are repaired like those that lost an
-    /// address.
+    /// Reports items that lost a route or a rule as absent, so that the core repairs them like
+    /// items that lost an address.
     fn report_lost_routes(&self, state: &AddressState, items: BTreeSet<usize>) {
         for item in items {
             self.drift.put(state.items[item].item_ref, false);
@@ -131,7 +137,7 @@ impl IpManager {
     }
 
     /// Compares the known state with the kernel's, and reports the differences. Returns false if
-    /// the latter could not be read.
+    /// the kernel's addresses could not be read.
     pub(crate) fn check_addresses(&self, state: &mut AddressState) -> bool {
         let actual = match state.load_addresses() {
             Ok(actual) => actual,
@@ -175,6 +181,8 @@ impl AddressState {
 
                 let has_same_names =
                     old.as_ref().is_some_and(|old| old.name == link.name && old.altnames == link.altnames);
+                // The config names links, so a new or renamed link can change where an address
+                // belongs.
                 work.needs_address_check |= !has_same_names;
                 work.links_changed = true;
                 if let Some(old) = old

@@ -55,6 +55,8 @@ impl IpManager {
         self.lock().announcer.configure(notify);
     }
 
+    /// Returns whether this system has the lowest id. All systems receive each message from another
+    /// server, and only the first system handles it.
     pub(crate) fn is_first_system(&self, id: u64) -> bool {
         lock(&self.systems).settings.keys().next() == Some(&id)
     }
@@ -88,6 +90,8 @@ impl IpManager {
         }
         tasks.shares_connections = true;
 
+        // A random number tells the client lists of this run from those of earlier runs, whose
+        // version numbers are not comparable.
         let mut generation = [0; 4];
         if let Err(error) = flip_runtime::os::entropy(&mut generation) {
             tracing::warn!(%error, "cannot get random bytes: the list of connected clients will not be \
@@ -182,6 +186,8 @@ impl AddressState {
         let mut slots = Vec::with_capacity(items.len());
         for managed in items {
             let len = managed.addresses.len();
+            // An item's addresses are one contiguous range, so a vacant slot fits only an item with
+            // the same number of addresses.
             let vacant = self.items.iter().position(|known| known.vacant && known.addresses.len() == len);
             let slot = vacant.unwrap_or(self.items.len());
             let range = match vacant {
@@ -215,6 +221,7 @@ impl AddressState {
         }
 
         let managed = &mut self.items[item];
+        // No system has this position, so a late report about the slot cannot refer to a real item.
         managed.item_ref = ItemRef { system: usize::MAX, item };
         managed.present = false;
         managed.link_problem = None;

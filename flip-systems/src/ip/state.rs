@@ -1,7 +1,14 @@
-//! The known state of this server's links and addresses, and the queries that update it.
+//! `AddressState`: everything that the ip system knows about this host, behind the one lock of
+//! `IpManager`.
 //!
-//! It is a cache of the kernel's lists, next to the items that this server may hold. A *leftover*
-//! is an address that a previous run of this daemon left in the kernel.
+//! It has the items that this server may hold, a cache of the kernel's links and addresses, and the
+//! state of the announcer, of conflict detection and of the fence. This file has the basic queries
+//! and the reloads from the kernel. Other modules add further methods.
+//!
+//! A *leftover* is an address that a previous run of this daemon left in the kernel. A *sibling* is
+//! another flip daemon on the same host. The *fence* is the nftables table that blocks an address
+//! once its lease has expired; only items that must never be on two servers (`is_exclusive`) have a
+//! lease.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,6 +42,8 @@ pub(crate) struct AddressState {
     pub(crate) mark: u8,
     pub(crate) links: LinkTable,
     pub(crate) watched_links: WatchedLinks,
+    /// The state of conflict detection. It also has the lookup from an IP address to its indexes in
+    /// `addresses` (`indexes_of`), which all modules use.
     pub(crate) conflicts: ConflictDetector,
     pub(crate) items: Vec<ManagedItem>,
     /// The addresses of all items, grouped by item. An index into this list is called `part`.
@@ -142,8 +151,11 @@ impl AddressState {
         self.fence.start(leftovers, self.needs_fence(), self.mark);
     }
 
-    /// Takes the items out of the fence whose addresses are all gone. No hook runs for a leftover
-    /// that the kernel has removed, and its expired lease would block all other addresses for good.
+    /// Removes from the fence every item whose addresses are all gone.
+    ///
+    /// No `down` hook runs for a leftover that the kernel has removed by itself, so nothing else
+    /// would remove that item from the fence. The fence blocks all its addresses once the earliest
+    /// lease has expired, so the item would block all other addresses for good.
     pub(crate) fn unfence_absent_items(&mut self) {
         let protected = self.fence.protected_items();
         let absent: Vec<_> =
@@ -253,8 +265,12 @@ impl AddressState {
         plan::match_addresses(self.addresses.iter().map(ItemAddress::wanted), &self.links, actual)
     }
 
-    /// Returns whether a notification contradicts the known state. A sibling's address matters only
-    /// if it was taken over from this daemon and is now deleted.
+    /// Returns whether the notification that `actual` was added (`present`) or deleted contradicts
+    /// the known state, so that the kernel's list has to be read again.
+    ///
+    /// A sibling's address matters only if the sibling took it over from this daemon and it is now
+    /// deleted. An item's address that was configured outside of flip always matters, because such
+    /// copies are reported to the core.
     pub(crate) fn is_unexpected_change(&self, actual: &InterfaceAddress, present: bool) -> bool {
         self.conflicts.indexes_of(actual.net.addr()).any(|part| match actual.owner {
             AddressOwner::ThisDaemon => self.addresses[part].present != present,
@@ -263,12 +279,13 @@ impl AddressState {
         })
     }
 
-    /// Finds the addresses that the previous run left behind. Keeps those that match the config,
-    /// and removes the others if `remove` is true.
+    /// Finds the addresses that the previous run left behind. Adopts the addresses of items that
+    /// are completely here, as configured, and removes the other addresses if `remove` is true.
+    /// Returns the addresses that were adopted or removed.
     pub(crate) fn reconcile_leftovers(&mut self, remove: bool) -> io::Result<Vec<Leftover>> {
         let actual = self.load_addresses()?;
         let wanted: Vec<_> = self.addresses.iter().map(ItemAddress::wanted).collect();
-        // In trial mode, flip must not hold any address.
+        // In trial mode another tool manages the item, so flip must not adopt any of its addresses.
         let items =
             self.items.iter().filter(|managed| !managed.trial).map(|managed| managed.addresses.clone());
         let classified = plan::classify_leftovers(&wanted, items, &self.links, &actual);

@@ -1,10 +1,19 @@
 //! The interface of the ip system to the rest of flip: its handler and its hooks.
 //!
-//! A *system* is a group of items in the config. The handler [`Ip`] opens one `IpSystem` for each
-//! system of addresses, and all of them share one [`IpManager`], which does the work. The node
-//! calls the hooks: `alive` adds an item's addresses, `down` removes them, `hush` stops their
-//! announcements, `look` probes for their current holder, and `heard` delivers a message from
-//! another server.
+//! A *system* is a group of items in the config, and an item here is one or more floating
+//! addresses. The handler [`Ip`] opens one `IpSystem` for each system of addresses, and all of them
+//! share one [`IpManager`], which does the work. The node calls these hooks:
+//!
+//! - `alive` adds an item's addresses, and `down` removes them.
+//! - `refresh` extends their lifetime in the kernel.
+//! - `announce` restarts their ARP or NDP announcements, and `hush` stops the announcements.
+//! - `look` probes whether another host still answers for them.
+//! - `observe` returns the items that are on this host.
+//! - `heard` delivers a message from the ip system of another server. The channel for such messages
+//!   is the *bus*.
+//!
+//! The node names an item by its position in its system, whereas the manager numbers the items of
+//! all systems together. `IpSystem::items` translates from the first to the second.
 
 use std::future::ready;
 use std::net::IpAddr;
@@ -89,8 +98,8 @@ fn open_manager(
     drift: &Arc<Drift>,
     bus: &Arc<Bus>,
 ) -> Result<(Arc<IpManager>, Vec<Leftover>), OpenError> {
-    // Leftovers that are not in the config belong to no system, so one system with this setting is
-    // enough.
+    // Leftovers that are not in the config belong to no system, so they are removed if any system
+    // has `remove_on_start`.
     let remove = systems.iter().any(|assigned| assigned.system.hooks.remove_on_start);
     let peers = systems.first().map_or_else(Vec::new, |assigned| peers(assigned.config, bus));
     let settings = systems.iter().map(|assigned| NotifySettings::read(&assigned.system.config));
@@ -122,6 +131,7 @@ pub(super) fn peers(config: &Config, bus: &Bus) -> Vec<(usize, Vec<IpAddr>)> {
 
 /// Returns whether this is an ip system in which this server takes part.
 fn is_own_ip_system(config: &Config, system: usize) -> bool {
+    // The first of the built-in handlers is `ip_up`.
     let is_ip = config.systems.get(system).is_some_and(|spec| spec.alive == HANDLERS[0].0);
     is_ip && config.my().systems.contains(&system)
 }
@@ -167,10 +177,14 @@ impl System for IpSystem {
             manager.wait_for_macvlan_deletion(item).await;
             manager.wait_for_free_mac(item, FOREIGN_MACVLAN_TIMEOUT.min(timeout / 2)).await;
 
+            // Two questions go out at the same time: whether a host outside of the cluster uses the
+            // address, and whether the current holder has connections to drain.
             let probe = manager.probe_before_taking(item, reason);
             let (probed, ()) = tokio::join!(probe, manager.query_former_holder(item, reason));
             probed?;
 
+            // Forwarding is set up before the address is added. Otherwise this host would answer
+            // the packets of the former holder's connections with resets.
             manager.start_item_forwarding(item, reason).await;
             let result = match manager.bring_up(item, lifetime, reason) {
                 Ok(Some(deferred)) => {
@@ -213,10 +227,14 @@ impl System for IpSystem {
         let kill_timeout = CONNECTION_KILL_TIMEOUT.min(context.timeout / 2);
 
         Box::pin(async move {
+            // The config has changed, and may give the item back to another failover tool.
+            // `hand_back` does nothing unless the item is shared with such a tool.
             if reason == Reason::Redefined {
                 manager.hand_back(item).await;
             }
 
+            // `kept` has the connections that the new holder forwards to this host. Their addresses
+            // are exempt from the kill below.
             let kept = manager.request_forwarding(item, reason).await;
             // When a lease has expired, nothing may delay the release.
             if reason != Reason::LeaseLost
@@ -230,6 +248,8 @@ impl System for IpSystem {
             manager.report_draining(item);
             manager.wait_for_macvlan_deletion(item).await;
 
+            // The sweep destroys the sockets that the removed addresses leave behind, after a
+            // delay.
             if result.is_ok()
                 && let Some(connections) = manager.connections.get()
             {

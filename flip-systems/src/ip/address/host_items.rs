@@ -5,9 +5,10 @@
 //! network configuration or from another tool, such as keepalived. [`host_items`] looks for them
 //! once, without a daemon; a running daemon reports each change to the core.
 //!
-//! If the daemon of such a host ends, the others probe before they take the item, and leave it
-//! alone while the host answers. When a host copy next to flip's own disappears, flip probes, and
-//! keeps its own if no other host answers.
+//! The core acts on these reports. If the daemon on a host with a host copy stops, the other
+//! servers probe for the address before they take the item, and leave the item alone while that
+//! host answers. If a host has both a host copy and flip's copy, and the host copy disappears, flip
+//! probes for the address and keeps its copy if no other host answers.
 
 use std::io;
 
@@ -37,6 +38,8 @@ pub struct HostItem {
 pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
     let mut netlink = Netlink::open()?;
     let links: LinkTable = netlink.links()?.into_iter().map(|link| (link.index, link)).collect();
+    // Any daemon's mark will do: an address with the mark of another flip daemon is no host copy
+    // either.
     let mark = address::mark(0);
     let actual: Vec<_> = netlink
         .addresses()?
@@ -82,6 +85,8 @@ impl IpManager {
                 continue;
             }
 
+            // In trial mode another tool is meant to have the address, so there is nothing to warn
+            // about.
             if !managed.trial {
                 log_host_copy_change(&managed.name, text.as_deref());
             }

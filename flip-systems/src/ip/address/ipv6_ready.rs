@@ -6,8 +6,12 @@
 //! address are dropped (addrconf_dad_start, addrconf_dad_work and __ipv6_ifa_notify in
 //! net/ipv6/addrconf.c). This takes microseconds, or as long as a busy machine delays that work. In
 //! a planned move the former holder still answers meanwhile, so an announcement that is too early
-//! would send its clients to a host that drops their packets. In a failover it would help nobody
-//! either.
+//! would send its clients to a host that drops their packets. In a failover, an early announcement
+//! would gain nothing either.
+//!
+//! The `alive` hook calls `bring_up`, which subscribes to new local routes and adds the addresses.
+//! If a local route is still missing, the hook then waits in `announce_when_ready`. `item` is an
+//! index into `AddressState::items`.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -124,8 +128,9 @@ impl IpManager {
 }
 
 impl AddressState {
-    /// Returns the addresses of an item for which the kernel does not accept packets yet, on links
-    /// with neighbours that may send some.
+    /// Returns the IPv6 addresses of an item for which the kernel does not accept packets yet.
+    /// Addresses on links that are down or have no neighbours are left out, because no announcement
+    /// has to wait for them.
     pub(crate) fn unready_addresses(&mut self, item: usize) -> Vec<UnreadyAddress> {
         let mut unready = Vec::new();
         for part in self.addresses_of(item) {

@@ -1,25 +1,31 @@
-//! Adds addresses, extends their lifetime and removes them.
+//! Adds the addresses of an item (`install`), extends their lifetime (`refresh`) and removes them
+//! (`remove_item`). The hooks of the ip system call these through `IpManager`.
 //!
 //! An address may have a lifetime, after which the kernel removes it by itself, at most 1.25 s late
 //! (`check_lifetime` in net/ipv4/devinet.c, `addrconf_verify_rtnl` in net/ipv6/addrconf.c). So a
 //! daemon that is killed, stopped or stuck loses the addresses that it does not refresh.
-//! [`Lifetime`] gives the permitted time, and three things are checked here each time:
 //!
-//! - The clock, before and after the system call (rule R6 b): a process can be stopped between
-//!   reading it and the request to the kernel.
-//! - The time at which the kernel created the address (rule R6 a). There is no request that only
-//!   changes existing addresses: a refresh that comes too late would bring back an address that is
-//!   gone, and that another server may have by now. A different `cstamp` reveals this, and the
+//! The core passes the permitted time as a [`Lifetime`]. For an item with a *lease* (a time-limited
+//! grant to be the only holder), `latest` is the last moment at which the lifetime may be given.
+//! `seconds == 0` means that the *fence*, an nftables table, blocks the address when the lease
+//! ends, so the kernel's lifetime need not be exact.
+//!
+//! Three things are checked before an address is kept or announced (rule R6 in
+//! `docs/internals/guarantees.md`):
+//!
+//! - The clock, before and after the system call (R6 b): the process can be stopped between reading
+//!   the clock and sending the request.
+//! - The time at which the kernel created the address (`cstamp`, R6 a). No netlink request only
+//!   changes an existing address. So a refresh that comes too late would bring back an address that
+//!   is gone, and that another server may have by now. A different `cstamp` reveals this, and the
 //!   address is removed again.
 //! - Ownership: an address that this daemon did not add or adopt is not refreshed.
 //!
-//! Nothing is announced before all three were checked.
+//! An item with several addresses is a *group*. Their lifetimes are renewed together; if one
+//! address is gone by then, the others are removed too.
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`. A *sibling* is another flip daemon on the same host.
-//!
-//! The lifetimes of a group's addresses are renewed together; if one is gone by then, the others go
-//! too. After a restart, a complete group is kept and an incomplete one is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -122,16 +128,17 @@ fn expiry_of(lifetime: Lifetime, now: Time) -> Option<Time> {
 }
 
 impl AddressState {
-    /// Adds the addresses of an item with this lifetime. If the lease expires meanwhile, they are
-    /// removed again. After any other error, the item is rolled back, unless it is a single address
-    /// without a macvlan, routes or rules.
+    /// Adds the addresses of an item with this lifetime, along with its macvlans, routes and rules.
+    /// If the lease expires meanwhile, the addresses are removed again. After any other error,
+    /// `roll_back` removes what was added.
     pub(crate) fn install(&mut self, item: usize, lifetime: Lifetime) -> Result<(), String> {
         if lifetime.is_late(clock::now()) {
             return Err(self.remove_after_lease_expiry(item));
         }
 
-        // If flip already has the address beside the host's copy, only the lifetime of flip's
-        // changes.
+        // An address that is configured on this host outside of flip (`host_copy`) is refused, with
+        // two exceptions: flip already has its own copy, so only that copy's lifetime changes; or
+        // the config shares the item with another tool.
         let managed = &self.items[item];
         if !managed.present
             && !managed.shared_with_tool
@@ -142,6 +149,7 @@ impl AddressState {
             ));
         }
 
+        // The fence comes first, so that a leased address is never on the host without it.
         self.update_fence(&[item], lifetime);
         let mut result = self.try_install(item, lifetime);
         // Another program may be deleting the addresses, routes and rules of the link one after the
@@ -153,6 +161,8 @@ impl AddressState {
             result = self.try_install(item, lifetime);
         }
 
+        // `true` skips the `cstamp` check: unlike a refresh, this call is meant to create the
+        // address.
         if !lifetime.may_stay(true, clock::now()) {
             return Err(self.remove_after_lease_expiry(item));
         }
@@ -169,6 +179,8 @@ impl AddressState {
     /// outcome of that.
     fn roll_back(&mut self, item: usize, error: String) -> String {
         let parts = self.items[item].addresses.clone();
+        // A single address without a macvlan, routes or rules cannot be half installed, so there is
+        // nothing to undo.
         if parts.len() < 2 && self.addresses[parts.start].is_plain() {
             self.items[item].present = self.has_all_addresses(item);
             return error;
@@ -197,7 +209,8 @@ impl AddressState {
         installed.any(|installed| !entries.iter().any(|actual| installed.is_same_as(actual)))
     }
 
-    /// Makes the fence block the addresses of these items when their lease expires.
+    /// Makes the fence block the addresses of these items when their lease expires. If the lifetime
+    /// has no lease, takes the items out of the fence instead.
     fn update_fence(&mut self, items: &[usize], lifetime: Lifetime) {
         let Some(expiry) = lifetime.deadline() else {
             self.fence.unprotect(items);
@@ -233,14 +246,17 @@ impl AddressState {
 
     fn apply_plan(&mut self, item: usize, steps: &[PlanStep], lifetime: Lifetime) -> Result<(), String> {
         let first = self.items[item].addresses.start;
-        // A link has each IPv6 address only once. An entry with another prefix must be deleted
-        // first, or the addition would update it and the deletion would then remove it.
+        // The deletions remove entries of the same addresses with another prefix. A link has each
+        // IPv6 address only once, so the old entry must go first: otherwise the addition would
+        // update that entry, and the deletion would then remove it. IPv4 entries with different
+        // prefixes can coexist, so the old entry goes last and the address is never missing.
         self.apply_deletions(first, steps, IpAddr::is_ipv6)?;
         self.apply_additions(first, steps, lifetime)?;
         self.apply_deletions(first, steps, IpAddr::is_ipv4)
     }
 
-    /// Carries out the deletions of a plan for one family.
+    /// Carries out the deletions of a plan for one family. The steps count addresses from the start
+    /// of their item, and `first` is the index of that start in `addresses`.
     fn apply_deletions(
         &mut self,
         first: usize,
@@ -259,8 +275,9 @@ impl AddressState {
 
     /// Prepares addresses for a limited lifetime. A permanent IPv6 address with a prefix shares the
     /// route of its network with the host's own address, and the kernel would expire that route
-    /// together with the address (`modify_prefix_route` in net/ipv6/addrconf.c). So the address
-    /// gives up the route first, and gets it again with the next request.
+    /// together with the address (`modify_prefix_route` in net/ipv6/addrconf.c). So this function
+    /// first updates the address with `noprefixroute`, which detaches it from the route. The
+    /// caller's next request sets the address without that flag again.
     fn detach_prefix_routes(&mut self, places: &[AddressOnLink], lifetime: Lifetime) {
         if lifetime.seconds == Lifetime::FOREVER {
             return;
@@ -378,8 +395,8 @@ impl AddressState {
         let mut due = Vec::new();
         for (part, item) in parts {
             let Some(installed) = self.addresses[part].installed else { continue };
-            // While the fence enforces the lease, the kernel's lifetime need not follow every
-            // renewal.
+            // With `seconds == 0` the fence enforces the lease, so the kernel's lifetime is
+            // extended only when it is about to end.
             let has_time_left =
                 lifetime.seconds == 0 && installed.expires_at.is_some_and(|expiry| expiry > soon);
             if !installed.taken_by_sibling && !has_time_left {
@@ -462,7 +479,9 @@ impl AddressState {
         failures: &mut RefreshFailures,
     ) {
         let is_gone = matches!(Errno::from_io_error(error), Some(Errno::ADDRNOTAVAIL | Errno::NODEV));
-        // Any other failed request may have brought back an address that was gone.
+        // After any other error, the request may still have brought back an address that was gone.
+        // Under a lease (`latest` is set) that could mean two holders, so the item is given up.
+        // Without a lease, the error is only logged.
         if is_gone || lifetime.latest.is_some() {
             failures.lost.insert(due.item);
             return;
@@ -541,7 +560,8 @@ impl AddressState {
         // addresses of the host.
         for &part in parts {
             let known = self.addresses[part].installed.filter(|installed| !installed.taken_by_sibling);
-            // If this fails, the same call below fails as well.
+            // The error is dropped, because the slow path repeats the deletion and reports the
+            // error.
             let deleted = known.is_some_and(|known| self.delete_address(known.net, known.ifindex).is_ok());
             let address = self.addresses[part].net.addr();
             if deleted && matches!(self.netlink.is_local(address), Ok(false)) {
@@ -619,8 +639,10 @@ impl AddressState {
 
     /// Deletes an address. It is no error if it does not exist.
     pub(crate) fn delete_address(&mut self, net: IpNet, index: u32) -> io::Result<()> {
-        // An address that an earlier release added may have a prefix. If it is the primary one, the
-        // kernel may delete the secondary addresses of its network with it.
+        // flip adds IPv4 addresses as /32, but an earlier release added them with their prefix.
+        // Such an address may be the primary address of its network, and the kernel may delete the
+        // secondary addresses with it. If `promote_secondaries` cannot prevent that, the other
+        // addresses are saved here and restored afterwards.
         let others = match (net, self.links.get(&index)) {
             (IpNet::V4(v4), Some(link)) if v4.prefix_len() < 32 && !promote_secondaries(&link.name) => {
                 self.other_ipv4_addresses(net, index)
@@ -697,7 +719,8 @@ impl AddressState {
 
 /// Makes sure that deleting an address with a prefix does not delete the host's other addresses of
 /// that network, as Linux does by default if it was the first of them
-/// (Documentation/networking/ip-sysctl.rst, promote_secondaries). Returns false if it still might.
+/// (Documentation/networking/ip-sysctl.rst, promote_secondaries). Returns false if the sysctl is
+/// off and cannot be switched on.
 pub(crate) fn promote_secondaries(interface: &str) -> bool {
     let path = format!("/proc/sys/net/ipv4/conf/{interface}/promote_secondaries");
     let is_off = fs::read_to_string(&path).is_ok_and(|text| text.trim() == "0");

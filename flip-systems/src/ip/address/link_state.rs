@@ -1,8 +1,9 @@
 //! The state of the links that items need: whether each exists, is up and has a carrier.
 //!
 //! Each change is reported to the core ([`SystemReport::Usable`]), which then moves items to
-//! servers where they can be reached. This module also deletes addresses that a renamed link had,
-//! and those that failed the kernel's duplicate address detection.
+//! servers where they can be reached. `check_links` runs at the start, when items are added, and
+//! when a link or its network changes. This module also deletes flip's addresses from a link that
+//! was renamed, and addresses that failed the kernel's duplicate address detection.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -72,6 +73,8 @@ fn link_problem(link: &KernelLink, address: IpAddr, links: &LinkTable) -> Option
     if !link.carrier {
         return Some(format!("{name} has no carrier"));
     }
+    // The remaining check is for IPv6 only: the kernel answers ARP for an IPv4 address on any link
+    // of the host.
     if address.is_ipv4() {
         return None;
     }
@@ -79,6 +82,7 @@ fn link_problem(link: &KernelLink, address: IpAddr, links: &LinkTable) -> Option
     // The kernel answers for an IPv6 address only on the link that has it, and all packets of a
     // port go to its bridge.
     let master = links.get(&link.master?)?;
+    // Unlike the ports of a bridge or a bond, the links of a VRF have addresses of their own.
     if master.vrf {
         return None;
     }
@@ -95,7 +99,8 @@ fn required_link<'l>(
     links: &'l LinkTable,
     actual: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
-    // An item's macvlan is created on an interface of the host.
+    // A macvlan exists only while its item is here, so the check looks at the host's interface on
+    // which the macvlan is created.
     let ifindex = if wanted.macvlan.is_some() { None } else { wanted.ifindex };
     let on_host = WantedAddress { macvlan: None, ifindex, ..*wanted };
 
@@ -121,6 +126,8 @@ impl IpManager {
     /// Checks the links that each item needs, and reports changes.
     pub(crate) fn check_links(&self, state: &mut AddressState) {
         let statuses = state.link_status_of_items();
+        // `Quiet` tells the core that the item's interface has no ARP, so nobody hears its
+        // announcements.
         for (managed, status) in state.items.iter_mut().zip(&statuses) {
             if managed.no_arp_interface != status.no_arp_interface {
                 self.drift.report(managed.item_ref, SystemReport::Quiet(status.no_arp_interface.clone()));
@@ -207,7 +214,8 @@ impl AddressState {
                 && let Some(installed) = part.installed
                 && installed.ifindex == index
             {
-                // The kernel's list is read again after this.
+                // The error is ignored, because the caller reads the kernel's list again after
+                // this.
                 let _ = self.delete_address(installed.net, index);
             }
         }

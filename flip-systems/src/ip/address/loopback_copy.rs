@@ -1,6 +1,9 @@
 //! Moves flip's copy of an address to the interface `lo` while another tool has the address too
 //! (`"trial": "both"`).
 //!
+//! The other tool is a failover tool such as keepalived, from or to which a cluster is being
+//! migrated. Its entry for the address is the *host copy*.
+//!
 //! ```text
 //!                        the other tool has it there, or may add it at any moment
 //!  on its interface ───────────────────────────────────────────────────────────────▶ on lo
@@ -16,9 +19,9 @@
 //! up the address for a moment.
 //!
 //! The kernel answers a neighbour solicitation only on the interface that has the address. So an
-//! IPv6 address is on `lo` only while the other tool has it. When flip hands it back, flip's copy
-//! must leave the interface first, because there cannot be two. A copy on `lo` accepts packets
-//! until the other tool has added its own.
+//! IPv6 address is on `lo` only while the other tool has it. When flip hands an IPv6 address back
+//! to the other tool, flip's copy must leave the interface first, because an interface cannot have
+//! the address twice. A copy on `lo` accepts packets until the other tool has added its own.
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`.
@@ -43,13 +46,18 @@ const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 const HAND_BACK_SETTLE_PERIOD: Duration = Duration::from_secs(1);
 
 impl AddressState {
-    /// Returns whether flip's copy of an address belongs on `lo` now. One that needs a lease never
-    /// does, because its fence is for its interface.
+    /// Returns whether flip's copy of an address belongs on `lo` now. An address with a macvlan
+    /// never does. Nor does an address that needs a lease (`is_exclusive`), because the fence that
+    /// enforces the lease is set up for the address's own interface.
     fn belongs_on_loopback(&self, item: usize, part: usize) -> bool {
         let managed = &self.items[item];
         let part = &self.addresses[part];
         let is_on_loopback = part.installed.is_some_and(|installed| installed.ifindex == LOOPBACK_IFINDEX);
+        // The other tool has the address now. A copy that is already on `lo` stays there for that
+        // long, even if the config no longer shares the item.
         let shares = managed.host_copy.is_some() && (managed.shared_with_tool || is_on_loopback);
+        // The other tool may add the address at any moment. An IPv4 address works from `lo`, so it
+        // always makes room. An IPv6 address makes room only while it is handed back.
         let makes_room = managed.shared_with_tool && (managed.is_handing_back || part.net.addr().is_ipv4());
         part.macvlan.is_none() && !managed.conflict.is_exclusive && (shares || makes_room)
     }
@@ -102,6 +110,7 @@ impl AddressState {
         net: IpNet,
         index: u32,
     ) -> Result<(), String> {
+        // The new copy gets the rest of the old copy's lifetime. The kernel refuses zero seconds.
         let lifetime = Lifetime { seconds: current.seconds_left().max(1), latest: None };
         self.apply_additions(part, &[PlanStep::Set { part: 0, net, index }], lifetime)?;
 

@@ -6,23 +6,26 @@
 //! ```
 //!
 //! When the item moves, the neighbours' caches stay valid: only a switch has to learn the port, and
-//! the first announcement takes care of that. This requires that only the link itself answers for
-//! the item's addresses, and that it answers for no others. The kernel treats both links as one
-//! host, so without the following settings each would answer for all addresses:
+//! the first announcement takes care of that. This requires that only the macvlan answers for the
+//! item's addresses, and that the macvlan answers for no other address. The host's interface below
+//! the macvlan is its *parent*. The kernel treats both links as one host, so without the following
+//! settings each would answer for all addresses:
 //!
 //! - `arp_ignore` 1 on both: answer only for addresses on the interface that was asked.
 //! - `arp_announce` 2 on the parent: if packets from the item's address cause the host to ask by
 //!   ARP, it gives its own address, and not the item's with the host's MAC.
-//! - `rp_filter` 2 on the link: the return route uses the parent, and must not count as spoofing.
+//! - `rp_filter` 2 on the macvlan: the return route uses the parent, and must not count as
+//!   spoofing.
 //! - IPv6 switched on, whatever the host's default says, if the item has such an address, and off
 //!   otherwise. So a macvlan whose address has expired after its daemon died sends nothing, and
 //!   switches do not send the item's packets there.
 //! - no automatic IPv6 addresses but a random link-local one. Two servers would derive the same
-//!   ones from the MAC address. Without any, routers drop the link's reports of its multicast
-//!   groups (RFC 3810 §5.2.13).
+//!   ones from the MAC address. Without any link-local address, routers drop the macvlan's reports
+//!   of its multicast groups (RFC 3810 §5.2.13).
 //!
-//! The link has an alias, by which the daemon recognises it after a restart. It is in bridge mode,
-//! so that macvlans of containers on the same parent can reach the item.
+//! The macvlan has an alias with the daemon's *mark* (a number that differs between the flip
+//! daemons of one host), by which the daemon recognises it after a restart. The macvlan is in
+//! bridge mode, so that macvlans of containers on the same parent can reach the item.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -53,7 +56,8 @@ impl MacvlanLink {
     /// has 14 or 15 bytes, the most that the kernel accepts.
     pub(crate) fn new(item: ItemId, nth: usize, mark: u8, mac: [u8; 6]) -> Self {
         let ItemId(id) = item;
-        // Daemons on the same host may have the same item.
+        // Daemons on the same host may have the same item, so the mark is mixed into the name. The
+        // factor is the usual constant of multiplicative hashing. The first daemon adds zero.
         let id = (id as u32).wrapping_add(u32::from(mark - PROTOCOL).wrapping_mul(0x9e37_79b9));
         Self { name: format!("{MACVLAN_NAME_PREFIX}{id:08x}-{nth}"), mac: Mac(mac) }
     }
@@ -211,7 +215,8 @@ pub(crate) struct SysctlRestoreLimiter {
 }
 
 impl SysctlRestoreLimiter {
-    /// Counts one more change. Returns false if restoring the settings is pointless.
+    /// Counts one more change. Returns false if there were too many within the window: another
+    /// program keeps changing the settings, so restoring them is pointless.
     fn try_acquire(&mut self, now: Time) -> bool {
         if self.window_start.is_none_or(|since| now.since(since) > SYSCTL_RESTORE_WINDOW) {
             *self = Self { window_start: Some(now), count: 0 };
@@ -227,7 +232,7 @@ impl AddressState {
     /// created; then nobody could reach the item.
     pub(crate) fn restore_sysctls(&mut self) {
         let macvlans = self.links.values().filter(|link| is_created_by(link, self.mark));
-        // The kernel uses the larger value (ip-sysctl.rst).
+        // The kernel uses the larger of the link's value and that of `all` (ip-sysctl.rst).
         let all: Option<i64> = read_sysctl("ipv4", "all", "rp_filter");
         let changed: Vec<_> = macvlans
             .filter(|link| read_sysctl("ipv4", &link.name, "rp_filter").max(all) == Some(RP_FILTER_STRICT))

@@ -1,9 +1,14 @@
 //! Virtual addresses in the kernel. This module builds the netlink requests for them, and
 //! recognises them by their marks.
 //!
-//! A *mark* is a number that flip stores with each address (IFA_PROTO; on older kernels the metric
-//! and the label). Each daemon on a host has its own, so it can tell its addresses from those of
-//! the host and of other flip daemons (*siblings*).
+//! A *mark* is a number that flip stores with each address (in IFA_PROTO; on older kernels in the
+//! metric and the label). Each daemon on a host has its own mark, so the daemon can tell its
+//! addresses from those of the host and of other flip daemons (*siblings*).
+//!
+//! A *hidden address* is a copy that stays for a while after its item has moved away, to accept
+//! packets that still arrive here. It has a special metric, and never counts as the item's address.
+//!
+//! Among the submodules, `plan` decides which steps an item needs, and `lifetime` carries them out.
 
 pub(crate) mod host_items;
 pub(crate) mod ipv6_ready;
@@ -82,8 +87,8 @@ pub(crate) fn mark(siblings: usize) -> u8 {
     PROTOCOL + u8::try_from(siblings).unwrap_or(MAX_MARKS).min(MAX_MARKS - 1)
 }
 
-/// Returns the IFA_PROTO of the daemon that has this many others before it on its host, or those of
-/// all daemons.
+/// Returns a range of marks: only that of one daemon, as `mark` computes it, or those of all
+/// daemons if `siblings` is `None`.
 pub(crate) fn marks(siblings: Option<usize>) -> RangeInclusive<u8> {
     match siblings {
         Some(siblings) => mark(siblings)..=mark(siblings),
@@ -129,8 +134,9 @@ pub(crate) fn add_request(
     }
 
     // Deprecated from the start: an address that may leave at any time must not become the source
-    // of the host's own connections (RFC 6724 §5 rule 3). For IPv4 the kernel only shows this;
-    // there the /32 prevents it from being chosen for other destinations.
+    // of the host's own connections (RFC 6724 §5 rule 3). For IPv4 the kernel displays the
+    // deprecation but ignores it; there, the /32 prefix keeps the address from being chosen as the
+    // source for other destinations.
     let mut lifetime = CacheInfo::default();
     lifetime.ifa_preferred = 0;
     lifetime.ifa_valid = seconds;
@@ -233,7 +239,8 @@ impl InterfaceAddress {
         let owner = match protocol {
             Some(found) if found == mark => AddressOwner::ThisDaemon,
             Some(found) if (PROTOCOL..PROTOCOL + MAX_MARKS).contains(&found) => AddressOwner::SiblingDaemon,
-            // The kernel has no IFA_PROTO.
+            // No mark of flip was found, but the label is flip's: the kernel has no IFA_PROTO, or
+            // an older release added the address.
             Some(_) | None if labelled => AddressOwner::ThisDaemon,
             Some(_) | None => AddressOwner::Host,
         };

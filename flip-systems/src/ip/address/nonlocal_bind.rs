@@ -1,9 +1,9 @@
 //! Sets `ip_nonlocal_bind`, so that services can listen on a virtual address that is currently on
 //! another server.
 //!
-//! Without it, a service with `bind 10.0.0.50:443` can start only on the holder. It would not be
-//! running on the server that should take over, and its failing health check would keep the item
-//! away for good.
+//! Without the sysctl, a service with `bind 10.0.0.50:443` can start only on the server that holds
+//! the address. The service would not be running on the server that should take over, and its
+//! failing health check would keep the item away for good.
 //!
 //! The sysctl affects the whole host, including programs that connect from such an address. To opt
 //! out, set it to 0 in sysctl.d(5).
@@ -19,7 +19,8 @@ const NONLOCAL_BIND_SYSCTLS: [&str; 2] = ["net/ipv4/ip_nonlocal_bind", "net/ipv6
 const SYSCTL_DIRS: [&str; 3] = ["/etc/sysctl.d", "/run/sysctl.d", "/usr/lib/sysctl.d"];
 
 impl AddressState {
-    /// Enables the sysctls, if items may come to this server.
+    /// Enables the sysctls if this server has an item that moves between servers, and that flip
+    /// manages itself (not in trial mode). Called at the start, and when items are added.
     pub(crate) fn enable_nonlocal_bind(&self) {
         if !self.items.iter().any(|managed| managed.single_holder && !managed.trial) {
             return;

@@ -2,7 +2,9 @@
 //!
 //! `hostname -I`, kubelet and network plugins take the first address of an interface for that of
 //! the host, and so does the kernel for routes without a source. Linux appends each new address. So
-//! after a program has deleted all of them and added its own again, that one comes last.
+//! if a program deletes the host's address and adds it again, the host's address ends up behind the
+//! floating addresses. `restore_address_order` then deletes each floating address and adds it
+//! again, which moves it to the end.
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`.
@@ -45,8 +47,10 @@ impl AddressState {
         }
     }
 
-    /// Deletes an address and adds it again, as the last one of its link. Meanwhile the link has it
-    /// with another prefix, so that no packet is lost.
+    /// Deletes an address and adds it again, as the last address of its link. Meanwhile the link
+    /// has a temporary copy of the address with the prefix /31, so that no packet is lost. The
+    /// kernel treats that copy as a separate entry, because the prefix differs from the /32 of the
+    /// original.
     fn move_to_end(&mut self, part: usize, installed: InstalledAddress) -> io::Result<()> {
         let seconds = installed.seconds_left();
         let InstalledAddress { net, ifindex: index, .. } = installed;
@@ -68,7 +72,9 @@ impl AddressState {
         // The temporary entry is deleted even if the move has failed.
         let deleted = self.netlink.delete_address(address::delete_request(temporary_net, index));
 
-        // If the address is gone now, the notification of its deletion triggers a repair.
+        // The new entry has a new creation time, which is recorded so that the next refresh
+        // recognises the entry. If the address is gone instead, the notification of its deletion
+        // triggers a repair.
         if let Some(actual) = moved?.and_then(|message| InterfaceAddress::from_message(&message, self.mark)) {
             self.addresses[part].installed = Some(InstalledAddress { cstamp: actual.cstamp, ..installed });
         }

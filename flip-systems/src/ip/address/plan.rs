@@ -1,4 +1,5 @@
-//! Determines the necessary steps from the wanted and the existing state, without any system call.
+//! Plans the kernel changes that bring an item's addresses up or take them down, by comparing the
+//! wanted state with the existing state. It makes no system call.
 //!
 //! ```text
 //! addresses of an item ─┐
@@ -9,9 +10,14 @@
 //! A [`WantedAddress`] comes from the config. An [`InterfaceAddress`] is an entry in the kernel's
 //! list, which is called `actual` here. `part` is the position of an address among the wanted ones.
 //!
-//! It works on lists, so that tables can test it. A group goes to the kernel in one datagram, so
-//! none of its addresses waits for another. A partial group is taken down, because its addresses
-//! depend on each other and the missing ones may be up elsewhere.
+//! An entry is *ours* if it has this daemon's *mark*, the protocol number with which flip tags its
+//! addresses. A *sibling* is another flip daemon on this host, a *host copy* is an item's address
+//! that was configured outside of flip, and a *leftover* is an address from this daemon's previous
+//! run.
+//!
+//! All inputs are plain lists, so tests need no kernel. The addresses of one item go to the kernel
+//! in one datagram, so none of them waits for another. An item that is only partly here is taken
+//! down, because its addresses depend on each other and the missing ones may be up elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -39,7 +45,8 @@ pub(crate) struct WantedAddress<'a> {
     pub(crate) interface: &'a Interface,
     /// The index of the link on which it was added or found.
     pub(crate) ifindex: Option<u32>,
-    /// The address that was added or found there, and when the kernel created it.
+    /// The address that was added or found on that link, and its creation time in the kernel
+    /// (`cstamp`).
     pub(crate) installed: Option<(IpNet, u32)>,
     /// The macvlan that is created for it on that interface.
     pub(crate) macvlan: Option<&'a MacvlanLink>,
@@ -227,7 +234,8 @@ pub(crate) fn removal_steps<'a>(
     let mut places: BTreeMap<(u32, IpAddr), Vec<(usize, WantedAddress<'a>)>> = BTreeMap::new();
     for (part, wanted) in wanted {
         if let Some(index) = wanted.current_ifindex(links, actual) {
-            // The set has one element if the address belongs on `lo` anyway.
+            // `lo` is searched too, because flip's copy is there while another tool has the
+            // address. The set avoids a duplicate if the address belongs on `lo` anyway.
             for index in BTreeSet::from([index, LOOPBACK_IFINDEX]) {
                 places.entry((index, wanted.net.addr())).or_default().push((part, wanted));
             }
@@ -321,9 +329,10 @@ impl<'e> EntryIndex<'e> {
     }
 }
 
-/// Returns our own addresses, and whether each is kept: those of items that are completely here, as
-/// configured. An incomplete item is useless, and its other addresses may be elsewhere. `items` are
-/// ranges of `wanted`.
+/// Returns each of this daemon's entries in `actual`, with true if the entry is to be kept. An
+/// entry is kept if all addresses of its item are here, as configured. An incomplete item is
+/// useless, and its other addresses may be on another server. Each range in `items` has the
+/// positions of one item's addresses in `wanted`.
 pub(crate) fn classify_leftovers<'b>(
     wanted: &[WantedAddress<'_>],
     items: impl Iterator<Item = Range<usize>>,
@@ -351,7 +360,8 @@ pub(crate) fn classify_leftovers<'b>(
 /// Returns whether an entry is this daemon's, for the address `net` that belongs on this link.
 fn is_as_configured(entry: &InterfaceAddress, net: IpNet, ifindex: Option<u32>) -> bool {
     let is_on_its_link = ifindex == Some(entry.ifindex) || entry.ifindex == LOOPBACK_IFINDEX;
-    // Earlier releases added it with its network.
+    // Three prefixes are accepted: that of the current release, the configured prefix that earlier
+    // releases used for IPv4, and the host prefix of a copy on `lo`.
     let forms = [installed_form(net), net, IpNet::from(net.addr())];
     is_on_its_link
         && entry.net.addr() == net.addr()

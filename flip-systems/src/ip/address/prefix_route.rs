@@ -1,13 +1,16 @@
 //! Adds a route to the network of a virtual IPv4 address, if the host has no address of its own
 //! there.
 //!
-//! The address itself is a /32 (`address::installed_form`), so that it is never the primary address
-//! of its network. If the host has an address in that network, it has the route already, and ours
-//! is removed. So the host always uses its own address as the source, regardless of the order.
+//! The address itself is installed as a /32 (`address::installed_form`), so that it is never the
+//! primary address of its network. The kernel therefore adds no route to that network, and this
+//! module adds one: the *prefix route*. If the host has an address of its own in that network, the
+//! host has such a route already, and flip's route is removed. So the host always uses its own
+//! address as the source, whichever address was added first.
 //!
-//! The route is for clients, and never changes how this server reaches the others. In clouds, hosts
-//! of one network often reach each other through a gateway only. The kernel adds such a route for
-//! an IPv6 address by itself, and is asked not to where that would do harm.
+//! The route is only for clients, and must never change how this server reaches the other servers.
+//! In clouds, hosts of one network often reach each other only through a gateway, and a direct
+//! route would cut them off. In such a case (`would_divert_traffic`), flip adds no IPv4 route, and
+//! adds an IPv6 address with `noprefixroute`, so that the kernel adds no route either.
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`.
@@ -97,7 +100,8 @@ impl AddressState {
     }
 }
 
-/// Returns whether a host with these addresses has one in a network that contains this one.
+/// Returns whether the address of `net` lies in the network of one of the host's own addresses
+/// (`own`).
 fn is_in_host_network(net: IpNet, own: &[IpNet]) -> bool {
     own.iter().any(|own| has_subnet(*own) && own.addr() != net.addr() && own.contains(&net.addr()))
 }

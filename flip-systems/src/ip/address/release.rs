@@ -12,7 +12,8 @@ use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::{NOT_FOUND, Netlink};
 use crate::linux::netlink_socket::ignore;
 
-/// How often the list is read again, to find addresses that were added meanwhile.
+/// How many times the kernel's addresses are listed at most, to find those that were added
+/// meanwhile.
 const MAX_SCAN_ROUNDS: usize = 5;
 
 /// An object of flip that was found on this host.
@@ -48,6 +49,8 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     let mut removed = remove_addresses(&mut netlink, &links, siblings)?;
 
     let marks = address::marks(siblings);
+    // These tables are the fence, which blocks addresses whose lease has expired, so they go after
+    // the addresses. An error is expected on a kernel without nftables.
     if let Err(error) = crate::ip::fence::delete_tables(marks.clone()) {
         tracing::debug!(%error, "cannot delete the nftables tables");
     }
@@ -88,7 +91,8 @@ fn remove_addresses(
             }
             found = true;
 
-            // Without this, deleting it might delete secondary addresses too.
+            // Without this sysctl, deleting a primary address would delete the secondary addresses
+            // of its network too.
             super::lifetime::promote_secondaries(name);
             let deleted = netlink.delete_address(address::delete_request(actual.net, actual.ifindex));
             let error = deleted.or_else(ignore(&[libc::EADDRNOTAVAIL])).err();

@@ -1,5 +1,10 @@
 //! Keeps accepting packets for a routed address for a moment after it was removed from `lo`.
 //!
+//! A *routed* address is configured on `lo`, and a routing daemon such as FRR advertises it. The
+//! routers need a moment to learn that the route was withdrawn. So just before the address leaves
+//! `lo`, flip puts a short-lived second copy on another interface, in a form that FRR does not
+//! advertise.
+//!
 //! ```text
 //!  the address leaves lo ─► a routing daemon withdraws its route ─► routers send packets elsewhere
 //!  └──────────── this host still answers, from another interface ────────────┘
@@ -26,6 +31,8 @@ impl AddressState {
         if self.items[item].conflict.is_exclusive {
             return;
         }
+        // Any Ethernet link that is up will do. Links with an alias are skipped; these include
+        // flip's own macvlans, which come and go with their items.
         let other = self.links.values().find(|link| link.up && link.has_arp() && link.alias.is_none());
         let Some(other) = other else { return };
 

@@ -1,7 +1,11 @@
 //! Routes and rules that exist only together with their address.
 //!
-//! Each carries the mark of the daemon as its protocol number (`ip route show proto 102`), so that
-//! no others are ever deleted, and a restarted daemon finds its leftovers.
+//! The config may give an address routes and policy rules. They are added after the address,
+//! deleted with it, and restored if another program deletes them.
+//!
+//! Each route and rule carries the daemon's *mark* as its protocol number
+//! (`ip route show proto 102`). So flip never deletes those of other programs, and a restarted
+//! daemon finds what its previous run left behind.
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`.
@@ -67,8 +71,9 @@ pub(crate) fn route_message(route: &IpRoute, index: u32, mark: u8) -> RouteMessa
     message
 }
 
-/// Returns the link on which to look for a route of an address on the link `index`. A route with a
-/// gateway may be on another one.
+/// Returns the link by which to identify a route of an address on the link `index`. A route with a
+/// gateway may have been added on another link, so it gets `ANY_LINK`. A link-local gateway is the
+/// exception, because it is valid on one link only.
 fn search_link(via: Option<IpAddr>, index: u32) -> u32 {
     if via.is_some_and(|via| !is_link_local(via)) { ANY_LINK } else { index }
 }
@@ -237,8 +242,8 @@ struct PendingRoute {
 }
 
 impl AddressState {
-    /// Returns the items that are here and lack a route that they need, after another program
-    /// deleted a route with our mark.
+    /// Restores a route with our mark that another program has deleted. Returns the items that had
+    /// lost it, for the caller to report to the core.
     pub(crate) fn on_route_deleted(&mut self, deleted: &RouteMessage) -> BTreeSet<usize> {
         let key = route_key(deleted);
         self.restore_matching_routes(|route| key.is_some() && route_key(route) == key, |_| false)
@@ -250,7 +255,8 @@ impl AddressState {
         self.restore_matching_routes(|_| false, |rule| rule_key(rule) == key)
     }
 
-    /// Returns the items that are here and lack a route or a rule, after notifications were lost.
+    /// Restores all missing routes and rules, after notifications were lost. Returns the items that
+    /// had lost any.
     pub(crate) fn restore_all_routes(&mut self) -> BTreeSet<usize> {
         self.restore_matching_routes(|_| true, |_| true)
     }
@@ -288,7 +294,8 @@ impl AddressState {
 
                 for wanted in routes {
                     let what = describe_route(&route_message(&wanted, index, mark));
-                    // The repair of the item reports other failures.
+                    // EEXIST proves that the route was not lost. After any other result the core
+                    // repairs the item, and that repair reports a lasting error.
                     let added = self.add_route_of(part, &wanted, index);
                     let existed =
                         added.is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::EXIST));
@@ -322,8 +329,9 @@ impl AddressState {
         }
     }
 
-    /// Adds a route of an address. If its link has no route to the gateway, it retries with
-    /// `onlink` where the gateway must be on the link, and else on any link that reaches it.
+    /// Adds a route of an address. If the kernel finds no way to the gateway on the address's link,
+    /// there is one more attempt: with the flag `onlink` if the gateway has to be on that link, and
+    /// otherwise on whichever link reaches the gateway.
     fn add_route_of(&mut self, part: usize, wanted: &IpRoute, index: u32) -> io::Result<()> {
         let mut message = route_message(wanted, index, self.mark);
         match self.netlink.add_route(message.clone()) {
@@ -362,6 +370,8 @@ impl AddressState {
         let parts = self.items[item].addresses.clone();
         let mut routes = Vec::new();
         for part in parts.clone() {
+            // The kernel may have dropped the prefix route, as it does when a link goes down.
+            // Clearing the flag makes `sync_prefix_routes` add the route again.
             self.addresses[part].has_prefix_route = false;
             let Some(index) = self.link_at(part).map(|link| link.index) else { continue };
             for route in &self.addresses[part].routes {
@@ -414,6 +424,8 @@ impl AddressState {
         let net = self.addresses[part].net;
         for rule in &self.addresses[part].rules {
             let message = rule_message(rule, net, self.mark);
+            // The rule is deleted first, because the kernel would add a rule without a priority
+            // twice.
             let deleted = self.netlink.delete_rule(message.clone());
             deleted.and_then(|()| self.netlink.add_rule(message)).map_err(|error| {
                 format!("cannot add the routing rule for {} to table {}: {error}", net.addr(), rule.table)

@@ -1,8 +1,9 @@
-//! Addresses that scripts put on interfaces. They are not in the config, but are handled by the
-//! code of the ip system.
+//! Addresses that Lua scripts put on interfaces, with `ip.add`, `ip.del` and `ip.announce`.
 //!
-//! They carry the same marks, so that they can be recognised as flip's, but have no lifetime,
-//! because nothing renews it.
+//! They are not in the config, but reuse the code of the ip system: a separate `IpManager` treats
+//! each of them as an item with one address. They carry the daemon's mark (the protocol number with
+//! which flip tags its addresses), so they can be recognised as flip's. They have no lifetime in
+//! the kernel, because nothing would renew it.
 
 use std::sync::Arc;
 
@@ -67,7 +68,8 @@ impl ScriptAddresses {
     /// Announces the address again; it must be there. Needs a runtime.
     pub(crate) fn announce(&self, net: IpNet, interface: &str) -> Result<(), String> {
         let at = self.find_or_insert(net, interface)?;
-        // A previous run may have added it.
+        // A previous run of the daemon may have added the address, so its state is read from the
+        // kernel.
         self.manager.observe(&[at])?;
         self.manager.announce(at)
     }
@@ -85,6 +87,8 @@ impl ScriptAddresses {
             .position(|part| part.net.addr() == net.addr() && part.interface == interface);
         // Each item here has one address, so items and addresses have the same positions.
         if let Some(at) = known {
+            // The script may now give another prefix, which applies unless the address is
+            // installed.
             if state.addresses[at].installed.is_none() {
                 state.addresses[at].net = net;
             }

@@ -1,9 +1,14 @@
 //! The guard: a separate process that deletes addresses when their lease expires, in case the
 //! daemon was killed, is stopped or hangs.
 //!
-//! With nftables, the fence blocks such addresses anyway, so the guard acts only after the daemon
-//! has died. It then deletes the fence too, because an older release that is started next would not
-//! know it. If a restarted daemon has already built its own fence, nothing is deleted.
+//! A *lease* is the time for which this server may hold an address. The *fence* is the nftables
+//! table that blocks the address after that time (the parent module, which starts the guard).
+//! Without nftables, the guard deletes the addresses as soon as the deadline has passed.
+//!
+//! With nftables, the fence blocks such addresses anyway, so the guard acts only if the daemon has
+//! also died. The guard then deletes the fence too, because an older release of flip that is
+//! started next would not know the fence and would leave it in place. If a restarted daemon has
+//! already built its own fence, the guard deletes nothing.
 //!
 //! ```text
 //!  this process ── deadline, requests in shared memory ──► guard: sleeps until the deadline
@@ -12,9 +17,9 @@
 //! ```
 //!
 //! The guard is forked and makes only system calls on memory that existed before. So the other
-//! threads of this process, and the locks that they held, do not matter. It has its own session. A
-//! supervisor that kills all processes of a service also kills the guard, and runs `flip release`
-//! afterwards (`ExecStopPost` of the shipped unit).
+//! threads of this process, and the locks that they held, do not matter. The guard has its own
+//! session. A supervisor that kills all processes of a service also kills the guard, and runs
+//! `flip release` afterwards (`ExecStopPost` of the shipped unit).
 
 use std::io;
 use std::ptr::null_mut;
@@ -106,13 +111,16 @@ impl GuardProcess {
         unsafe { libc::waitpid(self.pid, null_mut(), libc::WNOHANG) == 0 }
     }
 
-    /// Schedules these requests for `deadline`, instead of the previous ones. Returns false if
-    /// there are too many; then as many as fit are scheduled, or none if there is a fence, which
-    /// blocks all addresses anyway.
+    /// Gives the guard these netlink requests to send at `deadline`, instead of the previous ones.
+    ///
+    /// Returns false if the requests do not all fit into the shared memory. Without a fence, the
+    /// guard then sends as many as fit. With a fence, the guard is disarmed: it would delete the
+    /// fence but only some of the addresses, whereas the fence blocks all of them.
     pub(crate) fn schedule(&mut self, deadline: Time, requests: &[u8]) -> bool {
         // SAFETY: mapped for as long as this lives.
         let shared = unsafe { &*self.shared };
         let length = requests.len().min(REQUEST_BUFFER_LEN);
+        // A deadline of zero disarms the guard while the requests are rewritten.
         shared.deadline.store(0, Ordering::SeqCst);
 
         // SAFETY: the guard reads this only after it has seen a deadline, and discards it if the
@@ -185,8 +193,9 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
             let deadline = (*shared).deadline.load(Ordering::SeqCst);
             let is_due = deadline > 0 && deadline <= now;
 
-            // With a fence, the guard acts only after the daemon has died, and only if the fence is
-            // still that daemon's.
+            // With a fence, the guard acts only after the daemon has died. The transactions that
+            // delete the fence fail if a restarted daemon has replaced it, and the addresses then
+            // stay.
             let may_delete = is_due && (fence.is_empty() || is_orphan);
             if may_delete && fence.iter().all(|table| commit_transaction(nftables, table)) {
                 let length = (*shared).length.load(Ordering::SeqCst) as usize;

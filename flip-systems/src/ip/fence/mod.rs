@@ -1,10 +1,15 @@
 //! The fence: no packet reaches an address whose lease has expired, whatever happens to this daemon
-//! or to the kernel's timers (rule R5).
+//! or to the kernel's timers (rule R5 in `docs/internals/guarantees.md`).
+//!
+//! A *lease* is a time-limited grant to hold an item that must never be on two servers. Once it has
+//! expired, another server may take the address. `AddressState` calls `Fence::protect` before it
+//! adds such an address and with each renewal, and `Fence::unprotect` after it has removed the
+//! address.
 //!
 //! The kernel removes an address only some time after its lifetime has ended; on an idle machine,
-//! much later. So an nftables table drops packets to and from such an address unless a token
-//! exists. The token has a timeout, and only a live lease renews it. The kernel checks that timeout
-//! when a packet arrives, without any timer.
+//! much later. So an nftables table drops packets to and from such an address unless a *token*
+//! exists. The token is an element of the set `live` with a timeout, and only a renewed lease
+//! extends that timeout. The kernel checks that timeout when a packet arrives, without any timer.
 //!
 //! ```text
 //!  held4, held6   the addresses that are here under a lease
@@ -16,9 +21,14 @@
 //! Neighbour solicitations for such an IPv6 address still arrive, but the advertisement is sent
 //! from the address, and is dropped.
 //!
-//! One token serves all addresses: a running daemon removes the item whose lease expires first, and
-//! one that does not run renews no lease. If another program deletes the table (`nft flush
-//! ruleset`), it is restored at once, see [`watch`].
+//! One token serves all addresses, and expires with the earliest lease. That is enough in both
+//! cases: a running daemon removes the item whose lease expires, and the token then follows the
+//! next lease; a daemon that does not run renews no lease at all.
+//!
+//! "The table" is really two tables of the same name, one for IP and one for ARP. If another
+//! program deletes the table (`nft flush ruleset`), it is restored at once, see [`watch`]. If the
+//! kernel refuses the table, the *guard* takes its place: a separate process that deletes the
+//! addresses when the lease expires (the module `guard`).
 
 #[cfg(feature = "ip")]
 #[expect(unsafe_code, reason = "a forked process may do nothing but system calls")]
@@ -153,9 +163,12 @@ impl Fence {
     /// is true if such items may be taken later.
     pub(crate) fn start(&mut self, leftovers: Vec<(usize, Vec<LinkAddress>)>, needed: bool, mark: u8) {
         if !leftovers.is_empty() {
+            // This run has no lease for the leftovers, so they get an expiry in the past.
             self.protect(leftovers, Time::ZERO);
         } else if needed || Path::new("/sys/module/nf_tables").exists() {
-            // This request loads the kernel module, without which there can be no table.
+            // The check also deletes the table of the previous run. Any nftables request loads the
+            // kernel module, so the check is skipped if no fence is needed and the module is not
+            // loaded: there can be no old table then.
             self.check_support(mark);
         }
 
@@ -173,7 +186,8 @@ impl Fence {
         }
     }
 
-    /// Returns true once, when there is a table that has to be watched.
+    /// Returns true the first time that it is called while a table exists. The caller then has to
+    /// start the task `watch`.
     pub(crate) fn take_watch_request(&mut self) -> bool {
         if self.token_expiry.is_none() || self.is_watched {
             return false;
@@ -335,14 +349,19 @@ impl Fence {
         }
     }
 
-    /// Updates the table to match the leases. `added` are addresses that it may lack.
+    /// Makes the table and the guard match the leases: adds the addresses in `added`, and sets the
+    /// token to expire with the earliest lease.
     fn sync_table(&mut self, added: &[IpAddr]) {
         let Some((expiry, _)) = self.items_by_expiry.first().copied() else { return };
         let now = clock::now();
+        // The kernel refused the table recently. Until the next attempt, only the guard enforces
+        // the leases.
         if self.last_failure.as_ref().is_some_and(|failure| now.since(failure.at) < TABLE_RETRY_INTERVAL) {
             self.update_guard();
             return;
         }
+        // A small extension is not worth a system call. A token that would outlast the lease is
+        // always replaced.
         let is_token_recent = self
             .token_expiry
             .is_some_and(|until| until <= expiry && expiry.since(until) < MIN_TOKEN_RENEWAL_INTERVAL);
@@ -362,7 +381,8 @@ impl Fence {
         }
         self.update_guard();
 
-        // The process may have been stopped between reading the clock and the system call.
+        // The token's timeout is relative. If this process was stopped between reading the clock
+        // and the system call, the token would outlast the lease, so it is written once more.
         if clock::now().since(now) > TOKEN_EXPIRY_MARGIN && self.token_expiry.is_some() {
             let _ = self.renew_token(&[], expiry, true);
             self.token_expiry = Some(expiry);
@@ -372,8 +392,9 @@ impl Fence {
     /// Renews the token in the existing table. If there is none, or that fails, builds a new one.
     fn renew_or_create_table(&mut self, added: &[IpAddr], expiry: Time, now: Time) -> io::Result<()> {
         if let Some(until) = self.token_expiry {
-            // Deleting a token that has expired fails the transaction. Only the kernel knows
-            // whether it has, so the other case is tried too.
+            // Deleting a token that has expired fails the transaction. Only the kernel knows for
+            // certain whether the token has expired, so if the first guess fails, the opposite is
+            // tried too.
             let has_token = until > now + TOKEN_EXPIRY_MARGIN;
             if self.renew_token(added, expiry, has_token).is_ok()
                 || self.renew_token(added, expiry, !has_token).is_ok()
@@ -511,7 +532,8 @@ impl Fence {
         let from6 = [IsFamily(NFPROTO_IPV6), NetworkIn(8, 16, HELD6_SET)];
         let drop_if_expired = [FamilyNotIn(TOKEN_SET), Drop];
 
-        // A router may forward packets for the next holder.
+        // Incoming packets are dropped only while the address is local. If this host is a router,
+        // it may have to forward packets to the next holder of the address.
         let is_local: &[NftExpression<'_>] =
             if self.has_fib_expression { &[HasLocalDestination] } else { &[] };
         for to_held in [to4, to6] {
@@ -568,7 +590,11 @@ impl Fence {
     }
 }
 
-/// The keys of the token, by table: the protocol families, and the operations request and reply.
+/// The elements that make up the token in each table.
+///
+/// A rule cannot ask whether a set is empty. So it looks up a field of the packet, and the token
+/// contains all values of that field: both IP families in the IP table, and the operations request
+/// and reply in the ARP table. The lookup then fails exactly when the token has expired.
 const TOKEN_KEYS: [(NftFamily, &[&[u8]]); 2] =
     [(NftFamily::Inet, &[&[NFPROTO_IPV4], &[NFPROTO_IPV6]]), (NftFamily::Arp, &[&[0, 1], &[0, 2]])];
 
@@ -593,7 +619,7 @@ pub(crate) fn delete_tables(marks: impl Iterator<Item = u8>) -> io::Result<()> {
 /// # Errors
 /// The reason why it does not, as a message for the operator.
 pub fn can_fence() -> Result<(), String> {
-    // No daemon has this mark.
+    // No daemon has this mark, so the request tests nftables without deleting anything.
     delete_tables(std::iter::once(u8::MAX)).map_err(|error| explain_error(&error))
 }
 

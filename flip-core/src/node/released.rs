@@ -53,7 +53,10 @@ impl Node {
     pub fn poll_output(&mut self) -> Option<Output> {
         // Queries, lookups, observations and the voter's state have queues of their own, which the
         // other `poll_` methods read.
-        self.parts.base.cx.outputs.pop_front().and_then(released_output)
+        let outputs = &mut self.parts.base.cx.outputs;
+
+        // Outputs that `Output` has no variant for are skipped, because `None` ends the driver's loop.
+        std::iter::from_fn(|| outputs.pop_front()).find_map(released_output)
     }
 
     /// Returns the next query for the program that embeds this node, with its id. It comes from a
@@ -280,4 +283,25 @@ fn released_effect(effect: Effect) -> Option<Output> {
         Effect::Message { from, topic, data } => Output::Heard { from, topic, data },
         Effect::Monitor { .. } | Effect::Query { .. } => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{self, ConfigOverrides, ConfigSource};
+    use crate::interface::Alert;
+
+    #[test]
+    fn an_output_without_a_released_variant_does_not_hide_the_next_one() {
+        let source = ConfigSource { file: "test", text: r#"{"servers": {"a": {"ip": "192.0.2.1"}}}"# };
+        let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
+        let config = config::load(&source, &overrides).expect("a valid config").config;
+        let start = Start { generation: 1, seed: [7; 32], keys: None };
+        let mut node = Node::new(Arc::new(config), start, Time::from_millis(1));
+        while node.poll_output().is_some() {}
+
+        node.parts.base.cx.emit(Alert::NoQuorum { missing: Vec::new() });
+        node.parts.base.cx.emit(StateWrite::Generation(2));
+        assert!(matches!(node.poll_output(), Some(Output::StoreGeneration(2))));
+    }
 }

@@ -19,7 +19,7 @@ fn plain(kind: &'static str, level: EventLevel, text: impl Into<Cow<'static, str
 }
 
 impl Record {
-    /// Returns the record that a site (one cluster of a federation) went up or down.
+    /// A site of the federation went up or down.
     ///
     /// The node fills in the sequence number and time of the record.
     #[must_use]
@@ -29,12 +29,11 @@ impl Record {
         Self { server: Some(name.to_owned()), on: Some(up), ..record }
     }
 
-    /// Returns the record that some items have lost their standby, so that no server could take
-    /// them if their holder died, or that all items have a standby again.
+    /// No server could take some items if their holder died, or others could take them again. The
+    /// level is `info` if the cause is planned, such as a drain.
     ///
     /// `text` names the items and the reasons, and is empty if there are none any more. `is_fault`
-    /// is false for a planned cause such as a drain, which gets the level `info`. The node fills in
-    /// the sequence number and time of the record.
+    /// is false for a planned cause. The node fills in the sequence number and time of the record.
     #[must_use]
     pub fn standby(text: String, is_fault: bool) -> Self {
         if text.is_empty() {

@@ -33,7 +33,7 @@ pub(super) struct Attempt {
     step: Step,
 }
 
-/// What the attempt waits for.
+/// The answer for which the attempt waits.
 enum Step {
     /// The response to the exchange with this id.
     Asking(u64),

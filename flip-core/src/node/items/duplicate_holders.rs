@@ -151,7 +151,7 @@ impl Items {
     }
 }
 
-/// What this server does with an item that other servers hold too.
+/// The way in which this server treats an item that other servers hold too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DuplicateHolderOutcome {
     /// None of the other holders answers this node, so it cannot tell yet.

@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn what_one_version_lists_or_loses_counts_for_both() {
         let address = "10.0.0.9".parse().unwrap();
-        // What each version lists: an entry of its own, a copy, or nothing.
+        // Each version lists an entry of its own, a copy, or nothing.
         let listing = |in_3: &str, in_2: &str, revision| PoolListing {
             at: Revision { cluster: 1, revision },
             has_marks: in_2 != "missing",

@@ -5,9 +5,9 @@
 //!    `ImportedCluster`.
 //! 3. `write` renders the cluster as JSON with comments.
 //!
-//! Whatever cannot be converted is reported in up to two places. `comments` go into the generated
-//! config, beside the part that they concern. `ImportMessages`, mostly called `report`, go to
-//! standard error: lost addresses as errors, and all else as notes.
+//! A setting that cannot be converted is reported in up to two places. `comments` go into the
+//! generated config, beside the part that they concern. `ImportMessages`, mostly called `report`,
+//! go to standard error: lost addresses as errors, and all else as notes.
 //!
 //! [`convert`] reads no file but those that its sources include, and prints nothing.
 

@@ -55,7 +55,7 @@ impl Node {
         // other `poll_` methods read.
         let outputs = &mut self.parts.base.cx.outputs;
 
-        // Outputs that `Output` has no variant for are skipped, because `None` ends the driver's loop.
+        // Outputs without a variant in `Output` are skipped, because `None` ends the driver's loop.
         std::iter::from_fn(|| outputs.pop_front()).find_map(released_output)
     }
 

@@ -125,7 +125,7 @@ bugs! {
     ForeignDice: "the outputs of a node depend on the seed of a hash map",
 }
 
-#[cfg(feature = "harness")]
+#[cfg(feature = "sweeps")]
 bugs! {
     /// The bugs in the agreement on the voters, which only clusters whose members change can show.
     #[non_exhaustive]
@@ -149,7 +149,7 @@ bugs! {
 }
 
 thread_local! {
-    #[cfg(feature = "harness")]
+    #[cfg(feature = "sweeps")]
     static PLANTED_IN_CHURN: Cell<Option<ChurnBug>> = const { Cell::new(None) };
     static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
 }
@@ -165,7 +165,7 @@ pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
 }
 
-#[cfg(feature = "harness")]
+#[cfg(feature = "sweeps")]
 impl ChurnBug {
     /// Returns whether this bug is planted in this thread.
     #[must_use]

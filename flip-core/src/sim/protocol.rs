@@ -54,5 +54,5 @@ impl fmt::Display for SimProtocol {
 }
 
 /// Does nothing, because [`SimProtocol::Agreement`] is the default.
-#[cfg(feature = "harness")]
+#[cfg(feature = "sweeps")]
 pub fn use_agreement() {}

@@ -10,7 +10,7 @@
 //! return there is no kernel: a machine holds an item from the beginning of its `alive` hook to the end of
 //! its `down` hook, or of its process.
 
-#![cfg_attr(not(any(test, feature = "harness")), expect(dead_code, reason = "only the admin uses the fleet"))]
+#![cfg_attr(not(any(test, feature = "sweeps")), expect(dead_code, reason = "only the admin uses the fleet"))]
 
 mod disk;
 mod dns;
@@ -33,7 +33,7 @@ use self::dns::Dns;
 pub(super) use self::dns::SERVICE_NAME;
 pub(super) use self::machine::Machine;
 use self::network::{Connection, NetworkFaults};
-#[cfg(any(test, feature = "harness"))]
+#[cfg(any(test, feature = "sweeps"))]
 pub(super) use self::{disk::WRITE_TIME, node::describe, program::Program};
 use super::clock::SimClock;
 use super::queue::WorldQueue;

@@ -6,14 +6,21 @@
 //! - A *standby* is a server that could take an item over. An item without one is *exposed*.
 //! - *Hold-down* is the time after a server's return during which it gets no items.
 //! - A server is *drained* while an operator keeps items away from it.
+//! - An item is `silent_on` a server that held it last and does not answer, and `unclean_on` one
+//!   that failed to release it.
 //! - A member's `troubles` are the problems that its daemon has published about its host.
 
 use crate::base::event::ItemState;
 use crate::report::hint::{join_first_names, join_names, pluralize};
 use crate::report::status::{
-    CheckHealth, CheckStatus, ExposureCause, ItemStatus, MemberState, MemberStatus, POOL_PROBLEM_PREFIX,
-    Status,
+    ExposureCause, ItemStatus, MemberState, MemberStatus, POOL_PROBLEM_PREFIX, Status,
 };
+
+/// Number of inconclusive checks in a row after which an item counts as unmonitored.
+const UNMONITORED_AFTER_FAILURES: u32 = 10;
+
+/// The number of problems that one line names.
+const MAX_LISTED_PROBLEMS: usize = 3;
 
 impl Status {
     /// Returns true if the cluster is healthy: there is a quorum, every member is up and past its
@@ -123,39 +130,6 @@ impl Status {
         })
     }
 
-    /// Returns what becomes of the items if one more server dies, in one line. None if that is
-    /// unknown, or if [`Self::problems`] already reports it.
-    #[must_use]
-    pub fn if_one_more_dies(&self) -> Option<String> {
-        let exposed = self.exposed.as_ref()?;
-        if exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble) {
-            return None;
-        }
-        // If no item has a holder, there is nothing to take over.
-        if self.items.iter().all(is_unheld) {
-            return None;
-        }
-
-        if !exposed.is_empty() {
-            let texts: Vec<_> = exposed.iter().map(|exposed| exposed.text.as_str()).collect();
-            return Some(texts.join("; "));
-        }
-
-        let outcome = if self.items.iter().any(|item| !item.unhealthy_on.is_empty()) {
-            "the remaining servers take over its items, as far as they pass the checks by then"
-        } else {
-            "the remaining servers take over its items"
-        };
-        Some(outcome.to_owned())
-    }
-}
-
-/// Number of inconclusive checks in a row after which an item counts as unmonitored.
-const UNMONITORED_AFTER_FAILURES: u32 = 10;
-/// The number of problems that one line names.
-const MAX_LISTED_PROBLEMS: usize = 3;
-
-impl Status {
     /// Returns in one line whether all is well, and whether it still would be if one more server
     /// died.
     #[must_use]
@@ -182,63 +156,32 @@ impl Status {
             more => Some(format!("{listed}; and {more} more")),
         }
     }
-}
 
-impl ItemStatus {
-    /// Returns whether the item's `failure` on the server `me` is no real failure: its script has
-    /// only asked to be called again (`flip.later`), which sets a retry but counts no failure.
-    #[doc(hidden)]
+    /// Returns what becomes of the items if one more server dies, in one line. None if that is
+    /// unknown, or if [`Self::problems`] already reports it.
     #[must_use]
-    pub fn is_deferred(&self, me: &str) -> bool {
-        let is_here = self.holders.iter().any(|holder| {
-            holder.server == me && matches!(holder.state, ItemState::Acquiring | ItemState::Active)
-        });
-        let Some(failure) = &self.failure else { return false };
-        is_here && failure.failures == 0 && failure.retry_ms.is_some()
-    }
-
-    /// Describes the item's conflict with another host, if the answering node holds it.
-    #[must_use]
-    pub fn conflict(&self) -> Option<String> {
-        let announced = self.announced.as_ref()?;
-        match &announced.other {
-            Some(mac) => Some(format!(
-                "another host answers for it ({mac}): remove the duplicate address from that host, or turn \
-                 off its proxy ARP"
-            )),
-            None => announced.same_mac.clone(),
+    pub fn if_one_more_dies(&self) -> Option<String> {
+        let exposed = self.exposed.as_ref()?;
+        if exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble) {
+            return None;
         }
-    }
-
-    /// Returns why the answering node cannot hold the item: its link, its checks and its hooks.
-    /// None if nothing is known against it.
-    #[must_use]
-    pub fn local_problem(&self) -> Option<String> {
-        let mut problems = Vec::new();
-        // With `returns_in_ms`, the problem is over, and only the hold-down is left.
-        if let Some(unusable) = &self.unusable
-            && unusable.returns_in_ms.is_none()
-        {
-            problems.push(unusable.why.clone());
-        }
-        let failed_checks = self.checks.iter().filter(|check| check.health == CheckHealth::Unhealthy);
-        problems.extend(failed_checks.map(describe_failed_check));
-        if let Some(failure) = &self.failure {
-            problems.push(failure.error.clone());
+        // If no item has a holder, there is nothing to take over.
+        if self.items.iter().all(is_unheld) {
+            return None;
         }
 
-        // Two checks of one service fail alike while it is down.
-        problems.dedup();
-        (!problems.is_empty()).then(|| problems.join("; "))
+        if !exposed.is_empty() {
+            let texts: Vec<_> = exposed.iter().map(|exposed| exposed.text.as_str()).collect();
+            return Some(texts.join("; "));
+        }
+
+        let outcome = if self.items.iter().any(|item| !item.unhealthy_on.is_empty()) {
+            "the remaining servers take over its items, as far as they pass the checks by then"
+        } else {
+            "the remaining servers take over its items"
+        };
+        Some(outcome.to_owned())
     }
-}
-
-fn describe_failed_check(check: &CheckStatus) -> String {
-    let Some(error) = &check.error else { return check.check.clone() };
-
-    // The error of a program begins with its path, which need not be repeated.
-    let names_program = check.check.strip_prefix("exec ").is_some_and(|path| error.starts_with(path));
-    if names_program { error.clone() } else { format!("{}: {error}", check.check) }
 }
 
 fn member_problem(member: &MemberStatus) -> Option<String> {

@@ -12,7 +12,7 @@ impl Status {
     /// standby.
     #[must_use]
     pub fn level(&self) -> HealthLevel {
-        if !self.items.iter().all(is_served) {
+        if !self.items.iter().all(is_served_or_exempt) {
             HealthLevel::Critical
         } else if self.healthy() && self.exposed.as_ref().is_some_and(Vec::is_empty) {
             HealthLevel::Ok
@@ -29,11 +29,11 @@ impl Status {
         let voters = self.members.iter().filter(|member| member.votes && member.state.is_up());
         let has_spare_voter = voters.count() > self.quorum;
         let mut exposed = self.exposed.iter().flatten();
-        let are_bound = exposed.all(|exposed| exposed.by == ExposureCause::Config);
+        let is_only_config_exposed = exposed.all(|exposed| exposed.by == ExposureCause::Config);
 
         match self.level() {
             HealthLevel::Ok => true,
-            HealthLevel::Warning => self.healthy() && has_spare_voter && are_bound,
+            HealthLevel::Warning => self.healthy() && has_spare_voter && is_only_config_exposed,
             HealthLevel::Critical => false,
         }
     }
@@ -42,7 +42,7 @@ impl Status {
 /// Returns whether an item is active on a server where its checks do not fail, or is not for flip
 /// to serve: it is in a trial of flip beside another tool, no server may hold it (`parked`), it was
 /// removed from the config (`retired`), or a host has it outside of flip.
-fn is_served(item: &ItemStatus) -> bool {
+fn is_served_or_exempt(item: &ItemStatus) -> bool {
     if item.trial || item.parked || item.retired || item.outside.is_some() {
         return true;
     }

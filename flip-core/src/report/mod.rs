@@ -1,8 +1,8 @@
 //! Everything that operators and tools are shown. The node fills in these types, and the daemon and
 //! the command line present them.
 //!
-//! - `status`: one node's view of the cluster. `health` and `level` judge it, and `link_compat`
-//!   translates item states for users of the tool LINK.
+//! - `status`: one node's view of the cluster. `health`, `level` and `item_problems` judge it, and
+//!   `link_compat` translates item states for users of the tool LINK.
 //! - `why`: the reasons why an item is where it is.
 //! - `hint`: problems with their remedies. `shell` renders the commands in them.
 //! - `record`: events, as the log and event streams have them.
@@ -13,6 +13,7 @@
 pub mod counters;
 pub(crate) mod health;
 pub mod hint;
+mod item_problems;
 mod level;
 pub mod link_compat;
 pub mod outages;

@@ -5,10 +5,10 @@
 //! such as "my kernel had this address". A server's spans are its *record*. The daemon that is
 //! asked for a report collects all records, and `FullOutageReport::new` takes these steps:
 //!
-//! 1. `evidence` converts the spans, and infers what happened while a daemon could not record.
+//! 1. `evidence` decodes the spans, and `inference` adds what no daemon could record.
 //! 2. `classify` cuts each item's time into slices in which the evidence does not change, and gives
 //!    each slice the kinds in the table below.
-//! 3. `merge_into_outages` joins intervals that are close to each other into one outage.
+//! 3. `merge` joins intervals that are close to each other into one outage.
 //! 4. `causes` describes what happened to servers at that time.
 //!
 //! | kind | when |
@@ -32,102 +32,26 @@
 mod causes;
 mod classify;
 mod evidence;
+mod inference;
+mod merge;
+mod reachability;
+mod slice;
+mod spans;
 
 use serde::{Deserialize, Serialize};
 
-use classify::{ItemEvidence, OutageInterval, OutageKind, OutageView};
+use classify::{ItemEvidence, OutageKind, OutageView};
 use evidence::OutageEvidence;
+use merge::{MergedOutage, merge_into_outages};
+pub use reachability::{ReachabilityChange, ReachabilityTracker};
+pub use spans::{HOST_ONLY_SUBJECT, ObservedSpan, PeerObservation, ServerSpans, SpanKind};
 
-use crate::rules::loss::update_loss;
+/// How long a host keeps its addresses without a daemon, unless `on_daemon_death` says otherwise,
+/// in milliseconds. A report needs the records from this long before its start.
+pub const ORPHAN_TTL_MS: u64 = 60_000;
 
-/// What a server can record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum SpanKind {
-    /// It was recording. Concerns no item.
-    Watched,
-    /// It had no quorum, or was stalled. With an item: that item was not in its config.
-    Blind,
-    /// It considered another server down. That server's id is in the item field.
-    Lost,
-    /// Its kernel had the address.
-    Has,
-    /// It was probing the address.
-    Asks,
-    /// Its probes got no response.
-    Silent,
-    /// flip had the item there, or would have had it in a trial.
-    Flip,
-}
-
-/// The item field of [`SpanKind::Watched`] for a time in which the host was up, and its daemon was
-/// not.
-pub const HOST_ONLY_SUBJECT: &str = "host";
-
-/// What a server records about another one. It is stored in the item field of
-/// [`SpanKind::Watched`], where older releases ignore it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum PeerObservation {
-    /// The config allows it to have addresses. A server also records this of itself.
-    Member,
-    /// It shut down gracefully.
-    Left,
-    /// It was declared down before it was ever seen.
-    NeverSeen,
-    /// It was declared down, but its kernel still answered.
-    HostAnswers,
-    /// It runs on the same host.
-    SameHost,
-}
-
-impl PeerObservation {
-    const ALL: [Self; 5] = [Self::Member, Self::Left, Self::NeverSeen, Self::HostAnswers, Self::SameHost];
-
-    /// Returns the item field of a span that records this about a server.
-    #[must_use]
-    pub fn subject_for(self, server: &str) -> String {
-        format!("{} {server}", self.keyword())
-    }
-
-    fn parse(item: &str) -> Option<(Self, &str)> {
-        let (word, server) = item.split_once(' ')?;
-        Some((Self::ALL.into_iter().find(|peer| peer.keyword() == word)?, server))
-    }
-
-    const fn keyword(self) -> &'static str {
-        match self {
-            Self::Member => "member",
-            Self::Left => "left",
-            Self::NeverSeen => "never_seen",
-            Self::HostAnswers => "host_answers",
-            Self::SameHost => "same_host",
-        }
-    }
-}
-
-/// An interval during which a server observed something.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObservedSpan {
-    /// What it observed.
-    pub what: SpanKind,
-    /// The item as `system/name`; empty if it concerns none.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub item: String,
-    /// Its start, in milliseconds since 1970.
-    pub from: u64,
-    /// Its end.
-    pub to: u64,
-}
-
-/// The record of one server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerSpans {
-    /// Id of the server.
-    pub server: String,
-    /// Its spans, by the clock of the server that compares them.
-    pub spans: Vec<ObservedSpan>,
-}
+/// A cause may be recorded this much before its effect, or after it.
+const CORRELATION_WINDOW_MS: u64 = 2_000;
 
 /// The durations of an outage by kind, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -210,9 +134,9 @@ impl FullOutageReport {
         let mut outages = Vec::new();
         let mut unknown = Vec::new();
 
-        for (item, trial) in items {
+        for (item, is_trial) in items {
             let item_spans = evidence.item_spans.get(item.as_str()).map_or(&[][..], Vec::as_slice);
-            let item_evidence = ItemEvidence { evidence: &evidence, item_spans, trial: *trial };
+            let item_evidence = ItemEvidence { evidence: &evidence, item_spans, is_trial: *is_trial };
             let intervals = item_evidence.intervals(from_ms, to_ms);
 
             for interval in &intervals {
@@ -224,7 +148,7 @@ impl FullOutageReport {
                     });
                 }
             }
-            for (outage, end) in merge_into_outages(item, *trial, &intervals) {
+            for MergedOutage { outage, to_ms: end } in merge_into_outages(item, *is_trial, &intervals) {
                 let saw = causes::describe(&evidence, outage.from_ms, end, to_ms);
                 outages.push(Outage { saw, ..outage });
             }
@@ -236,132 +160,11 @@ impl FullOutageReport {
     }
 }
 
-/// Tracks the responses to one server's probes of an address.
-///
-/// ```text
-///  answered ──missed──▶ missed once ──missed, too often for random loss─▶ silent
-///     ▲                      │                                              │
-///     └───────answered───────┴──────────────────answered────────────────────┘
-/// ```
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ReachabilityTracker {
-    /// True after the first response. Before that, probes may simply be filtered.
-    ever_answered: bool,
-    /// Unanswered probes since the last response.
-    missed: u32,
-    /// The time of the first one.
-    first_missed_ms: u64,
-    /// Running estimate of the loss, from 0 to 1.
-    loss: f64,
-}
-
-/// A state change of a [`ReachabilityTracker`], with its time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReachabilityChange {
-    /// The first response: from here on, missed probes count.
-    First(u64),
-    /// The address has been unreachable since this time.
-    Silent(u64),
-    /// The address responds again.
-    Again(u64),
-}
-
-/// Accepted probability that one server mistakes random packet loss for an outage. Two servers make
-/// that one in a million.
-const FALSE_POSITIVE_RATE: f64 = 1e-3;
-
-impl ReachabilityTracker {
-    /// Records the result of a probe that was sent at `at`.
-    pub fn take(&mut self, answered: bool, at: u64) -> Option<ReachabilityChange> {
-        if answered { self.record_response(at) } else { self.record_miss(at) }
-    }
-
-    fn record_miss(&mut self, at: u64) -> Option<ReachabilityChange> {
-        if self.missed == 0 {
-            self.first_missed_ms = at;
-        }
-        self.missed = self.missed.saturating_add(1);
-
-        // `==` reports the silence only once. It is dated back to the first missed probe.
-        let becomes_silent = self.ever_answered && self.missed == self.miss_threshold();
-        becomes_silent.then_some(ReachabilityChange::Silent(self.first_missed_ms))
-    }
-
-    fn record_response(&mut self, at: u64) -> Option<ReachabilityChange> {
-        let was_silent = self.missed >= self.miss_threshold();
-        let is_first = !self.ever_answered;
-
-        // Probes before the first response may have been filtered, so they do not count as loss.
-        update_loss(&mut self.loss, if is_first { 0 } else { self.missed });
-        self.ever_answered = true;
-        self.missed = 0;
-
-        if is_first {
-            return Some(ReachabilityChange::First(at));
-        }
-        was_silent.then_some(ReachabilityChange::Again(at))
-    }
-
-    /// Returns whether the last probe got no response. Then the next one is sent sooner.
-    #[must_use]
-    pub const fn is_in_doubt(&self) -> bool {
-        self.missed > 0
-    }
-
-    /// Returns how many missed probes in a row are unlikely to be random loss.
-    fn miss_threshold(&self) -> u32 {
-        // Random loss causes n misses in a row with the probability loss^n. This solves
-        // `loss^n <= FALSE_POSITIVE_RATE` for n. A loss of 0.03 to 0.9 gives 2 to 66 probes.
-        let needed = FALSE_POSITIVE_RATE.ln() / self.loss.clamp(0.03, 0.9).ln();
-        (needed.ceil() as u32).max(2)
-    }
-}
-
-/// Intervals of an item with a shorter gap are merged into one outage.
-const OUTAGE_MERGE_WINDOW_MS: u64 = 5_000;
-/// How long a host keeps its addresses without a daemon, unless `on_daemon_death` says otherwise,
-/// in milliseconds. A report needs the records from this long before its start.
-pub const ORPHAN_TTL_MS: u64 = 60_000;
-/// A cause may be recorded this much before its effect, or after it.
-const CORRELATION_WINDOW_MS: u64 = 2_000;
-
 /// Returns the outages of these items, oldest first. Each item is `system/name`, with whether it is
 /// in a trial.
 #[must_use]
 pub fn outages(records: &[ServerSpans], items: &[(String, bool)], from: u64, to: u64) -> Vec<Outage> {
     FullOutageReport::new(records, items, from, to).report.outages
-}
-
-/// Merges the intervals of an item into outages, and returns each with its end.
-fn merge_into_outages(item: &str, trial: bool, intervals: &[OutageInterval]) -> Vec<(Outage, u64)> {
-    let mut outages: Vec<(Outage, u64)> = Vec::new();
-    for &OutageInterval { from, to, view, kind } in intervals {
-        // Unknown times are no outages. The caller lists them separately.
-        if kind == OutageKind::Unknown {
-            continue;
-        }
-
-        let is_new = outages.last().is_none_or(|(_, end)| from > end + OUTAGE_MERGE_WINDOW_MS);
-        if is_new {
-            let had = OutageDurations::default();
-            let flip = trial.then_some(had);
-            outages.push((Outage { item: item.to_owned(), from_ms: from, had, flip, saw: Vec::new() }, to));
-        }
-
-        let Some((outage, end)) = outages.last_mut() else { continue };
-        *end = to.max(*end);
-        let durations = match view {
-            OutageView::Actual => &mut outage.had,
-            OutageView::WithFlip => outage.flip.get_or_insert_default(),
-        };
-        match kind {
-            OutageKind::Unreachable => durations.nobody_ms += to - from,
-            OutageKind::HeldTwice => durations.two_ms += to - from,
-            OutageKind::PartlyReachable => durations.partly_ms += to - from,
-            OutageKind::Unknown => {}
-        }
-    }
-    outages
 }
 
 #[cfg(test)]

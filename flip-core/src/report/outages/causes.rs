@@ -40,7 +40,7 @@ pub(super) fn describe(evidence: &OutageEvidence, from: u64, to: u64, report_end
         for EvidenceSpan { server, .. } in evidence.of_kind(kind).filter(|span| span.overlaps(from, to)) {
             // Being a member is only worth a line if the server's own record is missing for that
             // time.
-            if kind == EvidenceKind::Member && outage.is_recorded_by(server) {
+            if kind == EvidenceKind::Member && outage.is_covered_by_run_of(server) {
                 continue;
             }
             if causes.iter().all(|(explained, _)| *explained != server) {
@@ -66,7 +66,7 @@ impl OutageContext<'_> {
         if span.kind == EvidenceKind::Recording {
             return self.describe_end_of_recording(span);
         }
-        if !self.is_near(span.from) && !span.overlaps(self.from, self.to) {
+        if !self.is_near_outage(span.from) && !span.overlaps(self.from, self.to) {
             return None;
         }
 
@@ -75,7 +75,7 @@ impl OutageContext<'_> {
         match span.kind {
             EvidenceKind::NoDaemon => Some(format!("the daemon on {server} was not running for {length}")),
             EvidenceKind::CutOff => Some(format!("{server} was isolated or stalled for {length}")),
-            EvidenceKind::NoQuorumOrStalled if self.is_isolation_a_cause(span) => {
+            EvidenceKind::NoQuorumOrStalled if self.is_quorum_loss_worth_a_line(span) => {
                 Some(format!("{server} had no quorum or was stalled for {length}"))
             }
             _ => None,
@@ -83,30 +83,30 @@ impl OutageContext<'_> {
     }
 
     /// Returns whether a span in which a server had no quorum is worth a line of its own.
-    fn is_isolation_a_cause(&self, span: &EvidenceSpan) -> bool {
+    fn is_quorum_loss_worth_a_line(&self, span: &EvidenceSpan) -> bool {
         // Each daemon begins without a quorum. That does not explain an outage that is more than
         // ten times as long.
-        let is_at_start = self.begins_at(EvidenceKind::Recording, span.server, span.from);
+        let is_at_start = self.has_span_beginning_at(EvidenceKind::Recording, span.server, span.from);
         if is_at_start && (span.to - span.from) * 10 < self.to - self.from {
             return false;
         }
 
         // If the others declared the server down, the same span also exists as `CutOff`, which gets
         // its own line.
-        !self.begins_at(EvidenceKind::CutOff, span.server, span.from)
+        !self.has_span_beginning_at(EvidenceKind::CutOff, span.server, span.from)
     }
 
-    /// Describes the gap after a daemon's `run`, if it begins near the outage.
+    /// Describes the gap after a daemon's `run`, if the gap begins near the outage.
     fn describe_end_of_recording(&self, run: &EvidenceSpan) -> Option<String> {
         let server = run.server;
-        if !self.is_near(run.to) {
+        if !self.is_near_outage(run.to) {
             return None;
         }
 
         // Two ends need no line here: the record of a running daemon ends with the report, and a
         // host that stayed up without its daemon gets a line from its `NoDaemon` span.
         let ends_with_report = run.to + CORRELATION_WINDOW_MS >= self.report_end;
-        if ends_with_report || self.begins_at(EvidenceKind::NoDaemon, server, run.to) {
+        if ends_with_report || self.has_span_beginning_at(EvidenceKind::NoDaemon, server, run.to) {
             return None;
         }
 
@@ -120,16 +120,16 @@ impl OutageContext<'_> {
     }
 
     /// Returns whether one run of a server's daemon covers the whole outage.
-    fn is_recorded_by(&self, server: &str) -> bool {
+    fn is_covered_by_run_of(&self, server: &str) -> bool {
         let mut runs = self.evidence.of_kind_for_server(EvidenceKind::Recording, server);
         runs.any(|run| run.from <= self.from && run.to >= self.to)
     }
 
-    const fn is_near(&self, at: u64) -> bool {
+    const fn is_near_outage(&self, at: u64) -> bool {
         at + CORRELATION_WINDOW_MS >= self.from && at <= self.to + CORRELATION_WINDOW_MS
     }
 
-    fn begins_at(&self, kind: EvidenceKind, server: &str, at: u64) -> bool {
+    fn has_span_beginning_at(&self, kind: EvidenceKind, server: &str, at: u64) -> bool {
         self.evidence.of_kind_for_server(kind, server).any(|span| span.from == at)
     }
 }

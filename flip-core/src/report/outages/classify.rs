@@ -16,12 +16,13 @@
 //!
 //! A server is *recording* while its daemon runs and logs what it sees. In a *trial*, another tool
 //! manages the addresses, and flip only records where it would hold them. Each slice is then judged
-//! in two *views*: what really happened, and what would have happened with flip. All times are in
-//! milliseconds.
+//! in two *views*: what really happened, and what would have happened with flip. A server is
+//! *trusted* while it has a quorum and is not declared down. All times are in milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::evidence::{EvidenceKind, EvidenceSpan, OutageEvidence};
+use super::slice::{ServerIdSet, SpanEdge, TimeSlice};
 use super::{CORRELATION_WINDOW_MS, ORPHAN_TTL_MS};
 
 /// How soon after losing its quorum a server must get an address for that to be a takeover, in
@@ -62,53 +63,11 @@ pub(super) struct OutageInterval {
     pub(super) kind: OutageKind,
 }
 
-type ServerIdSet<'a> = BTreeSet<&'a str>;
-
-/// The beginning or the end of an evidence span.
-struct SpanEdge<'a> {
-    at: u64,
-    span: &'a EvidenceSpan<'a>,
-    begins: bool,
-}
-
-/// The evidence that holds during one slice. For each kind, it counts the open spans by the pair
-/// (server that the span is about, server that recorded it).
-#[derive(Default)]
-struct TimeSlice<'a>(BTreeMap<EvidenceKind, BTreeMap<(&'a str, &'a str), usize>>);
-
-impl<'a> TimeSlice<'a> {
-    fn apply(&mut self, edge: &SpanEdge<'a>) {
-        let span = edge.span;
-        let count = self.0.entry(span.kind).or_default().entry((span.server, span.recorded_by)).or_default();
-        *count = if edge.begins { *count + 1 } else { count.saturating_sub(1) };
-    }
-
-    /// Returns the servers with this kind of evidence, counting only the spans of recording servers
-    /// for which `trusted` is true.
-    fn servers_recorded_by(&self, kind: EvidenceKind, trusted: impl Fn(&str) -> bool) -> ServerIdSet<'a> {
-        let spans = self.0.get(&kind).into_iter().flatten();
-        spans.filter(|((_, by), count)| **count > 0 && trusted(by)).map(|((server, _), _)| *server).collect()
-    }
-
-    fn servers(&self, kind: EvidenceKind) -> ServerIdSet<'a> {
-        self.servers_recorded_by(kind, |_| true)
-    }
-
-    /// Returns the servers whose observations are trusted: they are recording, have a quorum, and
-    /// no server with a quorum has declared them down.
-    fn observers(&self) -> ServerIdSet<'a> {
-        let isolated = self.servers(EvidenceKind::NoQuorumOrStalled);
-        let with_quorum = &self.servers(EvidenceKind::Recording) - &isolated;
-        let declared_down = self.servers_recorded_by(EvidenceKind::DeclaredDown, |by| !isolated.contains(by));
-        &with_quorum - &declared_down
-    }
-}
-
 /// An item with all evidence about it.
 pub(super) struct ItemEvidence<'a> {
     pub(super) evidence: &'a OutageEvidence<'a>,
     pub(super) item_spans: &'a [EvidenceSpan<'a>],
-    pub(super) trial: bool,
+    pub(super) is_trial: bool,
 }
 
 impl ItemEvidence<'_> {
@@ -147,7 +106,7 @@ impl ItemEvidence<'_> {
 
         intervals.retain(|interval| {
             interval.to - interval.from >= self.min_duration_ms(interval)
-                && !self.is_first_start(interval, from)
+                && !self.is_first_bring_up(interval, from)
         });
         intervals.sort_unstable();
         intervals
@@ -178,7 +137,7 @@ impl ItemEvidence<'_> {
         }
 
         let views: &[OutageView] =
-            if self.trial { &[OutageView::Actual, OutageView::WithFlip] } else { &[OutageView::Actual] };
+            if self.is_trial { &[OutageView::Actual, OutageView::WithFlip] } else { &[OutageView::Actual] };
         for &view in views {
             if self.are_on_two_hosts(&slice.servers(view.holder_evidence()), view) {
                 kinds.insert((view, OutageKind::HeldTwice));
@@ -188,19 +147,6 @@ impl ItemEvidence<'_> {
             }
         }
         kinds
-    }
-
-    /// Classifies a slice by whether clients reach the address; none if they do.
-    fn classify_reachability(&self, slice: &TimeSlice, view: OutageView, at: u64) -> Option<OutageKind> {
-        // Responses to pings reflect what clients see, so they override the kernel state. They are
-        // real, and say nothing about what flip would have done.
-        let responses = if view == OutageView::Actual { Self::probe_responses(slice) } else { None };
-        match responses {
-            Some(ProbeResponses::All) => None,
-            Some(ProbeResponses::Some) => Some(OutageKind::PartlyReachable),
-            Some(ProbeResponses::None) => Some(OutageKind::Unreachable),
-            None => self.classify_by_holders(slice, view, at),
-        }
     }
 
     /// Returns whether the servers that have the address make it a duplicate.
@@ -214,75 +160,79 @@ impl ItemEvidence<'_> {
         }
     }
 
-    /// Returns which of the servers that ping the address get answers; none if that shows nothing.
-    fn probe_responses(slice: &TimeSlice) -> Option<ProbeResponses> {
-        // A server that has the address would answer its own pings, so it does not count.
-        let probers = &slice.servers(EvidenceKind::Probing) - &slice.servers(EvidenceKind::HasAddress);
-        let answered = &probers - &slice.servers(EvidenceKind::NoResponse);
-        // An answer counts from any server, but silence only from a trusted one. A server without a
-        // quorum may be cut off from the network itself.
-        let silent = &(&probers & &slice.observers()) - &answered;
-        match (answered.is_empty(), silent.is_empty()) {
-            (true, true) => None,
-            (true, false) => Some(ProbeResponses::None),
-            (false, true) => Some(ProbeResponses::All),
-            (false, false) => Some(ProbeResponses::Some),
+    /// Classifies a slice by whether clients reach the address; none if they do.
+    fn classify_reachability(&self, slice: &TimeSlice, view: OutageView, at: u64) -> Option<OutageKind> {
+        // Responses to pings reflect what clients see, so they override the kernel state. They are
+        // real, and say nothing about what flip would have done.
+        let pings = if view == OutageView::Actual { ping_result(slice) } else { PingResult::Inconclusive };
+        match pings {
+            PingResult::AllAnswered => None,
+            PingResult::SomeAnswered => Some(OutageKind::PartlyReachable),
+            PingResult::NoneAnswered => Some(OutageKind::Unreachable),
+            PingResult::Inconclusive => self.classify_by_holders(slice, view, at),
         }
     }
 
-    /// Classifies a slice by which servers have the address, if pings show nothing. Returns none if
-    /// a reachable host has it. Otherwise the address is `Unreachable` if the records rule out
-    /// every member as its holder, and `Unknown` if they do not.
+    /// Classifies a slice by which servers have the address; none if a reachable host has it.
     fn classify_by_holders(&self, slice: &TimeSlice, view: OutageView, at: u64) -> Option<OutageKind> {
-        let recording = slice.servers(EvidenceKind::Recording);
-        let observers = slice.observers();
-        let holders = slice.servers(view.holder_evidence());
-        // `absent` collects the servers that cannot have served the address. Only trusted servers
-        // (`observers`) can declare a server down, unless there is no trusted server.
-        let mut absent = slice.servers_recorded_by(EvidenceKind::DeclaredDown, |by| {
-            observers.is_empty() || observers.contains(by)
-        });
-
-        // No recording server is trusted, as after the loss of the quorum.
-        if observers.is_empty() {
-            if !holders.is_empty() {
-                // In a total partition, no server knows which side the clients reach. If only one
-                // server is recording, the address counts as reachable.
-                return (recording.len() > 1).then_some(OutageKind::Unknown);
-            }
-            if recording.is_empty() {
-                return Some(OutageKind::Unknown);
-            }
-            if self.is_taken_over(view, at) {
-                return Some(OutageKind::Unreachable);
-            }
-            absent.extend(slice.servers(EvidenceKind::Rebooted));
-        } else {
-            // A holder that is not recording counts as reachable even if it was declared down: only
-            // its daemon is dead, and its host is known to have kept the address.
-            let down_or_cut_off = &absent | &slice.servers(EvidenceKind::CutOff);
-            let out_of_reach = &down_or_cut_off & &recording;
-            if !holders.is_subset(&out_of_reach) {
-                return None;
-            }
+        let trusted = slice.trusted_servers();
+        if trusted.is_empty() {
+            return self.classify_without_quorum(slice, view, at);
         }
+        let down = slice.servers_recorded_by(EvidenceKind::DeclaredDown, |by| trusted.contains(by));
+
+        // A holder that is not recording counts as reachable even if it was declared down: only
+        // its daemon is dead, and its host is known to have kept the address.
+        let down_or_cut_off = &down | &slice.servers(EvidenceKind::CutOff);
+        let out_of_reach = &down_or_cut_off & &slice.servers(EvidenceKind::Recording);
+        let has_reachable_holder = !slice.servers(view.holder_evidence()).is_subset(&out_of_reach);
+        if has_reachable_holder {
+            return None;
+        }
+        Some(self.classify_without_holder(slice, view, &down))
+    }
+
+    /// Like `classify_by_holders`, while no server is trusted, as after the loss of the quorum.
+    fn classify_without_quorum(&self, slice: &TimeSlice, view: OutageView, at: u64) -> Option<OutageKind> {
+        let recording = slice.servers(EvidenceKind::Recording);
+        let has_holder = !slice.servers(view.holder_evidence()).is_empty();
+        if has_holder {
+            // In a total partition, no server knows which side the clients reach. If only one
+            // server is recording, the address counts as reachable.
+            return (recording.len() > 1).then_some(OutageKind::Unknown);
+        }
+        if recording.is_empty() {
+            return Some(OutageKind::Unknown);
+        }
+        if self.is_pair_failover(view, at) {
+            return Some(OutageKind::Unreachable);
+        }
+
+        let down = &slice.servers(EvidenceKind::DeclaredDown) | &slice.servers(EvidenceKind::Rebooted);
+        Some(self.classify_without_holder(slice, view, &down))
+    }
+
+    /// Classifies a slice in which no reachable server is known to have the address. A member that
+    /// was not recording may still have had it. So the address is `Unreachable` only if each such
+    /// member is ruled out as its holder, as those that are `down` are.
+    fn classify_without_holder(&self, slice: &TimeSlice, view: OutageView, down: &ServerIdSet) -> OutageKind {
+        let mut unaccounted = &slice.servers(EvidenceKind::Member) - &slice.servers(EvidenceKind::Recording);
+        unaccounted.retain(|server| !down.contains(server));
 
         // A server without a running daemon holds nothing for flip. But in the real view of a
-        // trial, the other tool may hold the address there, so such a server is not absent.
-        if !self.trial || view == OutageView::WithFlip {
-            absent.extend(slice.servers(EvidenceKind::Left));
-            absent.extend(slice.servers(EvidenceKind::NeverSeen));
+        // trial, the other tool may hold the address there.
+        if !self.is_trial || view == OutageView::WithFlip {
+            let without_daemon = &slice.servers(EvidenceKind::Left) | &slice.servers(EvidenceKind::NeverSeen);
+            unaccounted.retain(|server| !without_daemon.contains(server));
         }
 
-        // A server without a record may have had the address, unless it is known to be absent.
-        let unrecorded = &slice.servers(EvidenceKind::Member) - &recording;
-        Some(if unrecorded.is_subset(&absent) { OutageKind::Unreachable } else { OutageKind::Unknown })
+        if unaccounted.is_empty() { OutageKind::Unreachable } else { OutageKind::Unknown }
     }
 
     /// Returns whether a server had just lost its quorum at this time, and took the address soon
     /// after. This is how a pair of servers fails over: the survivor has no quorum, so it cannot
     /// declare its peer down.
-    fn is_taken_over(&self, view: OutageView, at: u64) -> bool {
+    fn is_pair_failover(&self, view: OutageView, at: u64) -> bool {
         let evidence = self.evidence;
         let isolations = evidence.of_kind(EvidenceKind::NoQuorumOrStalled);
         let mut ongoing = isolations.filter(|span| (span.from..span.to).contains(&at));
@@ -317,6 +267,7 @@ impl ItemEvidence<'_> {
         }
     }
 
+    /// Returns whether a span of this kind begins at about this time, for any server.
     fn starts_near(&self, kind: EvidenceKind, at: u64) -> bool {
         self.evidence.of_kind(kind).any(|span| span.from.abs_diff(at) < CORRELATION_WINDOW_MS)
     }
@@ -324,7 +275,7 @@ impl ItemEvidence<'_> {
     /// Returns whether an interval is only the time that a new cluster needs to bring the address
     /// up, in a report that begins at `from`. That is no outage, because no client has used the
     /// address before.
-    fn is_first_start(&self, interval: &OutageInterval, from: u64) -> bool {
+    fn is_first_bring_up(&self, interval: &OutageInterval, from: u64) -> bool {
         let prior_use = match interval.view {
             OutageView::Actual => {
                 [EvidenceKind::HasAddress, EvidenceKind::Probing, EvidenceKind::Unconfigured].as_slice()
@@ -340,13 +291,31 @@ impl ItemEvidence<'_> {
             && !self.item_spans.iter().any(|span| prior_use.contains(&span.kind) && span.from < interval.to)
             && !self.starts_near(EvidenceKind::DeclaredDown, interval.from)
             && !self.starts_near(EvidenceKind::Left, interval.from)
-            && !self.is_taken_over(interval.view, interval.from)
+            && !self.is_pair_failover(interval.view, interval.from)
     }
 }
 
-/// Which of the servers that ping an address get answers.
-enum ProbeResponses {
-    All,
-    Some,
-    None,
+/// The outcome of all servers' pings to an address during one slice.
+enum PingResult {
+    AllAnswered,
+    SomeAnswered,
+    NoneAnswered,
+    /// No server pings whose result counts.
+    Inconclusive,
+}
+
+fn ping_result(slice: &TimeSlice) -> PingResult {
+    // A server that has the address would answer its own pings, so it does not count.
+    let pinging = &slice.servers(EvidenceKind::Probing) - &slice.servers(EvidenceKind::HasAddress);
+    let answered = &pinging - &slice.servers(EvidenceKind::NoResponse);
+    // An answer counts from any server, but silence only from a trusted one. A server without a
+    // quorum may be cut off from the network itself.
+    let unanswered = &(&pinging & &slice.trusted_servers()) - &answered;
+
+    match (answered.is_empty(), unanswered.is_empty()) {
+        (true, true) => PingResult::Inconclusive,
+        (true, false) => PingResult::NoneAnswered,
+        (false, true) => PingResult::AllAnswered,
+        (false, false) => PingResult::SomeAnswered,
+    }
 }

@@ -6,19 +6,14 @@
 //! sequence number. A newer version replaces the older one as a whole, or follows from it by
 //! a *delta*, which lists only the items whose states have changed. *Standby* is the state of an
 //! item that is not on that member, and is normally left out.
-//!
-//! On the wire, each item has one byte:
-//!
-//! ```text
-//! low 4 bits    the position of the state in STATES, or 0x0f for standby
-//! high 4 bits   0 if the member is fit for the item, else one flag: 0x20, 0x40 or 0x80
-//! 0x1f          special value: the host has the item outside of flip
-//! ```
+
+mod state_byte;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use self::state_byte::{WIRE_HOST_OWNED, WIRE_STANDBY, pack, unpack};
 use crate::base::event::ItemState;
 pub use crate::base::fitness::Fitness;
 use crate::base::hash::finalize_u64;
@@ -27,9 +22,9 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::wire::items::FactsDelta;
-use crate::wire::message::{self, FactsMessage, ItemFact, STATES};
+use crate::wire::message::{self, FactsMessage, ItemFact};
 
-/// The newest facts of each server.
+/// The newest facts of each server. A server is identified by its position in the config.
 #[derive(Debug)]
 pub struct FactStore {
     server_count: usize,
@@ -99,47 +94,6 @@ impl MemberFacts {
         }
         facts
     }
-}
-
-/// Stands for standby on the wire. The other states are sent as positions in [`STATES`].
-const WIRE_STANDBY: u8 = 0x0f;
-/// Means that the host has the item outside of flip. Servers of the first release ignore it.
-const WIRE_HOST_OWNED: u8 = 0x1f;
-/// Flag: the checks have not completed.
-const WIRE_UNPROVEN: u8 = 0x40;
-/// Flag: checks fail.
-const WIRE_UNHEALTHY: u8 = 0x80;
-/// Flag: the checks are warming up.
-const WIRE_WARMING_UP: u8 = 0x20;
-
-/// Returns state and fitness from the wire; none for a value of a newer version.
-fn unpack(byte: u8) -> Option<(Option<ItemState>, Fitness)> {
-    let state = match byte & WIRE_STANDBY {
-        WIRE_STANDBY => None,
-        at => Some(*STATES.get(usize::from(at))?),
-    };
-    let fitness = match byte & !WIRE_STANDBY {
-        0 => Fitness::Fit,
-        WIRE_WARMING_UP => Fitness::Young,
-        WIRE_UNPROVEN => Fitness::Unproven,
-        WIRE_UNHEALTHY => Fitness::Unhealthy,
-        _ => return None,
-    };
-    Some((state, fitness))
-}
-
-/// Returns state and fitness in the form that [`unpack`] reads.
-fn pack(state: Option<ItemState>, fitness: Fitness) -> Option<u8> {
-    let at = match state {
-        None | Some(ItemState::Standby) => WIRE_STANDBY,
-        Some(state) => u8::try_from(STATES.iter().position(|known| *known == state)?).ok()?,
-    };
-    Some(match fitness {
-        Fitness::Fit => at,
-        Fitness::Young => at | WIRE_WARMING_UP,
-        Fitness::Unproven => at | WIRE_UNPROVEN,
-        Fitness::Unhealthy => at | WIRE_UNHEALTHY,
-    })
 }
 
 fn age_ms(since: Time, now: Time) -> u32 {
@@ -277,7 +231,7 @@ impl FactStore {
                 changes.push((item, before, state));
             }
         }
-        self.index(server, &changes);
+        self.update_indexes(server, &changes);
         Some(changes)
     }
 
@@ -314,7 +268,7 @@ impl FactStore {
             .collect()
     }
 
-    /// Replaces the facts of a server.
+    /// Like [`Self::replace`], for a caller that does not need the changes.
     pub fn put(&mut self, server: usize, facts: MemberFacts) {
         self.replace(server, facts);
     }
@@ -344,12 +298,12 @@ impl FactStore {
             }
         }
 
-        self.index(server, &changes);
+        self.update_indexes(server, &changes);
         changes
     }
 
     /// Updates `reporters` and `failing` after the facts of a server have changed.
-    fn index(&mut self, server: usize, changes: &ItemStateChanges) {
+    fn update_indexes(&mut self, server: usize, changes: &ItemStateChanges) {
         for (item, _, state) in changes {
             match state {
                 Some(_) => self.reporters.insert((*item, server)),
@@ -367,8 +321,8 @@ impl FactStore {
     #[must_use]
     pub fn to_wire(&self, server: usize, now: Time, by_stream: bool) -> FactsMessage {
         let facts = self.of(server);
-        let count = facts.held.len() + facts.unfit_in_standby().count() + facts.host_has.len();
-        let held = (by_stream || message::facts_fit(count)).then(|| facts.items_to_wire(now));
+        let item_count = facts.held.len() + facts.unfit_in_standby().count() + facts.host_has.len();
+        let held = (by_stream || message::facts_fit(item_count)).then(|| facts.items_to_wire(now));
         FactsMessage { generation: facts.generation, seq: facts.seq, departing: facts.departing, held }
     }
 

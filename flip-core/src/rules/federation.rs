@@ -17,25 +17,17 @@
 //! | leaving | `Admitted` | member |
 //! | any | `Left` | standalone |
 //!
-//! A `SiteAddition` coordinates the addition of a new site, the *candidate*:
-//!
-//! 1. It invites the candidate.
-//! 2. It puts each member under *review*, in which the member refuses edits of items and other
-//!    additions.
-//! 3. It adds the candidate to the federation's config, and waits until the candidate is up. If
-//!    that wait fails, it removes the candidate again.
-//! 4. It sends `Over` to each member, and after a failure also to the candidate.
-//!
-//! Nothing here needs to be undone by hand: invitations and reviews expire.
+//! A new site is the *candidate*. While it is added, each member is under *review*, and refuses
+//! edits of items and other additions. `addition` has the coordinator that sends these transitions.
+
+mod addition;
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::addition::{ADDITION_TIMEOUT_MS, AdditionAction, SiteAddition};
 use crate::catalog::Edit;
-
-/// Timeout for adding a site, in milliseconds.
-pub const ADDITION_TIMEOUT_MS: u64 = 60_000;
 
 /// The state of one site. Times are in milliseconds since 1970, because the state outlives the site
 /// leader, the server that acts for the site in the federation.
@@ -153,12 +145,12 @@ impl SiteMembership {
             (state, Over { .. }) => Ok(state),
             (Self::Member | Self::Leaving, Leave) => Ok(Self::Leaving),
             (_, Left) => Ok(Self::Standalone),
-            (state, _) => Err(format!("site {own} {}", state.reason())),
+            (state, _) => Err(format!("site {own} {}", state.describe_refusal())),
         }
     }
 
     /// Describes why a request must wait or is refused.
-    fn reason(&self) -> String {
+    fn describe_refusal(&self) -> String {
         match self {
             Self::Standalone => "does not belong to a federation".to_owned(),
             Self::Invited { by, .. } => {
@@ -173,7 +165,7 @@ impl SiteMembership {
     }
 
     /// Returns why an edit has to wait; none if it may be made. `global` is true for edits of
-    /// global items, which concern all sites.
+    /// global items, which concern all sites. `own` is the name of this site.
     #[must_use]
     pub fn refuses(&self, edit: &Edit, global: bool, own: &str) -> Option<String> {
         let adds_item = matches!(edit, Edit::SetItem { new: true, .. });
@@ -189,118 +181,7 @@ impl SiteMembership {
             Self::CandidateReview { .. } => changes_items,
             Self::Leaving => adds_item && global,
         };
-        refused.then(|| format!("site {own} {}", self.reason()))
-    }
-}
-
-/// The coordinator of a site's addition, on the site that received the request. Every step can
-/// fail, and the coordinator can die at any point: the states that it leaves behind expire.
-#[derive(Debug)]
-pub struct SiteAddition {
-    /// Deadline for the addition.
-    pub until_ms: u64,
-    candidate: String,
-    /// The sites that review the candidate, this one first.
-    members: Vec<String>,
-    phase: AdditionPhase,
-    failure: Option<String>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AdditionPhase {
-    Invite,
-    Review(usize),
-    AddToConfig,
-    AwaitMember,
-    Remove,
-    /// Sends `Over` to the member with this index; after the last member, to the candidate if the
-    /// addition failed.
-    End(usize),
-    Done,
-}
-
-/// The next action of a [`SiteAddition`]. Its result goes to [`SiteAddition::done`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AdditionAction {
-    /// Send the transition `Invite` to the candidate.
-    Invite,
-    /// Send this transition to a member.
-    Tell(String, SiteTransition),
-    /// Notify the candidate that the addition was rolled back.
-    Dismiss(SiteTransition),
-    /// Add the candidate to the config of the federation.
-    Enter,
-    /// Wait until the candidate is up as a member.
-    Arrive,
-    /// Remove the candidate from the config again.
-    Remove,
-    /// The addition is over.
-    End(Result<(), String>),
-}
-
-impl SiteAddition {
-    /// Begins to add a site. `members` are all sites of the federation, this one first.
-    #[must_use]
-    pub const fn new(candidate: String, members: Vec<String>, now_ms: u64) -> Self {
-        let until_ms = now_ms + ADDITION_TIMEOUT_MS;
-        Self { until_ms, candidate, members, phase: AdditionPhase::Invite, failure: None }
-    }
-
-    /// Returns what is to be done now.
-    #[must_use]
-    pub fn next(&self) -> AdditionAction {
-        match self.phase {
-            AdditionPhase::Invite => AdditionAction::Invite,
-            AdditionPhase::Review(at) => {
-                let step =
-                    SiteTransition::Review { candidate: self.candidate.clone(), until_ms: self.until_ms };
-                AdditionAction::Tell(self.members[at].clone(), step)
-            }
-            AdditionPhase::AddToConfig => AdditionAction::Enter,
-            AdditionPhase::AwaitMember => AdditionAction::Arrive,
-            AdditionPhase::Remove => AdditionAction::Remove,
-            AdditionPhase::End(at) => {
-                let step = SiteTransition::Over { candidate: self.candidate.clone() };
-                match self.members.get(at) {
-                    Some(member) => AdditionAction::Tell(member.clone(), step),
-                    None => AdditionAction::Dismiss(step),
-                }
-            }
-            AdditionPhase::Done => match &self.failure {
-                Some(why) => AdditionAction::End(Err(why.clone())),
-                None => AdditionAction::End(Ok(())),
-            },
-        }
-    }
-
-    /// Records the result of the last action.
-    pub fn done(&mut self, result: Result<(), String>) {
-        let members = self.members.len();
-        let failed = result.is_err();
-
-        // A failure while the addition is ended or rolled back does not change its result.
-        if !matches!(self.phase, AdditionPhase::End(_) | AdditionPhase::Remove)
-            && let Err(why) = result
-        {
-            self.failure = Some(why);
-        }
-
-        self.phase = match self.phase {
-            AdditionPhase::Invite if failed => AdditionPhase::Done,
-            AdditionPhase::Invite => AdditionPhase::Review(0),
-            AdditionPhase::Review(_) if failed => AdditionPhase::End(0),
-            AdditionPhase::Review(at) if at + 1 < members => AdditionPhase::Review(at + 1),
-            AdditionPhase::Review(_) => AdditionPhase::AddToConfig,
-            AdditionPhase::AddToConfig if failed => AdditionPhase::End(0),
-            AdditionPhase::AddToConfig => AdditionPhase::AwaitMember,
-            AdditionPhase::AwaitMember if failed => AdditionPhase::Remove,
-            AdditionPhase::AwaitMember | AdditionPhase::Remove => AdditionPhase::End(0),
-            AdditionPhase::End(at) if at + 1 < members => AdditionPhase::End(at + 1),
-            AdditionPhase::End(at) if at + 1 == members && self.failure.is_some() => {
-                AdditionPhase::End(members)
-            }
-            AdditionPhase::End(_) | AdditionPhase::Done => AdditionPhase::Done,
-        };
+        refused.then(|| format!("site {own} {}", self.describe_refusal()))
     }
 }
 

@@ -120,23 +120,21 @@ const MAX_FINDINGS: usize = 10;
 #[must_use]
 pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
     let all_items = config.systems.iter().flat_map(|system| &system.items);
-    let items: BTreeSet<IpAddr> = all_items.flat_map(addresses_of).map(|part| part.net.addr()).collect();
+    let item_ips: BTreeSet<IpAddr> = all_items.flat_map(addresses_of).map(|part| part.net.addr()).collect();
 
     let mut found = Vec::new();
     check_own_address(host, config, &mut found);
 
     let mut checked_nics = BTreeSet::new();
-    let mut reported_sysctls = false;
+    let mut has_reported_sysctls = false;
     for ItemAddress { position, system, part } in possible_addresses(config) {
-        // `HANDLERS[0]` is the pair of handlers with which flip itself adds addresses to an
-        // interface.
-        if system.alive != HANDLERS[0].0 {
+        if !uses_builtin_address_handler(system) {
             continue;
         }
         let ip = part.net.addr();
         let nic = match &part.interface {
             Interface::Name(name) => host.nic(name),
-            Interface::Auto => host.nics.iter().find(|nic| is_on_link(nic, ip, &items)),
+            Interface::Auto => host.nics.iter().find(|nic| is_on_link(nic, ip, &item_ips)),
         };
         let Some(nic) = nic else { continue };
 
@@ -146,19 +144,19 @@ pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
             }
         };
         let is_routed = !part.routes.is_empty() || !part.rules.is_empty() || system.hooks.via.is_some();
-        report(check_subnet(host, nic, part.net, &items, system, is_routed));
+        report(check_subnet(host, nic, part.net, &item_ips, system, is_routed));
         report(check_dad(nic, ip));
         report(check_ipv6_enabled(nic, part));
 
         // The remaining problems are those of the host or of an interface, so each is reported
         // once.
-        if part.mac.is_some() && !reported_sysctls {
+        if part.mac.is_some() && !has_reported_sysctls {
             let lacking = check_macvlan_sysctls(host, nic, ip);
-            reported_sysctls = lacking.is_some();
+            has_reported_sysctls = lacking.is_some();
             report(lacking);
         }
         if checked_nics.insert(nic.name.as_str()) {
-            report(check_arp_flux(host, nic, ip, &items));
+            report(check_arp_flux(host, nic, ip, &item_ips));
             report(check_proxy_arp(nic));
         }
     }
@@ -172,7 +170,14 @@ struct ItemAddress<'a> {
     /// As in [`HostFinding::item`].
     position: (usize, usize),
     system: &'a System,
+    /// The address with its settings. An item may consist of several such parts.
     part: &'a IpItemAddress,
+}
+
+/// Returns whether flip itself adds a system's addresses to an interface, and not a script.
+fn uses_builtin_address_handler(system: &System) -> bool {
+    let (add_address, _remove_address) = HANDLERS[0];
+    system.alive == add_address
 }
 
 fn addresses_of(item: &Item) -> impl Iterator<Item = &IpItemAddress> {
@@ -238,16 +243,17 @@ pub const MACVLAN_NAME_PREFIX: &str = "flip";
 
 /// Returns the networks of an interface. Only the host's own addresses count, and not the `items`,
 /// which come and go. A /32 or /128 is no network.
-fn own_networks<'a>(nic: &'a Nic, items: &'a BTreeSet<IpAddr>) -> impl Iterator<Item = IpNet> + 'a {
+fn own_networks<'a>(nic: &'a Nic, item_ips: &'a BTreeSet<IpAddr>) -> impl Iterator<Item = IpNet> + 'a {
     let own = nic.addresses.iter().map(|address| address.net);
-    own.filter(|net| !items.contains(&net.addr()) && net.prefix_len() < net.max_prefix_len())
+    own.filter(|net| !item_ips.contains(&net.addr()) && net.prefix_len() < net.max_prefix_len())
 }
 
 /// Returns whether `ip` is in one of the [`own_networks`] of an interface.
-fn is_on_link(nic: &Nic, ip: IpAddr, items: &BTreeSet<IpAddr>) -> bool {
-    own_networks(nic, items).any(|net| net.contains(&ip))
+fn is_on_link(nic: &Nic, ip: IpAddr, item_ips: &BTreeSet<IpAddr>) -> bool {
+    own_networks(nic, item_ips).any(|net| net.contains(&ip))
 }
 
+/// Reports the problems of the addresses at which the other servers reach this one.
 fn check_own_address(host: &HostNetwork, config: &Config, found: &mut Vec<HostFinding>) {
     let own = config.my().addr.ip();
     if let Some(help) = nat_hint(host, own) {
@@ -268,14 +274,14 @@ fn check_own_address(host: &HostNetwork, config: &Config, found: &mut Vec<HostFi
 #[must_use]
 pub fn nat_hint(host: &HostNetwork, own: IpAddr) -> Option<String> {
     let IpAddr::V4(own) = own else { return None };
-    if is_local(own) || is_private(own) {
+    if is_unroutable(own) || is_private(own) {
         return None;
     }
 
     let mut private = None;
     for address in host.nics.iter().flat_map(|nic| &nic.addresses) {
         let IpAddr::V4(ip) = address.net.addr() else { continue };
-        if is_local(ip) {
+        if is_unroutable(ip) {
             continue;
         }
         if !is_private(ip) {
@@ -291,7 +297,7 @@ pub fn nat_hint(host: &HostNetwork, own: IpAddr) -> Option<String> {
     ))
 }
 
-const fn is_local(ip: Ipv4Addr) -> bool {
+const fn is_unroutable(ip: Ipv4Addr) -> bool {
     ip.is_loopback() || ip.is_link_local() || ip.is_unspecified()
 }
 
@@ -370,14 +376,14 @@ fn check_subnet(
     host: &HostNetwork,
     nic: &Nic,
     item: IpNet,
-    items: &BTreeSet<IpAddr>,
+    item_ips: &BTreeSet<IpAddr>,
     system: &System,
     is_routed: bool,
 ) -> Option<Problem> {
     let ip = item.addr();
     let name = &nic.name;
 
-    if let Some(net) = own_networks(nic, items).find(|net| net.contains(&ip)) {
+    if let Some(net) = own_networks(nic, item_ips).find(|net| net.contains(&ip)) {
         // Errors in the address's own prefix were reported when the config was read.
         if item.trunc() == net.trunc() {
             return None;
@@ -392,7 +398,7 @@ fn check_subnet(
         return None;
     }
 
-    let other = host.nics.iter().find(|other| is_on_link(other, ip, items));
+    let other = host.nics.iter().find(|other| is_on_link(other, ip, item_ips));
     if let Some(other) = other
         && other.has_neighbours
         && !nic.has_neighbours
@@ -405,7 +411,7 @@ fn check_subnet(
         return Some(Problem { text, help: format!("set \"interface\": \"{}\"", other.name) });
     }
 
-    let networks: Vec<_> = own_networks(nic, items)
+    let networks: Vec<_> = own_networks(nic, item_ips)
         .filter(|net| net.addr().is_ipv4() == ip.is_ipv4())
         .map(|net| net.trunc().to_string())
         .collect();
@@ -431,14 +437,16 @@ fn check_subnet(
 
 /// Reports ARP flux: another interface is in the same subnet as `nic`, and also answers ARP
 /// requests for the items on `nic`.
-fn check_arp_flux(host: &HostNetwork, nic: &Nic, ip: IpAddr, items: &BTreeSet<IpAddr>) -> Option<Problem> {
-    let holds = |nic: &Nic| nic.has_neighbours && is_on_link(nic, ip, items);
-    if !ip.is_ipv4() || !holds(nic) {
+fn check_arp_flux(host: &HostNetwork, nic: &Nic, ip: IpAddr, item_ips: &BTreeSet<IpAddr>) -> Option<Problem> {
+    let uses_arp_in_subnet = |nic: &Nic| nic.has_neighbours && is_on_link(nic, ip, item_ips);
+    if !ip.is_ipv4() || !uses_arp_in_subnet(nic) {
         return None;
     }
 
-    let other =
-        host.nics.iter().find(|other| other.name != nic.name && other.arp_ignore == 0 && holds(other))?;
+    let other = host
+        .nics
+        .iter()
+        .find(|other| other.name != nic.name && other.arp_ignore == 0 && uses_arp_in_subnet(other))?;
     let (name, other) = (&nic.name, &other.name);
     let text =
         format!("ARP flux: {other} is in the same subnet as {name}, and answers ARP for its addresses");

@@ -8,14 +8,15 @@
 //! 3. Once admitted, it fetches the catalog page by page.
 //!
 //! This module does no I/O. The caller sends [`Joiner::question`] to a member and passes the
-//! response to [`Joiner::answer`]. `ProgramQuery` uses the same frames for a question to the
-//! program that runs a node.
+//! response to [`Joiner::answer`].
 
 mod bootstrap;
+mod program_query;
 
 use serde_json::{Map, Value};
 
 pub use self::bootstrap::{Bootstrap, BootstrapStep};
+pub use self::program_query::{ProgramQuery, ProgramQueryStep};
 use crate::catalog::{Catalog, CatalogKey, FileLayer};
 use crate::config::{ClusterKey, Config};
 use crate::wire::join::{
@@ -23,48 +24,23 @@ use crate::wire::join::{
 };
 use crate::wire::message::CatalogExchange;
 
-/// The state that the requests of one attempt share.
-#[derive(Debug)]
-struct JoinSession {
-    key: ClusterKey,
-    cluster_id: String,
-    attempt: [u8; 16],
-    challenge: [u8; 16],
-}
-
-impl JoinSession {
-    fn new(key: &ClusterKey, cluster_id: &str, attempt: [u8; 16]) -> Self {
-        Self { key: key.clone(), cluster_id: cluster_id.to_owned(), attempt, challenge: [0; 16] }
-    }
-
-    fn seal(&self, request: JoinRequest, random: [u8; 24]) -> Vec<u8> {
-        let frame = JoinRequestFrame { attempt: self.attempt, challenge: self.challenge, wish: request };
-        seal(&self.key, &self.cluster_id, JoinDirection::Question, &frame, random)
-    }
-
-    fn open(&self, frame: &[u8]) -> Result<JoinResponse, InvalidResponse> {
-        match open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame) {
-            Some((_, response)) if response.attempt == self.attempt => Ok(response.said),
-            _ => Err(InvalidResponse),
-        }
-    }
-}
-
 /// An attempt to join.
 #[derive(Debug)]
 pub struct Joiner {
     session: JoinSession,
     id: String,
+    /// This server's entry for the cluster's config, as JSON.
     entry: String,
     /// True if the server is in the cluster and only needs the catalog.
     is_member: bool,
-    admitted: bool,
+    is_admitted: bool,
     /// The bucket and key after which the next page begins; none for the first page.
     cursor: Option<(u16, Option<CatalogKey>)>,
     catalog: Catalog,
-    /// None before the first page. After that, true if every page came from a complete catalog: one
-    /// that is known to have every acknowledged edit.
-    complete: Option<bool>,
+    has_first_page: bool,
+    /// True if every page so far came from a complete catalog: one that is known to have every
+    /// acknowledged edit.
+    is_complete: bool,
 }
 
 /// The next step after a response.
@@ -99,33 +75,35 @@ impl Joiner {
             id: config.my().id.clone(),
             entry: Value::from(entry.clone()).to_string(),
             is_member: false,
-            admitted: false,
+            is_admitted: false,
             cursor: None,
             catalog: Catalog::default(),
-            complete: None,
+            has_first_page: false,
+            is_complete: true,
         }
     }
 
     /// Starts an attempt of a member to fetch the current catalog. `attempt` must be random.
     #[must_use]
     pub fn of_member(config: &Config, attempt: [u8; 16]) -> Self {
-        Self { is_member: true, admitted: true, ..Self::new(config, &Map::new(), attempt) }
+        Self { is_member: true, is_admitted: true, ..Self::new(config, &Map::new(), attempt) }
     }
 
     /// Starts again after a refusal or a lost response. `attempt` must be random.
     pub fn again(&mut self, attempt: [u8; 16]) {
         self.session.attempt = attempt;
         self.session.challenge = [0; 16];
-        self.admitted = self.is_member;
+        self.is_admitted = self.is_member;
         self.cursor = None;
         self.catalog = Catalog::default();
-        self.complete = None;
+        self.has_first_page = false;
+        self.is_complete = true;
     }
 
     /// Returns the next frame to send to a member. `random` must be fresh.
     #[must_use]
     pub fn question(&self, random: [u8; 24]) -> Vec<u8> {
-        let request = if self.admitted {
+        let request = if self.is_admitted {
             JoinRequest::Page(self.cursor.clone())
         } else {
             JoinRequest::Enter { id: self.id.clone(), entry: self.entry.clone() }
@@ -147,7 +125,7 @@ impl Joiner {
             JoinResponse::Refused { why, again } => JoinStep::Refused { why, again },
             JoinResponse::Unknown { .. } | JoinResponse::Answered(_) => return Err(InvalidResponse),
             JoinResponse::Entered => {
-                self.admitted = true;
+                self.is_admitted = true;
                 JoinStep::Ask
             }
             JoinResponse::Page(page) => self.on_page(page)?,
@@ -163,8 +141,9 @@ impl Joiner {
             self.catalog.set_file(FileLayer::from_text(version, &text).ok_or(InvalidResponse)?);
         }
 
-        let is_first_page = self.complete.is_none();
-        self.complete = Some(self.complete.unwrap_or(true) && page.brief.complete);
+        let is_first_page = !self.has_first_page;
+        self.has_first_page = true;
+        self.is_complete &= page.brief.complete;
         for (key, record) in page.entries {
             self.catalog.merge_from_snapshot(key, record);
         }
@@ -181,61 +160,38 @@ impl Joiner {
         }
 
         let mut catalog = std::mem::take(&mut self.catalog);
-        catalog.set_complete(self.complete == Some(true));
+        catalog.set_complete(self.is_complete);
         Ok(JoinStep::Joined(Box::new(catalog)))
     }
 }
 
-/// A query to the program that embeds a node, from a holder of the cluster's key. Its sender need
-/// not be in the cluster.
+/// The state that the requests of one attempt share.
 #[derive(Debug)]
-pub struct ProgramQuery {
-    session: JoinSession,
-    text: String,
+struct JoinSession {
+    key: ClusterKey,
+    cluster_id: String,
+    /// A random id, which each response repeats.
+    attempt: [u8; 16],
+    /// The member's challenge; zeros until it has sent one.
+    challenge: [u8; 16],
 }
 
-/// The next step after a response to a [`ProgramQuery`].
-#[derive(Debug, PartialEq, Eq)]
-pub enum ProgramQueryStep {
-    /// Send the query again at once.
-    Ask,
-    /// Send it again in a moment.
-    Wait,
-    /// The program's response.
-    Answer(String),
-    /// The node does not pass the query on.
-    Refused(String),
-}
-
-impl ProgramQuery {
-    /// Prepares a query. `attempt` must be random.
-    #[must_use]
-    pub fn new(key: &ClusterKey, cluster_id: &str, text: &str, attempt: [u8; 16]) -> Self {
-        Self { session: JoinSession::new(key, cluster_id, attempt), text: text.to_owned() }
+impl JoinSession {
+    fn new(key: &ClusterKey, cluster_id: &str, attempt: [u8; 16]) -> Self {
+        Self { key: key.clone(), cluster_id: cluster_id.to_owned(), attempt, challenge: [0; 16] }
     }
 
-    /// Returns the next frame to send. `random` must be fresh.
-    #[must_use]
-    pub fn question(&self, random: [u8; 24]) -> Vec<u8> {
-        self.session.seal(JoinRequest::Ask(self.text.clone()), random)
+    /// Encrypts a request. `random` is the nonce.
+    fn seal(&self, request: JoinRequest, random: [u8; 24]) -> Vec<u8> {
+        let frame = JoinRequestFrame { attempt: self.attempt, challenge: self.challenge, wish: request };
+        seal(&self.key, &self.cluster_id, JoinDirection::Question, &frame, random)
     }
 
-    /// Processes the frame that came back.
-    ///
-    /// # Errors
-    /// If the frame is not a response to this query.
-    pub fn answer(&mut self, frame: &[u8]) -> Result<ProgramQueryStep, InvalidResponse> {
-        match self.session.open(frame)? {
-            JoinResponse::Challenge(challenge) => {
-                self.session.challenge = challenge;
-                Ok(ProgramQueryStep::Ask)
-            }
-            JoinResponse::Wait => Ok(ProgramQueryStep::Wait),
-            JoinResponse::Answered(text) => Ok(ProgramQueryStep::Answer(text)),
-            JoinResponse::Refused { why, .. } => Ok(ProgramQueryStep::Refused(why)),
-            JoinResponse::Entered | JoinResponse::Page(_) | JoinResponse::Unknown { .. } => {
-                Err(InvalidResponse)
-            }
+    /// Decrypts a response, and checks that it belongs to this attempt.
+    fn open(&self, frame: &[u8]) -> Result<JoinResponse, InvalidResponse> {
+        match open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame) {
+            Some((_, response)) if response.attempt == self.attempt => Ok(response.said),
+            _ => Err(InvalidResponse),
         }
     }
 }

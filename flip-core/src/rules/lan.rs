@@ -26,11 +26,13 @@
 
 #[cfg(test)]
 mod tests;
+mod unanswered_item;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use self::unanswered_item::UnansweredItem;
 use crate::base::time::Time;
 
 /// Probe interval while the network is healthy and items are held here.
@@ -54,16 +56,6 @@ const CUT_OFF_ROUNDS: u32 = 2;
 const NEIGHBOURS_PER_ROUND: usize = 2;
 /// Number of neighbours in one indirect probe.
 const MAX_INDIRECT_TARGETS: usize = 8;
-/// How long an item gets no answers before it counts as dropped. Some clouds take a while to move
-/// an address.
-const UNANSWERED_ITEM_TIMEOUT: Duration = Duration::from_secs(15);
-/// Minimum number of unanswered rounds in that time.
-const MIN_UNANSWERED_ROUNDS: u32 = 4;
-/// Backoff before an item that was dropped here may return. It runs only while no host answers for
-/// the item, because then no other server serves it either. It doubles each time.
-const INITIAL_DROPPED_BACKOFF: Duration = Duration::from_secs(60);
-/// Upper limit of that backoff.
-const MAX_DROPPED_BACKOFF: Duration = Duration::from_secs(3600);
 
 /// The probe state of one client network.
 #[derive(Debug, Default)]
@@ -86,7 +78,7 @@ pub struct LanWatch {
     /// The position of the next neighbour to probe.
     neighbour_cursor: usize,
     last_indirect_probe: Option<Time>,
-    indirect_neighbour: Option<IndirectNeighbour>,
+    reached_by_peer: Option<NeighbourReachedByPeer>,
     /// The items that have had their turn as the source address. The set is cleared when all have.
     probed_items: BTreeSet<IpAddr>,
     /// The items whose probes get no answers, although those from another address of this server
@@ -98,32 +90,24 @@ pub struct LanWatch {
 #[derive(Debug)]
 struct LanProbeRound {
     started_at: Time,
-    /// The source addresses, and whether a neighbour answered them.
-    sources: Vec<(IpAddr, bool)>,
+    /// The address whose turn it is, and perhaps a second one as a control.
+    sources: Vec<ProbeSource>,
     neighbours: Vec<IpAddr>,
+}
+
+/// An address of this server from which a round probes.
+#[derive(Clone, Copy, Debug)]
+struct ProbeSource {
+    address: IpAddr,
+    is_answered: bool,
 }
 
 /// A host that answers another server, but not this one.
 #[derive(Debug)]
-struct IndirectNeighbour {
+struct NeighbourReachedByPeer {
     neighbour: IpAddr,
     /// How often it has not answered this server since.
     silent_rounds: u32,
-}
-
-/// An item that gets no answers although this server does.
-#[derive(Debug, Default)]
-struct UnansweredItem {
-    since: Time,
-    rounds: u32,
-    /// True if another server reaches the item, so that it does not count as dropped.
-    seen_by_peer: bool,
-    dropped: bool,
-    /// How often it was dropped here in a row.
-    drop_count: u32,
-    /// When the item left this server, or when another server last answered for it since; none
-    /// while the item is here.
-    left_at: Option<Time>,
 }
 
 /// The addresses of this server on a network.
@@ -146,7 +130,7 @@ pub struct LanProbe {
     pub at: Option<[u8; 6]>,
 }
 
-/// What the driver has to do now.
+/// The actions that the driver has to carry out now.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LanActions {
     /// The probes to send.
@@ -196,10 +180,10 @@ impl LanWatch {
     /// Returns what keeps clients from the items here; nothing without proof.
     #[must_use]
     pub fn problems(&self) -> LanProblems {
-        let dropped = self.unanswered_items.iter().filter(|(_, state)| state.dropped);
+        let dropped = self.unanswered_items.iter().filter(|(_, state)| state.is_dropped);
         let cut_off =
-            self.indirect_neighbour.as_ref().is_some_and(|indirect| indirect.silent_rounds >= CUT_OFF_ROUNDS);
-        let silent = self.silent_rounds > LONG_SILENCE_ROUNDS && self.indirect_neighbour.is_none();
+            self.reached_by_peer.as_ref().is_some_and(|reached| reached.silent_rounds >= CUT_OFF_ROUNDS);
+        let silent = self.silent_rounds > LONG_SILENCE_ROUNDS && self.reached_by_peer.is_none();
         let awaits_first_answer = !self.answered_since_link_up && !self.holds_items && self.silent_rounds > 0;
         let new = awaits_first_answer && !cut_off && !silent;
         LanProblems { cut_off, dropped: dropped.map(|(item, _)| *item).collect(), new, silent }
@@ -238,36 +222,55 @@ impl LanWatch {
         let is_starting = now.since(started_at) < IDLE_PROBE_INTERVAL;
         self.due = now + if is_starting { PROBE_TIMEOUT } else { IDLE_PROBE_INTERVAL };
 
-        let Some(asker) = self.next_item(here.items).or(here.own) else { return actions };
+        self.begin_round(here, neighbours, now, &mut actions);
+        actions
+    }
+
+    /// Updates the per-item state for the items that are held now.
+    fn update_held_items(&mut self, items: &[IpAddr], now: Time) {
+        let is_here = |item: &IpAddr| items.binary_search(item).is_ok();
+        self.probed_items.retain(is_here);
+
+        self.unanswered_items.retain(|item, state| {
+            if is_here(item) {
+                state.note_held_here(now);
+            } else {
+                state.note_away(now);
+            }
+            !state.is_obsolete(now)
+        });
+    }
+
+    /// Adds the probes of a new round to `actions`, unless this server has no address in the
+    /// network, or knows no neighbour.
+    fn begin_round(
+        &mut self,
+        here: LanAddresses<'_>,
+        neighbours: impl FnOnce() -> Vec<IpAddr>,
+        now: Time,
+        actions: &mut LanActions,
+    ) {
+        let Some(source) = self.next_item(here.items).or(here.own) else { return };
         // While all is well, one unicast probe goes to the neighbour that answered last. After a
         // silent round, the probes are broadcast, and go to other neighbours too.
-        let (targets, at) = match self.last_responder {
+        let (targets, unicast_mac) = match self.last_responder {
             Some((known, mac)) if self.silent_rounds == 0 => (vec![known], Some(mac)),
             _ => (self.next_neighbours(&neighbours()), None),
         };
         if targets.is_empty() {
-            return actions;
+            return;
         }
 
-        let mut sources = vec![(asker, false)];
-        if let Some(control) = self.control_source(asker, here) {
-            sources.push((control, false));
-        }
+        let addresses = std::iter::once(source).chain(self.control_source(source, here));
+        let sources = addresses.map(|address| ProbeSource { address, is_answered: false }).collect();
+        let round = LanProbeRound { started_at: now, sources, neighbours: targets };
+        actions.questions.extend(self.probes_of(&round, unicast_mac));
+        self.round = Some(round);
 
-        // Send two probes at most, because each packet delays low-priority announcements. From
-        // round to round, the two source addresses take turns in probing the first neighbour.
-        let turns = sources.iter().cycle().skip(self.silent_rounds as usize % 2);
-        let pairs = turns.zip(targets.iter().cycle()).take(sources.len().max(targets.len()));
-        for (&(asker, _), &neighbour) in pairs {
-            actions.questions.push(LanProbe { asker, neighbour, at });
-        }
-
-        // Also probe for a dropped item that has left this server. An answer shows that another
-        // server serves the item, and restarts the item's backoff here.
-        let dropped =
-            self.unanswered_items.iter().filter(|(_, state)| state.dropped && state.left_at.is_some());
-        if let Some((item, _)) = dropped.min_by_key(|(_, state)| state.left_at) {
-            actions.questions.push(LanProbe { asker: here.own.unwrap_or(asker), neighbour: *item, at: None });
+        // An answer for a dropped item that has left shows that another server serves the item,
+        // and restarts the item's backoff here.
+        if let Some(item) = self.dropped_item_to_probe() {
+            actions.questions.push(LanProbe { asker: here.own.unwrap_or(source), neighbour: item, at: None });
         }
 
         if self.needs_indirect_probe()
@@ -277,40 +280,96 @@ impl LanWatch {
             actions.look_for.clone_from(&self.silent_neighbours);
         }
 
-        self.round = Some(LanProbeRound { started_at: now, sources, neighbours: targets });
-        let is_undecided =
-            self.indirect_neighbour.as_ref().is_some_and(|indirect| indirect.silent_rounds < CUT_OFF_ROUNDS);
-        let is_long_silence = self.silent_rounds > LONG_SILENCE_ROUNDS && !is_undecided;
-        self.due = now + if is_long_silence { SILENT_PROBE_INTERVAL } else { PROBE_TIMEOUT };
-        actions
+        self.due = now + self.round_timeout();
     }
 
-    /// Returns a second source address if `asker` may get no answer. An answer to the second
-    /// address shows that only `asker` is affected.
-    fn control_source(&self, asker: IpAddr, here: LanAddresses<'_>) -> Option<IpAddr> {
-        let is_healthy = self.silent_rounds == 0 && !self.unanswered_items.contains_key(&asker);
+    /// Returns the item whose turn it is to be the source address. Items with fewer unanswered
+    /// rounds come first.
+    fn next_item(&mut self, items: &[IpAddr]) -> Option<IpAddr> {
+        if self.probed_items.len() >= items.len() {
+            self.probed_items.clear();
+        }
+
+        let unprobed = items.iter().copied().filter(|item| !self.probed_items.contains(item));
+        unprobed.min_by_key(|item| self.unanswered_items.get(item).map_or(0, |state| state.rounds))
+    }
+
+    /// Returns the neighbours to probe if nobody has answered. The first is the neighbour that
+    /// answers another server, or else the one that answered here last. The others take turns.
+    fn next_neighbours(&mut self, all: &[IpAddr]) -> Vec<IpAddr> {
+        let seen = self.reached_by_peer.as_ref().map(|reached| reached.neighbour);
+        let first = seen.or(self.last_responder.map(|(known, _)| known));
+        let mut chosen: Vec<_> = first.into_iter().collect();
+
+        for _ in 0..all.len() {
+            if chosen.len() >= NEIGHBOURS_PER_ROUND {
+                break;
+            }
+            let neighbour = all[self.neighbour_cursor % all.len()];
+            self.neighbour_cursor = (self.neighbour_cursor + 1) % all.len();
+            if !chosen.contains(&neighbour) {
+                chosen.push(neighbour);
+            }
+        }
+        chosen
+    }
+
+    /// Returns a second source address if `source` may get no answer. An answer to the second
+    /// address shows that only `source` is affected.
+    fn control_source(&self, source: IpAddr, here: LanAddresses<'_>) -> Option<IpAddr> {
+        let is_healthy = self.silent_rounds == 0 && !self.unanswered_items.contains_key(&source);
         if is_healthy {
             return None;
         }
-        here.own.iter().chain(here.items).copied().find(|other| *other != asker)
+        here.own.iter().chain(here.items).copied().find(|other| *other != source)
+    }
+
+    /// Pairs the sources of a round with its neighbours. That makes two probes at most, because
+    /// each packet delays low-priority announcements.
+    fn probes_of(
+        &self,
+        round: &LanProbeRound,
+        unicast_mac: Option<[u8; 6]>,
+    ) -> impl Iterator<Item = LanProbe> {
+        let count = round.sources.len().max(round.neighbours.len());
+        // From round to round, the two sources take turns in probing the first neighbour.
+        let sources = round.sources.iter().cycle().skip(self.silent_rounds as usize % 2);
+        let pairs = sources.zip(round.neighbours.iter().cycle()).take(count);
+        pairs.map(move |(source, &neighbour)| LanProbe { asker: source.address, neighbour, at: unicast_mac })
+    }
+
+    /// Returns the dropped item whose backoff has been running for the longest time.
+    fn dropped_item_to_probe(&self) -> Option<IpAddr> {
+        let away = self
+            .unanswered_items
+            .iter()
+            .filter(|(_, state)| state.is_dropped && state.backoff_start.is_some());
+        away.min_by_key(|(_, state)| state.backoff_start).map(|(item, _)| *item)
+    }
+
+    /// Returns how long a round waits for answers. The rounds slow down after a long silence,
+    /// unless they are about to show whether this server is cut off.
+    fn round_timeout(&self) -> Duration {
+        let is_testing_cut_off =
+            self.reached_by_peer.as_ref().is_some_and(|reached| reached.silent_rounds < CUT_OFF_ROUNDS);
+        let is_long_silence = self.silent_rounds > LONG_SILENCE_ROUNDS && !is_testing_cut_off;
+        if is_long_silence { SILENT_PROBE_INTERVAL } else { PROBE_TIMEOUT }
     }
 
     /// Records a neighbour's reply to a probe from the source address `source`.
     pub fn answered(&mut self, source: IpAddr, neighbour: IpAddr, mac: [u8; 6], now: Time) {
-        if let Some(state) = self.unanswered_items.get_mut(&neighbour)
-            && state.left_at.is_some()
-        {
-            state.left_at = Some(now);
+        if let Some(state) = self.unanswered_items.get_mut(&neighbour) {
+            state.note_answered_elsewhere(now);
         }
 
         let Some(round) = self.round.as_mut().filter(|round| round.neighbours.contains(&neighbour)) else {
             return;
         };
-        let Some((_, answered)) = round.sources.iter_mut().find(|(ip, _)| *ip == source) else { return };
-        *answered = true;
+        let Some(probed) = round.sources.iter_mut().find(|probed| probed.address == source) else { return };
+        probed.is_answered = true;
         self.last_responder = Some((neighbour, mac));
 
-        if round.sources.iter().all(|(_, answered)| *answered)
+        if round.sources.iter().all(|source| source.is_answered)
             && let Some(round) = self.round.take()
         {
             self.finish_round(&round, now);
@@ -320,22 +379,21 @@ impl LanWatch {
     /// Records that an indirect probe succeeded: another server reaches this neighbour.
     pub fn seen_elsewhere(&mut self, neighbour: IpAddr) {
         if self.needs_indirect_probe() && self.silent_neighbours.contains(&neighbour) {
-            self.indirect_neighbour = Some(IndirectNeighbour { neighbour, silent_rounds: 0 });
+            self.reached_by_peer = Some(NeighbourReachedByPeer { neighbour, silent_rounds: 0 });
         }
     }
 
     /// Records that another server reaches an item held here, so the network does not drop it.
     pub fn seen(&mut self, item: IpAddr) {
         if let Some(state) = self.unanswered_items.get_mut(&item) {
-            state.seen_by_peer = true;
-            state.dropped = false;
+            state.note_reached_by_peer();
         }
     }
 
     /// Evaluates a round, and sets the time of the next one. Returns an item that another server
     /// has to probe.
     fn finish_round(&mut self, round: &LanProbeRound, now: Time) -> Option<IpAddr> {
-        if !round.sources.iter().any(|(_, answered)| *answered) {
+        if !round.sources.iter().any(|source| source.is_answered) {
             self.count_silent_round(round);
             return None;
         }
@@ -343,31 +401,23 @@ impl LanWatch {
         self.answered_since_link_up = true;
         self.silent_rounds = 0;
         self.last_indirect_probe = None;
-        self.indirect_neighbour = None;
+        self.reached_by_peer = None;
         self.silent_neighbours.clear();
         self.due = round.started_at + if self.holds_items { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
 
         // The first address is the one whose turn it is; the second is only a control.
-        let (item, answered) = *round.sources.first()?;
-        if answered {
+        let ProbeSource { address: item, is_answered } = *round.sources.first()?;
+        if is_answered {
             self.probed_items.insert(item);
             self.unanswered_items.remove(&item);
             return None;
         }
 
-        let new = UnansweredItem { since: now, ..UnansweredItem::default() };
-        let state = self.unanswered_items.entry(item).or_insert(new);
-        state.rounds = state.rounds.saturating_add(1);
-        let was_dropped = state.dropped;
-        state.dropped = !state.seen_by_peer
-            && state.rounds >= MIN_UNANSWERED_ROUNDS
-            && now.since(state.since) >= UNANSWERED_ITEM_TIMEOUT;
-        if state.dropped && !was_dropped {
-            state.drop_count += 1;
-        }
+        let state = self.unanswered_items.entry(item).or_insert(UnansweredItem::new(now));
+        state.count_unanswered_round(now);
 
-        // The item's turn ends only when its case is decided. Until then the rounds come faster.
-        if state.dropped || state.seen_by_peer {
+        // The item's turn lasts until it is known whether it is dropped, with faster rounds.
+        if state.is_decided() {
             self.probed_items.insert(item);
         } else {
             self.due = round.started_at + UNANSWERED_PROBE_INTERVAL;
@@ -387,70 +437,14 @@ impl LanWatch {
             }
         }
 
-        if let Some(indirect) = &mut self.indirect_neighbour
-            && round.neighbours.contains(&indirect.neighbour)
+        if let Some(reached) = &mut self.reached_by_peer
+            && round.neighbours.contains(&reached.neighbour)
         {
-            indirect.silent_rounds = indirect.silent_rounds.saturating_add(1);
+            reached.silent_rounds = reached.silent_rounds.saturating_add(1);
         }
     }
 
     const fn needs_indirect_probe(&self) -> bool {
-        self.silent_rounds >= SILENT_ROUNDS && self.indirect_neighbour.is_none()
-    }
-
-    /// Updates the per-item state for the items that are held now.
-    fn update_held_items(&mut self, items: &[IpAddr], now: Time) {
-        let is_here = |item: &IpAddr| items.binary_search(item).is_ok();
-        self.probed_items.retain(is_here);
-        self.unanswered_items.retain(|item, state| {
-            if is_here(item) {
-                if state.left_at.is_some() {
-                    // The item is back, so its timeout starts again.
-                    let drop_count = state.drop_count;
-                    *state = UnansweredItem { since: now, drop_count, ..UnansweredItem::default() };
-                }
-                return true;
-            }
-
-            let left_at = *state.left_at.get_or_insert(now);
-            let away = now.since(left_at);
-            let doublings = state.drop_count.saturating_sub(1).min(6);
-            let backoff = (INITIAL_DROPPED_BACKOFF * 2u32.pow(doublings)).min(MAX_DROPPED_BACKOFF);
-            state.dropped &= away < backoff;
-
-            // The count outlasts the backoff, so that the next one is longer.
-            state.dropped || (state.drop_count > 0 && away < 2 * MAX_DROPPED_BACKOFF)
-        });
-    }
-
-    /// Returns the item whose turn it is to be the source address. Items with fewer unanswered
-    /// rounds come first.
-    fn next_item(&mut self, items: &[IpAddr]) -> Option<IpAddr> {
-        if self.probed_items.len() >= items.len() {
-            self.probed_items.clear();
-        }
-
-        let unprobed = items.iter().copied().filter(|item| !self.probed_items.contains(item));
-        unprobed.min_by_key(|item| self.unanswered_items.get(item).map_or(0, |state| state.rounds))
-    }
-
-    /// Returns the neighbours to probe if nobody has answered. The first is the neighbour that
-    /// answers another server, or else the one that answered here last. The others take turns.
-    fn next_neighbours(&mut self, all: &[IpAddr]) -> Vec<IpAddr> {
-        let seen = self.indirect_neighbour.as_ref().map(|indirect| indirect.neighbour);
-        let first = seen.or(self.last_responder.map(|(known, _)| known));
-        let mut chosen: Vec<_> = first.into_iter().collect();
-
-        for _ in 0..all.len() {
-            if chosen.len() >= NEIGHBOURS_PER_ROUND {
-                break;
-            }
-            let neighbour = all[self.neighbour_cursor % all.len()];
-            self.neighbour_cursor = (self.neighbour_cursor + 1) % all.len();
-            if !chosen.contains(&neighbour) {
-                chosen.push(neighbour);
-            }
-        }
-        chosen
+        self.silent_rounds >= SILENT_ROUNDS && self.reached_by_peer.is_none()
     }
 }

@@ -138,9 +138,9 @@ impl Supervisor {
         let previous_deadline = std::mem::replace(&mut self.node_deadline, due);
         if let Some(watchdog) = self.watchdog
             && now >= self.next_watchdog
-            && previous_deadline.is_none_or(|previous_deadline| now.since(previous_deadline) <= watchdog / 3)
+            && !is_overdue(previous_deadline, watchdog, now)
             // Work that is still due after the turn was not done.
-            && due.is_none_or(|due| now.since(due) <= watchdog / 3)
+            && !is_overdue(due, watchdog, now)
         {
             notices.push(SupervisorNotice::Watchdog);
             self.next_watchdog = now + watchdog / 3;
@@ -187,6 +187,11 @@ impl Supervisor {
         self.next_status_update =
             now + if is_starting { STARTUP_STATUS_INTERVAL } else { STATUS_UPDATE_INTERVAL };
     }
+}
+
+/// Returns whether a deadline of the node has passed by more than a third of the watchdog's period.
+fn is_overdue(deadline: Option<Time>, watchdog: Duration, now: Time) -> bool {
+    deadline.is_some_and(|deadline| now.since(deadline) > watchdog / 3)
 }
 
 #[cfg(test)]

@@ -14,19 +14,25 @@
 //!
 //! A member's identity includes its *generation*, the number of its daemon's run.
 
-use std::collections::BTreeMap;
+mod runtime;
+
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
-use foca::{Foca, Member, NoCustomBroadcast, Notification, Runtime, State, Timer};
+use foca::{Foca, Member, NoCustomBroadcast, State, Timer};
 use rand::rngs::StdRng;
 
+use self::runtime::{FocaRuntime, PendingTimer};
 use crate::base::codec::{SwimCodec, VerdictGate};
 use crate::base::id::Peer;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Timing;
 use crate::wire::seal::OVERHEAD;
+
+/// The values of foca's parameter that says whether an update is gossiped to the other members.
+const BROADCAST: bool = true;
+const KEEP_LOCAL: bool = false;
 
 impl foca::Identity for Peer {
     type Addr = crate::base::id::ShortId;
@@ -63,68 +69,7 @@ pub enum SwimOutput {
 pub struct Swim {
     foca: Foca<Peer, SwimCodec, StdRng, NoCustomBroadcast>,
     gate: VerdictGate,
-    runtime: GatedRuntime,
-}
-
-#[derive(Default)]
-struct GatedRuntime {
-    now: Time,
-    /// foca's timers, each with the time at which it was submitted. The key is the due time and a
-    /// serial number, which keeps the order of submission.
-    timers: BTreeMap<(Time, u64), (Timer<Peer>, Time)>,
-    submitted: u64,
-    /// The timer of the periodic gossip, with its due time and period. It is parked here while
-    /// there are no updates to spread, so that it causes no wake-ups.
-    gossip: Option<(Timer<Peer>, Time, Duration)>,
-    outputs: Vec<SwimOutput>,
-}
-
-impl Runtime<Peer> for &mut GatedRuntime {
-    fn notify(&mut self, notification: Notification<'_, Peer>) {
-        match notification {
-            Notification::MemberUp(peer) | Notification::Rename(_, peer) => {
-                self.outputs.push(SwimOutput::Up(*peer));
-            }
-            // The node knows its verdicts before foca does, and decides itself when it begins a new
-            // generation.
-            Notification::MemberDown(_)
-            | Notification::Active
-            | Notification::Idle
-            | Notification::Defunct
-            | Notification::Rejoin(_) => {}
-        }
-    }
-
-    fn send_to(&mut self, to: Peer, data: &[u8]) {
-        self.outputs.push(SwimOutput::Send(to, data.to_vec()));
-    }
-
-    fn submit_after(&mut self, event: Timer<Peer>, after: Duration) {
-        // This timer would make foca declare the suspect down, so it is dropped.
-        if matches!(event, Timer::ChangeSuspectToDown { .. }) {
-            return;
-        }
-        if matches!(event, Timer::PeriodicGossip(_)) {
-            self.gossip = Some((event, self.now + after, after));
-        } else {
-            self.schedule(event, self.now + after);
-        }
-    }
-}
-
-impl GatedRuntime {
-    fn schedule(&mut self, event: Timer<Peer>, at: Time) {
-        self.submitted += 1;
-        self.timers.insert((at, self.submitted), (event, self.now));
-    }
-
-    /// Schedules the next round of gossip, at the time that it would have had without the pause.
-    fn resume_gossip(&mut self) {
-        if let Some((event, at, period)) = self.gossip.take() {
-            let missed = self.now.since(at).div_duration_f64(period).ceil();
-            self.schedule(event, (at + period.mul_f64(missed)).max(self.now));
-        }
-    }
+    runtime: FocaRuntime,
 }
 
 impl Swim {
@@ -134,30 +79,27 @@ impl Swim {
     pub fn new(me: Peer, timing: &Timing, everybody_probed: bool, rng: StdRng) -> Self {
         let gate = VerdictGate::default();
         let foca = Foca::new(me, foca_config(timing, everybody_probed), rng, SwimCodec(gate.clone()));
-        Self { foca, gate, runtime: GatedRuntime::default() }
+        Self { foca, gate, runtime: FocaRuntime::default() }
     }
 
     /// Returns when [`Swim::handle_timeout`] is due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Time> {
-        self.runtime.timers.first_key_value().map(|((at, _), _)| *at)
+        self.runtime.next_deadline()
     }
 
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
         self.runtime.now = now;
-        while let Some(entry) = self.runtime.timers.first_entry()
-            && entry.key().0 <= now
-        {
-            let (timer, submitted) = entry.remove();
+        while let Some(PendingTimer { event, submitted_at }) = self.runtime.pop_due_timer() {
             // foca sets this timer with each direct probe, for the moment at which the answer is
             // due.
-            if let Timer::SendIndirectProbe { probed_id, .. } = &timer {
-                self.runtime.outputs.push(SwimOutput::ProbeFailed(*probed_id, submitted));
+            if let Timer::SendIndirectProbe { probed_id, .. } = &event {
+                self.runtime.outputs.push(SwimOutput::ProbeFailed(*probed_id, submitted_at));
             }
             // An error here means that a late call cut a probe cycle short. foca recovers by
             // itself.
-            let _ = self.foca.handle_timer(timer, &mut self.runtime);
+            let _ = self.foca.handle_timer(event, &mut self.runtime);
         }
         self.collect_outputs();
     }
@@ -176,7 +118,7 @@ impl Swim {
     pub fn know(&mut self, peers: impl Iterator<Item = Peer>, now: Time) {
         self.runtime.now = now;
         let members = peers.map(|peer| Member::new(peer, 0, State::Alive));
-        let _ = self.foca.apply_many(members, false, &mut self.runtime);
+        let _ = self.foca.apply_many(members, KEEP_LOCAL, &mut self.runtime);
         self.runtime.outputs.clear();
     }
 
@@ -193,7 +135,7 @@ impl Swim {
         let me = *self.foca.identity();
         let outputs = std::mem::take(&mut self.runtime.outputs);
         self.foca = Foca::new(me, foca_config(timing, everybody_probed), rng, SwimCodec(self.gate.clone()));
-        self.runtime = GatedRuntime { now, ..GatedRuntime::default() };
+        self.runtime = FocaRuntime::new(now);
 
         let down: Vec<_> = down.collect();
         for peer in &down {
@@ -201,7 +143,7 @@ impl Swim {
         }
         let up = up.map(|peer| Member::new(peer, 0, State::Alive));
         let members = up.chain(down.into_iter().map(|peer| Member::new(peer, 0, State::Down)));
-        let _ = self.foca.apply_many(members, false, &mut self.runtime);
+        let _ = self.foca.apply_many(members, KEEP_LOCAL, &mut self.runtime);
 
         // The node knows these members, so it needs no outputs about them.
         self.runtime.outputs = outputs;
@@ -210,18 +152,18 @@ impl Swim {
     /// Marks a peer as down that gossip reported although the config does not name it. This is not
     /// spread.
     pub fn ignore(&mut self, peer: Peer, now: Time) {
-        self.apply(Member::new(peer, 0, State::Down), false, now);
+        self.apply(Member::new(peer, 0, State::Down), KEEP_LOCAL, now);
     }
 
     /// Notes that this member is alive, which the node knows first-hand.
     pub fn declare_up(&mut self, peer: Peer, now: Time) {
-        self.apply(Member::new(peer, 0, State::Alive), true, now);
+        self.apply(Member::new(peer, 0, State::Alive), BROADCAST, now);
     }
 
     /// Notes that a quorum declared this member down, or that it left.
     pub fn declare_down(&mut self, peer: Peer, now: Time) {
         self.gate.agree(peer);
-        self.apply(Member::new(peer, 0, State::Down), true, now);
+        self.apply(Member::new(peer, 0, State::Down), BROADCAST, now);
     }
 
     /// Continues with a new generation of this node.
@@ -233,7 +175,7 @@ impl Swim {
         // After the change, foca has stopped probing, and begins again only when it applies
         // updates. None may ever arrive, and this node would never notice that it is cut off. So an
         // empty update restarts the probes.
-        let _ = self.foca.apply_many(std::iter::empty(), false, &mut self.runtime);
+        let _ = self.foca.apply_many(std::iter::empty(), KEEP_LOCAL, &mut self.runtime);
         self.collect_outputs();
     }
 
@@ -271,8 +213,8 @@ fn foca_config(timing: &Timing, everybody_probed: bool) -> foca::Config {
     foca::Config {
         probe_period: period,
         probe_rtt: timing.open_after().min(period / 2),
-        num_indirect_probes: NonZeroUsize::MIN.saturating_add(1),
-        max_transmissions: NonZeroU8::MIN.saturating_add(9),
+        num_indirect_probes: const { NonZeroUsize::new(2).unwrap() },
+        max_transmissions: const { NonZeroU8::new(10).unwrap() },
         suspect_to_down_after: period * 3,
         remove_down_after: None,
         max_packet_size: NonZeroUsize::new(limits::MAX_DATAGRAM_LEN - OVERHEAD - 3)
@@ -282,13 +224,14 @@ fn foca_config(timing: &Timing, everybody_probed: bool) -> foca::Config {
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(foca::PeriodicParams {
             frequency: timing.probe_interval.clamp(Duration::from_millis(100), Duration::from_millis(500)),
-            num_members: NonZeroUsize::MIN.saturating_add(2),
+            num_members: const { NonZeroUsize::new(3).unwrap() },
         }),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use foca::{Notification, Runtime};
     use rand::SeedableRng;
 
     use super::*;

@@ -42,6 +42,9 @@ const MIN_SAMPLES_PER_WINDOW: u32 = 16;
 /// distort.
 const MIN_DRIFTING_WINDOWS: u32 = 3;
 
+/// How long the drift of a server is reported after its last renewal.
+const RESULT_TTL: Duration = SAMPLE_WINDOW.saturating_mul(6);
+
 /// Compares the clocks of holders with the local clock.
 #[derive(Debug, Default)]
 pub struct ClockDriftMonitor {
@@ -53,23 +56,24 @@ struct PeerClock {
     /// Identifies the peer's process. The times of different processes cannot be compared.
     session: u64,
     /// The fastest renewals of the last two windows, the older one first.
-    previous: [Option<ClockSample>; 2],
+    earlier_windows: [Option<ClockSample>; 2],
     window_start: Time,
     last_sample_at: Time,
-    samples: u32,
+    window_samples: u32,
+    /// The sample with the lowest offset in the present window.
     fastest: ClockSample,
     /// How many windows in a row were out of bounds.
     drifting_windows: u32,
     /// By how many parts per million the peer's clock is faster than the local one. None if that is
     /// within bounds.
-    ppm: Option<i64>,
+    excess_drift_ppm: Option<i64>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct ClockSample {
     at: Time,
     /// The offset in nanoseconds: local receive time - peer send time.
-    ahead: i128,
+    offset_ns: i128,
 }
 
 impl ClockDriftMonitor {
@@ -77,37 +81,34 @@ impl ClockDriftMonitor {
     /// more drift than A1 allows, returns by how many parts per million that server's clock is
     /// faster than the local one.
     pub fn record_sample(&mut self, server: usize, session: u64, sent: u64, now: Time) -> Option<i64> {
-        let ahead = i128::from(now.as_nanos()) - i128::from(sent);
-        let sample = ClockSample { at: now, ahead };
+        let offset_ns = i128::from(now.as_nanos()) - i128::from(sent);
+        let sample = ClockSample { at: now, offset_ns };
         let peer = self.peers.entry(server).or_insert_with(|| PeerClock::new(session, sample));
         if peer.session != session {
             *peer = PeerClock::new(session, sample);
         }
 
-        peer.samples += 1;
+        peer.window_samples += 1;
         peer.last_sample_at = now;
-        if ahead < peer.fastest.ahead {
+        if offset_ns < peer.fastest.offset_ns {
             peer.fastest = sample;
         }
-        if peer.samples < MIN_SAMPLES_PER_WINDOW || now.since(peer.window_start) < SAMPLE_WINDOW {
+        if peer.window_samples < MIN_SAMPLES_PER_WINDOW || now.since(peer.window_start) < SAMPLE_WINDOW {
             return None;
         }
 
-        let was_reported = peer.ppm.is_some();
+        let was_reported = peer.excess_drift_ppm.is_some();
         peer.end_window();
-        peer.samples = 0;
-        peer.window_start = now;
-        peer.fastest = sample;
-        if was_reported { None } else { peer.ppm }
+        peer.begin_window(sample);
+        if was_reported { None } else { peer.excess_drift_ppm }
     }
 
     /// Returns the servers whose clocks are out of bounds, each with the parts per million by which
     /// it is fast. A server that has sent no renewal for a minute is left out: its clock may have
     /// been repaired.
     pub fn out(&self, now: Time) -> impl Iterator<Item = (usize, i64)> + '_ {
-        let recent =
-            self.peers.iter().filter(move |(_, peer)| now.since(peer.last_sample_at) < SAMPLE_WINDOW * 6);
-        recent.filter_map(|(server, peer)| Some((*server, peer.ppm?)))
+        let recent = self.peers.iter().filter(move |(_, peer)| now.since(peer.last_sample_at) < RESULT_TTL);
+        recent.filter_map(|(server, peer)| Some((*server, peer.excess_drift_ppm?)))
     }
 
     /// Remaps positions after a config change.
@@ -121,32 +122,38 @@ impl PeerClock {
     const fn new(session: u64, first: ClockSample) -> Self {
         Self {
             session,
-            previous: [None; 2],
+            earlier_windows: [None; 2],
             window_start: first.at,
             last_sample_at: first.at,
-            samples: 0,
+            window_samples: 0,
             fastest: first,
             drifting_windows: 0,
-            ppm: None,
+            excess_drift_ppm: None,
         }
+    }
+
+    const fn begin_window(&mut self, first: ClockSample) {
+        self.window_samples = 0;
+        self.window_start = first.at;
+        self.fastest = first;
     }
 
     /// Compares the window that ends with the one two before it, so that at least a whole window
     /// lies between the two samples.
     fn end_window(&mut self) {
-        let [old, last] = self.previous;
-        self.previous = [last, Some(self.fastest)];
+        let [old, last] = self.earlier_windows;
+        self.earlier_windows = [last, Some(self.fastest)];
         let Some(old) = old else { return };
 
         let elapsed = i128::from(self.fastest.at.as_nanos()) - i128::from(old.at.as_nanos());
-        let ppm = (old.ahead - self.fastest.ahead) * 1_000_000 / elapsed.max(1);
+        let ppm = (old.offset_ns - self.fastest.offset_ns) * 1_000_000 / elapsed.max(1);
         let ppm = i64::try_from(ppm).unwrap_or(i64::MAX);
 
         // With ρ = `MAX_CLOCK_DRIFT`, the worst allowed case is a local clock at 1 - ρ and a peer
         // at 1 + ρ. The measured drift is then 2ρ / (1 - ρ).
         let limit = (2.0 * MAX_CLOCK_DRIFT / (1.0 - MAX_CLOCK_DRIFT) * 1e6) as i64;
         self.drifting_windows = if ppm.abs() > limit { self.drifting_windows + 1 } else { 0 };
-        self.ppm = (self.drifting_windows >= MIN_DRIFTING_WINDOWS).then_some(ppm);
+        self.excess_drift_ppm = (self.drifting_windows >= MIN_DRIFTING_WINDOWS).then_some(ppm);
     }
 }
 

@@ -14,7 +14,8 @@
 //!  c        7.0                                  11.0
 //! ```
 //!
-//! A claim is identified by its *epoch*: the random session of this process and a counter.
+//! A claim is identified by its *epoch*: the random session of this process and a counter. In all
+//! methods, `at` is the position of an item, and `id` is the same item's name on the wire.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -31,8 +32,11 @@ use crate::config::index_map::{IndexMap, rekey};
 /// positions in the server list.
 #[derive(Debug)]
 pub struct LeaseHolder {
+    /// The random id of this process.
     session: u64,
+    /// The counter of the newest claim.
     counter: u32,
+    /// The length that claims and renewals ask for.
     lease: Duration,
     /// When the lease last became longer, and its length before. Requests sent until then were
     /// promised for less.
@@ -44,12 +48,15 @@ pub struct LeaseHolder {
     claims: BTreeMap<usize, u32>,
     /// The voters that count, ascending.
     voters: Vec<usize>,
-    /// The former voters and their quorum, while a lease needs both (rule V4).
+    /// The former voters and their quorum. While the voters change, a lease needs a quorum of both
+    /// the former and the present ones (rule V4).
     former: Option<(Vec<usize>, usize)>,
-    /// By item, its deadline at the last change of the voters (rule V7).
+    /// By item, its deadline at the last change of the voters. It stays valid, so that the change
+    /// interrupts no lease (rule V7).
     kept_deadlines: BTreeMap<usize, Time>,
     /// The grants of each voter, and of servers that are about to become voters.
     grants: BTreeMap<usize, VoterGrants>,
+    /// The length of `claims`.
     count: usize,
 }
 
@@ -105,9 +112,11 @@ impl LeaseHolder {
         }
     }
 
-    /// Remaps positions after a change of the config; `at` maps an old position to
-    /// the new one. An item that is gone must not be claimed. Grants of servers that still grant
-    /// leases (`granters`) remain valid.
+    /// Switches to a new config. `to` maps the old positions of servers to the new ones, and `at`
+    /// does the same for items. An item that is gone must not be claimed.
+    ///
+    /// `voters` and `quorum` are those that count from now on. `granters` are the servers that
+    /// still grant leases, so that their grants stay valid.
     pub fn reindex(
         &mut self,
         to: &IndexMap,
@@ -237,7 +246,7 @@ impl LeaseHolder {
         let grants = self.grants.entry(voter).or_default();
         match answer {
             ClaimResponse::Refused => {
-                if !grants.outdates_refusal(at, sent) {
+                if !grants.may_have_granted_since(at, sent) {
                     grants.drop_item(at, id, session);
                 }
             }
@@ -300,7 +309,7 @@ impl LeaseHolder {
         let former = self.former.iter().flat_map(|(voters, _)| voters);
         self.voters.iter().chain(former).all(|voter| {
             let Some(granted) = self.grants.get(voter) else { return false };
-            let renewal = granted.items.get(&at).and_then(|grant| granted.renewal(grant));
+            let renewal = granted.items.get(&at).and_then(|grant| granted.renewal_covering(grant));
             renewal.is_some_and(|(_, lease)| lease == self.lease)
         })
     }
@@ -375,28 +384,28 @@ impl LeaseHolder {
 
 impl VoterGrants {
     /// When the newest claim or renewal that covers this item was sent.
-    fn sent(&self, at: usize) -> Option<Time> {
+    fn newest_request_sent(&self, at: usize) -> Option<Time> {
         let grant = self.items.get(&at)?;
-        Some(self.renewal(grant).map_or(grant.sent, |(renewed, _)| renewed.max(grant.sent)))
+        Some(self.renewal_covering(grant).map_or(grant.sent, |(renewed, _)| renewed.max(grant.sent)))
     }
 
     /// Until when this voter's promise for an item is certain.
     fn until(&self, at: usize) -> Option<Time> {
         let grant = self.items.get(&at)?;
         let until = grant.sent + grant.lease;
-        Some(self.renewal(grant).map_or(until, |(renewed, lease)| until.max(renewed + lease)))
+        Some(self.renewal_covering(grant).map_or(until, |(renewed, lease)| until.max(renewed + lease)))
     }
 
     /// The newest renewal, if it was sent after the grant had arrived.
-    fn renewal(&self, grant: &HeldGrant) -> Option<(Time, Duration)> {
+    fn renewal_covering(&self, grant: &HeldGrant) -> Option<(Time, Duration)> {
         self.renewed.filter(|(renewed, _)| *renewed >= grant.received)
     }
 
     /// Returns whether this voter may have granted an item after it refused the claim that was sent
     /// at `sent`. Messages can be reordered in two ways: the grant of a later claim overtakes the
     /// refusal, or the refused claim overtakes an earlier claim, which is then granted.
-    fn outdates_refusal(&self, at: usize, sent: Time) -> bool {
-        self.sent(at).is_some_and(|newer| newer > sent)
+    fn may_have_granted_since(&self, at: usize, sent: Time) -> bool {
+        self.newest_request_sent(at).is_some_and(|newer| newer > sent)
             || self.items.get(&at).is_some_and(|grant| grant.received > sent)
     }
 

@@ -22,6 +22,7 @@
 
 mod clock_drift;
 mod holder;
+mod item_index;
 mod kill_timer;
 mod longest;
 pub(crate) mod shared;
@@ -32,12 +33,14 @@ use std::time::Duration;
 
 pub use clock_drift::ClockDriftMonitor;
 pub use holder::{ClaimResponse, LeaseHolder};
+pub use item_index::ItemIndex;
 pub use kill_timer::{Deadline, KillSchedule, LeaseStatus};
 pub use longest::LongestPromise;
 pub use voter::{ClaimDecision, LeaseVoter};
 
 use crate::base::hash::{HashContext, finalize_u64};
-use crate::base::id::{ItemId, ItemRef};
+use crate::base::id::ItemId;
+pub use crate::base::limits::MAX_KERNEL_EXPIRY_DELAY;
 use crate::base::time::Time;
 use crate::config::{Config, System};
 use crate::io::Lifetime;
@@ -47,7 +50,7 @@ const MAX_CLOCK_DRIFT: f64 = 0.01;
 /// δ: how much longer a voter keeps its promise than the holder counts on it, so that both clocks
 /// may be off by [`MAX_CLOCK_DRIFT`].
 const CLOCK_DRIFT_ALLOWANCE: f64 = 2.0 * MAX_CLOCK_DRIFT / (1.0 - MAX_CLOCK_DRIFT);
-pub use crate::base::limits::MAX_KERNEL_EXPIRY_DELAY;
+
 /// Time reserved between the decision and the system call.
 const SYSCALL_MARGIN: Duration = Duration::from_millis(100);
 /// The same margin if a fence (a packet filter rule with a timeout) cuts the address off. A fence
@@ -153,69 +156,10 @@ pub fn adjust_for_delay(given: Lifetime, now: Time) -> Lifetime {
     Lifetime { seconds: seconds - cut, latest: Some(latest + Duration::from_secs(cut.into())) }
 }
 
-/// Numbers the items of all systems consecutively, so that per-item tables can be vectors.
-#[derive(Clone, Debug)]
-pub struct ItemIndex {
-    ids: Vec<ItemId>,
-    starts: Vec<usize>,
-    by_id: std::collections::BTreeMap<ItemId, usize>,
-}
-
-impl ItemIndex {
-    /// The items of `config`, in listed order.
-    #[must_use]
-    pub fn new(config: &Config) -> Self {
-        let mut ids = Vec::new();
-        let mut starts = Vec::new();
-        for system in &config.systems {
-            starts.push(ids.len());
-            ids.extend(system.items.iter().map(|item| item.id));
-        }
-        let by_id = ids.iter().enumerate().map(|(at, id)| (*id, at)).collect();
-        Self { ids, starts, by_id }
-    }
-
-    /// The number of items.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.ids.len()
-    }
-
-    /// True if there are none.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.ids.is_empty()
-    }
-
-    /// Position of an item.
-    #[must_use]
-    pub fn at(&self, item: ItemRef) -> usize {
-        self.starts[item.system] + item.item
-    }
-
-    /// The item at a position.
-    #[must_use]
-    pub fn item(&self, at: usize) -> ItemRef {
-        let system = self.starts.partition_point(|start| *start <= at) - 1;
-        ItemRef { system, item: at - self.starts[system] }
-    }
-
-    /// Position of the item with this id.
-    #[must_use]
-    pub fn find(&self, id: ItemId) -> Option<usize> {
-        self.by_id.get(&id).copied()
-    }
-
-    /// The id of the item at a position.
-    #[must_use]
-    pub fn id(&self, at: usize) -> ItemId {
-        self.ids[at]
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::id::ItemRef;
 
     const S: Duration = Duration::from_secs(1);
 

@@ -1,18 +1,18 @@
-//! One deadline for all settled leases of a node, so that a renewal costs the same however many it
-//! holds. It is what a session is in Chubby, ZooKeeper and etcd.
+//! One deadline for many leases of a node, so that a renewal costs the same however many items the
+//! node holds. It is what a session is in Chubby, ZooKeeper and etcd. `node::leases` uses it.
 //!
-//! ```text
-//!            every voter has renewed it
-//!  detached ───────────────────────────▶ attached
-//!      ▲                                    │ a grant, a refusal, a new state of its item;
-//!      └────────────────────────────────────┘ for all: another config or voter set, or the deadline is near
-//! ```
+//! A *claim* is this node's request for the lease of one item, and `at` is that item's position.
+//! Each claim is in one of two states:
 //!
-//! The shared deadline is a lower bound for that of each attached claim, and never goes back. No
-//! lease ends by it: all claims are detached well before, and each then has its own deadline again.
+//! - *Detached*: the lease timer checks the claim's own deadline. A new claim begins here.
+//! - *Attached*: the shared deadline stands in for its own, so the timer skips the claim.
 //!
-//! A *claim* is this node's request for the lease of one item. It is *attached* while the shared
-//! deadline stands in for its own, so that the lease timer has to check only the *detached* claims.
+//! A claim is attached once every voter has renewed it. It is detached again by a grant, a refusal
+//! or a new state of its item. All claims are detached when the config or the voters change, and
+//! when the shared deadline comes near.
+//!
+//! So no lease ever ends by the shared deadline. That deadline is only a lower bound for those of
+//! the attached claims, and never goes back.
 
 use std::collections::BTreeSet;
 
@@ -75,7 +75,7 @@ impl SharedDeadline {
         self.attached.insert(at);
     }
 
-    /// Returns true if the claim was attached.
+    /// Detaches a claim. Returns true if it was attached.
     pub(crate) fn detach(&mut self, at: usize) -> bool {
         if !self.attached.remove(&at) {
             return false;
@@ -83,7 +83,8 @@ impl SharedDeadline {
         self.detached.insert(at)
     }
 
-    /// Follows the renewals. Returns when all claims have to be detached; none if none is attached.
+    /// Moves the shared deadline to the end of the newest renewals. Returns when all claims have to
+    /// be detached; none if none is attached.
     pub(crate) fn extend(&mut self, holder: &LeaseHolder, now: Time) -> Option<Time> {
         if self.attached.is_empty() {
             return None;

@@ -6,6 +6,9 @@
 //!  token:  0 │ number of the claimant's voter set, 33 bits │ counter, 30 bits
 //! ```
 //!
+//! The *voters* are the servers that grant leases. Each change of them makes a new *voter set* with
+//! a higher `number`. A *claimant* is a node that asks them for the lease of an item.
+//!
 //! 1. The claimant draws a token above all that it knows, and sends it with its claim for the
 //!    lease.
 //! 2. A voter that grants the claim accepts the token, unless it has accepted an equal or higher
@@ -50,12 +53,12 @@ pub(crate) struct TokenCounter {
     pub(crate) highest: u64,
     /// The ceiling on this node's disk. The node sends no vote for a higher token.
     pub(crate) stored_ceiling: u64,
-    /// The last token that this node has accepted for each item of the config.
+    /// The last token that this node has accepted for each item of the config, and its claim.
     accepted: BTreeMap<ItemId, (u64, ClaimEpoch)>,
     /// An upper bound for the tokens that this node has accepted and then forgotten. An item
     /// without an entry in `accepted` needs a token above it.
     floor: u64,
-    /// Another cluster may have used the tokens below this one (V18).
+    /// Another cluster, which has merged with this one, may have used the tokens below this (V18).
     pub(crate) min_token: u64,
 }
 
@@ -115,7 +118,8 @@ impl TokenCounter {
         (self.highest + CEILING_STEP / 2 > ceiling).then_some(self.highest + CEILING_STEP)
     }
 
-    /// Returns whether this set has to be followed by one with a higher number.
+    /// Returns whether the counter of this set is nearly used up, so that a set with a higher
+    /// number has to follow.
     pub(crate) const fn is_full(&self, number: u64) -> bool {
         (self.highest + COUNTER_RESERVE) >> COUNTER_BITS > number
     }
@@ -177,7 +181,9 @@ impl ClaimToken {
         self.held_until.is_some_and(|until| until <= now)
     }
 
-    /// Follows the lease of the item at position `at`. Returns true if that confirms the token.
+    /// Updates the token and `held_until` from the grants that `holder` has for the item at
+    /// position `at`. Returns true if a quorum has just accepted the token, so that the lease
+    /// begins.
     pub(crate) fn follow(&mut self, holder: &LeaseHolder, at: usize, now: Time) -> bool {
         let is_unused = self.held_until.is_none() && self.proposed.is_none();
         if is_unused || self.has_lapsed(now) {

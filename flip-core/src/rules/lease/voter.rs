@@ -1,13 +1,18 @@
-//! The voter's side of leases. A voter that grants a claim *promises* the item to that node until
-//! the lease ends, and refuses all other nodes meanwhile. Promises are not stored, so after a
-//! restart the voter grants nothing for the length of a lease (*quarantine*). R1 to R10 are in
-//! `docs/internals/guarantees.md`.
+//! The voter's side of leases. A node may hold an item only while a majority of the voters has
+//! granted its *claim*. A voter that grants a claim *promises* the item to that node until the
+//! lease ends, and refuses all other nodes meanwhile.
 //!
-//! `LeaseVoter` only keeps the books: `node::leases` passes it each claim, renewal and release,
-//! and sends the answers. A claim is identified by its *epoch*: the random session of the
-//! claimant's process and a counter. A renewal names all claims of a node by one *digest*, the sum
-//! of their hashes. So a promise ends at the later of two times: its own end, and the end that
-//! renewals have given to all promises to that node.
+//! `LeaseVoter` only keeps the books: `node::leases` passes it each message, and sends the answers.
+//!
+//! - `claim` makes a promise. A claim is identified by its *epoch*: the random session of the
+//!   claimant's process and a counter.
+//! - `renew` extends all promises to one node at once. The renewal names the claims by
+//!   one *digest*, the sum of their hashes.
+//! - `release` ends a promise early.
+//!
+//! Promises are not stored. So after a restart the voter is in *quarantine*: it grants nothing
+//! until any promise of its previous run has ended. R1 to R10 are in
+//! `docs/internals/guarantees.md`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,8 +22,8 @@ use crate::base::id::ItemId;
 use crate::base::time::Time;
 use crate::config::index_map::{IndexMap, reindex_item_vec};
 
-/// All promises of one voter. Items are positions in an [`ItemIndex`](super::ItemIndex), nodes are
-/// positions in the server list.
+/// All promises of one voter. Nodes are positions in the server list. An item is given by its
+/// position `at` in an [`ItemIndex`](super::ItemIndex), and by its `id` where a digest needs that.
 #[derive(Debug)]
 pub struct LeaseVoter {
     /// Until then, nothing is promised, because promises from before the restart may still be valid
@@ -31,24 +36,28 @@ pub struct LeaseVoter {
     persistent: bool,
     /// Until then, nothing new is promised, because the voter set has changed (R9).
     no_new_grants_until: Time,
+    /// The last promise of each item, which may have expired.
     promises: Vec<Option<LeasePromise>>,
-    /// The newest release of each item. A claim from before it that arrives late is not granted.
+    /// The newest release of each item, as the node and its claim. A claim from before it that
+    /// arrives late is not granted.
     released: Vec<Option<(usize, ClaimEpoch)>>,
-    sets: BTreeMap<usize, PromiseSet>,
+    by_holder: BTreeMap<usize, HolderPromises>,
     /// The ends of promises to servers that the config has dropped. Only time ends them.
     orphaned: BTreeMap<ItemId, Time>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct LeasePromise {
+    /// The node that holds the item.
     to: usize,
     epoch: ClaimEpoch,
+    /// The end without renewals; `LeaseVoter::until` includes them.
     until: Time,
 }
 
 /// The promises to one node as a whole.
 #[derive(Clone, Debug, Default)]
-struct PromiseSet {
+struct HolderPromises {
     /// Sum of the digests of its claims.
     digest: u64,
     /// The end that renewals gave all of them.
@@ -58,11 +67,11 @@ struct PromiseSet {
     recent: VecDeque<(u64, Time)>,
 }
 
-impl PromiseSet {
+impl HolderPromises {
     /// Returns whether a renewal's digest is that of these claims, or of all but the newest ones,
     /// whose grants may not have reached the holder yet. Either way, all that the digest names is
     /// promised.
-    fn includes(&self, digest: u64) -> bool {
+    fn covers_renewal(&self, digest: u64) -> bool {
         let mut sum = self.digest;
         for (share, _) in self.recent.iter().rev() {
             if sum == digest {
@@ -111,7 +120,7 @@ impl LeaseVoter {
             no_new_grants_until: Time::ZERO,
             promises: vec![None; items],
             released: vec![None; items],
-            sets: BTreeMap::new(),
+            by_holder: BTreeMap::new(),
             orphaned: BTreeMap::new(),
         }
     }
@@ -154,7 +163,7 @@ impl LeaseVoter {
             no_new_grants_until: _,
             promises,
             released,
-            sets,
+            by_holder,
             orphaned: _,
         } = self;
 
@@ -170,7 +179,7 @@ impl LeaseVoter {
             *released = released.and_then(|(by, epoch)| Some((to.server(by)?, epoch)));
         }
 
-        to.by_server(sets);
+        to.by_server(by_holder);
     }
 
     /// Records that the voter set has changed. A holder may keep its promises of the earlier
@@ -188,7 +197,7 @@ impl LeaseVoter {
     /// True if anything is promised to a node now.
     #[must_use]
     pub fn owes(&self, to: usize, now: Time) -> bool {
-        self.sets.get(&to).is_some_and(|set| set.digest != 0)
+        self.by_holder.get(&to).is_some_and(|set| set.digest != 0)
             && self.promises.iter().flatten().any(|promised| promised.to == to && now < self.until(promised))
     }
 
@@ -262,7 +271,7 @@ impl LeaseVoter {
         let is_repeated = is_same_holder && previous.is_some_and(|promised| promised.epoch == epoch);
         if !is_repeated {
             self.forget(at, id);
-            self.sets.entry(to).or_default().add(epoch.digest(id), lease, now);
+            self.by_holder.entry(to).or_default().add(epoch.digest(id), lease, now);
         }
         self.promises[at] = Some(LeasePromise { to, epoch, until });
         ClaimDecision::Granted
@@ -294,9 +303,9 @@ impl LeaseVoter {
         }
 
         // Zero is the digest of no claims.
-        let Some(set) = self.sets.get_mut(&to) else { return digest == 0 };
+        let Some(set) = self.by_holder.get_mut(&to) else { return digest == 0 };
         set.prune_recent(lease, now);
-        if set.includes(digest) {
+        if set.covers_renewal(digest) {
             set.until = set.until.max(now + promise_duration(lease));
             return true;
         }
@@ -344,7 +353,8 @@ impl LeaseVoter {
         self.promises[at].map_or(Duration::ZERO, |promised| self.until(&promised).since(now))
     }
 
-    /// Like [`Self::promised_for`], also if the config has dropped the holder.
+    /// Like [`Self::promised_for`], but also counts a promise to a server that the config has
+    /// dropped.
     pub(crate) fn bound_for(&self, (at, id): (usize, ItemId), now: Time) -> Duration {
         let orphaned = self.orphaned.get(&id).map_or(Duration::ZERO, |until| until.since(now));
         self.promised_for(at, now).max(orphaned)
@@ -352,13 +362,13 @@ impl LeaseVoter {
 
     /// Returns the end of a promise, including the renewals.
     fn until(&self, promised: &LeasePromise) -> Time {
-        promised.until.max(self.sets.get(&promised.to).map_or(Time::ZERO, |set| set.until))
+        promised.until.max(self.by_holder.get(&promised.to).map_or(Time::ZERO, |set| set.until))
     }
 
     /// Ends the promise of an item, so that no renewal extends it.
     pub(crate) fn forget(&mut self, at: usize, id: ItemId) {
         if let Some(promised) = self.promises[at].take()
-            && let Some(set) = self.sets.get_mut(&promised.to)
+            && let Some(set) = self.by_holder.get_mut(&promised.to)
         {
             let share = promised.epoch.digest(id);
             set.digest = set.digest.wrapping_sub(share);

@@ -70,6 +70,7 @@ impl VoterGoal {
             next.push(newcomer);
         }
 
+        // A voter counts towards a majority only with the id of its disk.
         let is_viable = next != current && is_majority(&next, |name| ready(name)?.disk);
         is_viable.then_some(next)
     }

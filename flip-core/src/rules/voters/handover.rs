@@ -1,10 +1,9 @@
-//! Passes on the seats of voters that stop or are down (rule V13 in the parent module). A *seat* is
-//! a place in the voter set, and a *spare* is a server that may get one. `node::voters` proposes
-//! the result of `hand_over`, which has these steps:
+//! Replaces the voters that stop or are down (rule V13 in the parent module). The *voters* are the
+//! servers whose majority grants leases. A *seat* is a place among them, and a *spare* is a server
+//! that may get one. `node::voters` proposes the result of `hand_over`, which has these steps:
 //!
 //! 1. Each vacant seat goes to a server that is ready and has no seat, if there is one.
-//! 2. If the number of voters follows that of the members, unfilled seats above three are given up
-//!    (`shrink`).
+//! 2. If the number of voters follows that of the members, unfilled seats above three are given up.
 //! 3. If a voter is stopping, all seats of voters that do not stay are given up, provided that this
 //!    lowers the quorum.
 //! 4. The seats of voters that stopped long ago are given up in any case.
@@ -35,7 +34,7 @@ pub(crate) enum Presence {
 
 impl VoterGoal {
     /// Returns the voters after a hand-over; none if it changes nothing, or would leave no majority
-    /// that is `ready` (as in [`Self::step`]) and stays.
+    /// that is ready and stays. `ready` returns a server as a voter if it could vote at once.
     ///
     /// Without a spare, seats are given up only if that lowers the quorum. So the first of three
     /// voters to stop keeps its seat through a restart, because two voters would still need a
@@ -47,40 +46,15 @@ impl VoterGoal {
         ready: impl Fn(&str) -> Option<Voter>,
     ) -> Option<Vec<Voter>> {
         let stays = |name: &str| presence(name) == Presence::Staying;
-        let count_staying = |voters: &[Voter]| voters.iter().filter(|voter| stays(&voter.name)).count();
 
-        let mut next = current.to_vec();
-        for (seat, voter) in current.iter().enumerate() {
-            let is_vacant = match presence(&voter.name) {
-                Presence::Staying => false,
-                // A voter that the config asks for may be back soon. It would then get an
-                // additional seat, so it keeps the one that it has.
-                Presence::Down => !self.voters.contains(&voter.name),
-                // Such a voter also gets its vote back after a restart, so each replacement would
-                // add a voter. It is replaced only if fewer than three voters stay.
-                Presence::Leaving if self.voters.contains(&voter.name) => {
-                    count_staying(&next) < AUTO_VOTER_TARGET
-                }
-                Presence::Leaving | Presence::Left | Presence::Dead => true,
-            };
-            if !is_vacant {
-                continue;
-            }
-
-            // Only the voters that stay count for the spread, so the zone or subnet of a voter that
-            // is gone has room again.
-            let others: Vec<_> = next.iter().filter(|voter| stays(&voter.name)).cloned().collect();
-            if let Some(spare) = self.unseated(&others).filter(|name| stays(name)).find_map(&ready) {
-                next[seat] = spare;
-            }
-        }
+        let mut next = self.replace_absent_voters(current, &presence, &ready);
         if self.is_autoscaled {
-            self.shrink(&mut next, &presence);
+            self.drop_unfilled_extra_seats(&mut next, &presence);
         }
 
-        // Failures alone leave at least three seats.
+        // Only a planned stop takes the set below three seats, and failures alone never do.
         let is_planned = next.iter().any(|voter| presence(&voter.name) == Presence::Leaving);
-        if is_planned && majority(count_staying(&next)) < majority(next.len()) {
+        if is_planned && majority(count_staying(&next, &presence)) < majority(next.len()) {
             next.retain(|voter| stays(&voter.name));
         }
         next.retain(|voter| presence(&voter.name) != Presence::Left);
@@ -90,11 +64,49 @@ impl VoterGoal {
         is_viable.then_some(next)
     }
 
+    /// Returns the voters after each vacant seat has gone to the best server that is ready. A seat
+    /// for which there is no such server keeps its voter.
+    fn replace_absent_voters(
+        &self,
+        current: &[Voter],
+        presence: impl Fn(&str) -> Presence,
+        ready: impl Fn(&str) -> Option<Voter>,
+    ) -> Vec<Voter> {
+        let stays = |name: &str| presence(name) == Presence::Staying;
+
+        let mut next = current.to_vec();
+        for (seat, voter) in current.iter().enumerate() {
+            if !self.needs_replacement(voter, &next, &presence) {
+                continue;
+            }
+
+            // Only the voters that stay count for the spread, so the zone or subnet of a voter that
+            // is gone has room again.
+            let staying: Vec<_> = next.iter().filter(|voter| stays(&voter.name)).cloned().collect();
+            if let Some(spare) = self.unseated(&staying).filter(|name| stays(name)).find_map(&ready) {
+                next[seat] = spare;
+            }
+        }
+        next
+    }
+
+    /// Returns whether the seat of `voter` is vacant. `next` is the new set so far.
+    fn needs_replacement(&self, voter: &Voter, next: &[Voter], presence: impl Fn(&str) -> Presence) -> bool {
+        // A voter that the config asks for gets its vote back when it returns. Each replacement of
+        // such a voter would therefore add a seat.
+        let is_required = self.voters.contains(&voter.name);
+        match presence(&voter.name) {
+            Presence::Staying => false,
+            Presence::Down => !is_required,
+            Presence::Leaving if is_required => count_staying(next, &presence) < AUTO_VOTER_TARGET,
+            Presence::Leaving | Presence::Left | Presence::Dead => true,
+        }
+    }
+
     /// Gives up the seats above three that no spare has filled: at once if that lowers the quorum,
     /// or else once their voters are dead.
-    fn shrink(&self, next: &mut Vec<Voter>, presence: impl Fn(&str) -> Presence) {
-        let staying = next.iter().filter(|voter| presence(&voter.name) == Presence::Staying).count();
-        let remaining = staying.max(AUTO_VOTER_TARGET);
+    fn drop_unfilled_extra_seats(&self, next: &mut Vec<Voter>, presence: impl Fn(&str) -> Presence) {
+        let remaining = count_staying(next, &presence).max(AUTO_VOTER_TARGET);
         let lowers_quorum = majority(remaining) < majority(next.len());
 
         let may_go = |voter: &Voter| match presence(&voter.name) {
@@ -113,6 +125,10 @@ impl VoterGoal {
     pub(crate) fn unseated(&self, current: &[Voter]) -> impl Iterator<Item = &str> {
         self.unseated_voters(current).chain(self.ranked_spares(current))
     }
+}
+
+fn count_staying(voters: &[Voter], presence: impl Fn(&str) -> Presence) -> usize {
+    voters.iter().filter(|voter| presence(&voter.name) == Presence::Staying).count()
 }
 
 #[cfg(test)]

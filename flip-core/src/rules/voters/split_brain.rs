@@ -37,12 +37,13 @@ impl Side<'_> {
             return self.meet_in_same_founding(theirs);
         }
 
+        // A founding *replaces* another one that it was made to succeed, as by a forced quorum.
         let (own_founding, their_founding) = (&self.set.founding, &theirs.set.founding);
         if their_founding.replaces(own_founding) {
             Encounter::Outdated
         } else if !theirs.has_majority {
             Encounter::Harmless
-        } else if own_founding.beats(self.has_majority, their_founding, true) {
+        } else if own_founding.beats(self.has_majority, their_founding, theirs.has_majority) {
             Encounter::Prevails
         } else {
             Encounter::Yields

@@ -45,12 +45,13 @@ impl VoterGoal {
         self.ranked_spares_in(current, |_| true)
     }
 
+    /// Like [`Self::ranked_spares`], but only those in the domains for which `is_wanted` is true.
     fn ranked_spares_in(&self, current: &[Voter], is_wanted: impl Fn(FailureDomain) -> bool) -> Vec<&str> {
         let mut ranked = Vec::new();
-        let seated = self.domains_of(current);
+        let voter_domains = self.domains_of(current);
         for (name, domain) in &self.spares {
             if is_wanted(*domain) && current.iter().all(|voter| voter.name != *name) {
-                ranked.push((count(&seated, *domain), shuffle_key(name), name.as_str()));
+                ranked.push((seats_in_domain(&voter_domains, *domain), shuffle_key(name), name.as_str()));
             }
         }
 
@@ -66,11 +67,12 @@ impl VoterGoal {
         if current.len() < MAX_AUTO_VOTERS && self.voters.len() + self.spares.len() >= MAX_AUTO_VOTERS {
             return self.ranked_spares(current);
         }
-        self.crowded_seat(current).map_or_else(Vec::new, |seat| self.replacements(current, seat))
+        self.seat_in_fullest_domain(current).map_or_else(Vec::new, |seat| self.replacements(current, seat))
     }
 
     /// Returns five voters in place of fewer, or else voters that are spread better; none if
-    /// `ready` (as in [`Self::step`]) lacks the servers for that. `proposer` is this server.
+    /// too few servers are ready for that. `ready` returns a server as a voter if it could vote at
+    /// once, and `proposer` is this server.
     ///
     /// Voters may disagree about an address or a zone, and would then undo each other's spreading
     /// forever. So only the first voter by name proposes a better spread, and it keeps its own
@@ -86,15 +88,19 @@ impl VoterGoal {
             return None;
         }
 
-        let mut next = self.grow(current, &ready);
-        if next.is_none() && first_name(current) == Some(proposer) {
+        let mut next = self.grow_to_maximum(current, &ready);
+        if next.is_none() && lowest_name(current) == Some(proposer) {
             next = self.rebalance(current, &ready);
         }
         next.filter(|next| is_majority(next, |name| ready(name)?.disk))
     }
 
     /// Goes to five voters in one step, because four tolerate no more failures than three.
-    fn grow(&self, current: &[Voter], ready: impl Fn(&str) -> Option<Voter>) -> Option<Vec<Voter>> {
+    fn grow_to_maximum(
+        &self,
+        current: &[Voter],
+        ready: impl Fn(&str) -> Option<Voter>,
+    ) -> Option<Vec<Voter>> {
         let mut next = current.to_vec();
         while next.len() < MAX_AUTO_VOTERS {
             let spare = self.ranked_spares(&next).into_iter().find_map(&ready)?;
@@ -106,8 +112,9 @@ impl VoterGoal {
         (are_all_ready && next.len() > current.len()).then_some(next)
     }
 
+    /// Moves one seat from the domain with the most seats to a spare in an emptier domain.
     fn rebalance(&self, current: &[Voter], ready: impl Fn(&str) -> Option<Voter>) -> Option<Vec<Voter>> {
-        let seat = self.crowded_seat(current)?;
+        let seat = self.seat_in_fullest_domain(current)?;
         let spare = self.replacements(current, seat).into_iter().find_map(ready)?;
 
         let mut next = current.to_vec();
@@ -116,22 +123,22 @@ impl VoterGoal {
     }
 
     /// Returns the seat of a spare in the domain with the most seats.
-    fn crowded_seat(&self, current: &[Voter]) -> Option<usize> {
-        let seated = self.domains_of(current);
+    fn seat_in_fullest_domain(&self, current: &[Voter]) -> Option<usize> {
+        let voter_domains = self.domains_of(current);
         let movable = (0..current.len()).filter(|seat| {
             let name = &current[*seat].name;
             // The first voter proposes the change, and keeps its own seat.
-            self.spares.contains_key(name) && first_name(current) != Some(name)
+            self.spares.contains_key(name) && lowest_name(current) != Some(name)
         });
-        movable.max_by_key(|seat| count(&seated, seated[*seat]))
+        movable.max_by_key(|seat| seats_in_domain(&voter_domains, voter_domains[*seat]))
     }
 
     /// Returns the spares that would spread the seats more evenly if they took over `seat`. Their
     /// domain must have at least two seats fewer, or the move would only shift the imbalance.
     fn replacements(&self, current: &[Voter], seat: usize) -> Vec<&str> {
-        let seated = self.domains_of(current);
-        let seats = count(&seated, seated[seat]);
-        self.ranked_spares_in(current, |domain| count(&seated, domain) + 2 <= seats)
+        let voter_domains = self.domains_of(current);
+        let seats = seats_in_domain(&voter_domains, voter_domains[seat]);
+        self.ranked_spares_in(current, |domain| seats_in_domain(&voter_domains, domain) + 2 <= seats)
     }
 
     fn domains_of(&self, voters: &[Voter]) -> Vec<FailureDomain> {
@@ -143,12 +150,12 @@ impl VoterGoal {
     }
 }
 
-fn first_name(voters: &[Voter]) -> Option<&str> {
+fn lowest_name(voters: &[Voter]) -> Option<&str> {
     voters.iter().map(|voter| voter.name.as_str()).min()
 }
 
-fn count(seated: &[FailureDomain], domain: FailureDomain) -> usize {
-    seated.iter().filter(|other| **other == domain).count()
+fn seats_in_domain(voter_domains: &[FailureDomain], domain: FailureDomain) -> usize {
+    voter_domains.iter().filter(|other| **other == domain).count()
 }
 
 #[cfg(test)]
@@ -177,7 +184,7 @@ mod tests {
 
         let first: Vec<_> = current.split(' ').map(server).collect();
         let sets: Vec<_> =
-            std::iter::successors(Some(first), |set| goal.improve(set, first_name(set)?, ready))
+            std::iter::successors(Some(first), |set| goal.improve(set, lowest_name(set)?, ready))
                 .take(9)
                 .collect();
         assert!(sets.len() < 9, "the steps must end");

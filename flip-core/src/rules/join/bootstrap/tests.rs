@@ -2,12 +2,15 @@
 
 use std::ops::Range;
 
+use rand::seq::IndexedRandom;
 use serde_json::{Value, json};
 
 use super::*;
 use crate::catalog::{self, FileLayer, LocalSettings};
 use crate::config::{ConfigOverrides, ConfigSource, load_join_config};
 use crate::rules::join::{JoinStep, Joiner};
+use crate::wire::join::JoinDirection::{Answer, Question};
+use crate::wire::join::{JoinRequestFrame, JoinResponseFrame, open};
 
 const NAME: &str = "seeds.example.net";
 

@@ -1,0 +1,101 @@
+//! The `Runtime` through which the SWIM crate `foca` sends datagrams, sets timers and reports
+//! members. It does no I/O: it only queues all of that for `Swim` in the parent module.
+//!
+//! Two of foca's timers get special treatment. The timer that would declare a suspect down is
+//! dropped, because in flip only a quorum may do that. The timer of the periodic gossip is parked
+//! while there is nothing to spread, so that it causes no wake-ups.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use foca::{Notification, Runtime, Timer};
+
+use super::SwimOutput;
+use crate::base::id::Peer;
+use crate::base::time::Time;
+
+#[derive(Default)]
+pub(super) struct FocaRuntime {
+    /// The time of the call into foca that is under way.
+    pub(super) now: Time,
+    /// The timers by their due time and a serial number, which keeps the order of submission.
+    timers: BTreeMap<(Time, u64), PendingTimer>,
+    last_serial: u64,
+    parked_gossip: Option<ParkedGossip>,
+    pub(super) outputs: Vec<SwimOutput>,
+}
+
+pub(super) struct PendingTimer {
+    pub(super) event: Timer<Peer>,
+    pub(super) submitted_at: Time,
+}
+
+/// The timer of the periodic gossip, until `resume_gossip` schedules it.
+struct ParkedGossip {
+    event: Timer<Peer>,
+    due: Time,
+    period: Duration,
+}
+
+impl Runtime<Peer> for &mut FocaRuntime {
+    fn notify(&mut self, notification: Notification<'_, Peer>) {
+        match notification {
+            Notification::MemberUp(peer) | Notification::Rename(_, peer) => {
+                self.outputs.push(SwimOutput::Up(*peer));
+            }
+            // The node knows before foca does which members are down, and decides itself when it
+            // rejoins under a new identity.
+            Notification::MemberDown(_)
+            | Notification::Active
+            | Notification::Idle
+            | Notification::Defunct
+            | Notification::Rejoin(_) => {}
+        }
+    }
+
+    fn send_to(&mut self, to: Peer, data: &[u8]) {
+        self.outputs.push(SwimOutput::Send(to, data.to_vec()));
+    }
+
+    fn submit_after(&mut self, event: Timer<Peer>, after: Duration) {
+        // This timer would make foca declare the suspect down, so it is dropped.
+        if matches!(event, Timer::ChangeSuspectToDown { .. }) {
+            return;
+        }
+        if matches!(event, Timer::PeriodicGossip(_)) {
+            self.parked_gossip = Some(ParkedGossip { event, due: self.now + after, period: after });
+        } else {
+            self.schedule(event, self.now + after);
+        }
+    }
+}
+
+impl FocaRuntime {
+    pub(super) fn new(now: Time) -> Self {
+        Self { now, ..Self::default() }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.timers.first_key_value().map(|((due, _), _)| *due)
+    }
+
+    pub(super) fn pop_due_timer(&mut self) -> Option<PendingTimer> {
+        if self.next_deadline()? > self.now {
+            return None;
+        }
+        self.timers.pop_first().map(|(_, timer)| timer)
+    }
+
+    /// Schedules the next round of gossip, at the time that it would have had without the pause.
+    pub(super) fn resume_gossip(&mut self) {
+        if let Some(ParkedGossip { event, due, period }) = self.parked_gossip.take() {
+            let missed_periods = self.now.since(due).div_duration_f64(period).ceil();
+            self.schedule(event, (due + period.mul_f64(missed_periods)).max(self.now));
+        }
+    }
+
+    fn schedule(&mut self, event: Timer<Peer>, due: Time) {
+        self.last_serial += 1;
+        self.timers.insert((due, self.last_serial), PendingTimer { event, submitted_at: self.now });
+    }
+}

@@ -12,96 +12,38 @@
 //! Short messages are UDP datagrams. Long ones are *frames* on a TCP *stream*, with one request and
 //! one response per connection.
 
+mod commands;
 pub(crate) mod handler;
+mod receive;
 mod released;
+mod shutdown;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
-use flip_core::id::ItemRef;
-use flip_core::internal::limits::HANDOVER_TIMEOUT;
-use flip_core::internal::{
-    CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, StateWrite, StopReason,
-};
+use flip_core::internal::{Effect, HostState, NodeInput, NodeOutput, StateWrite, StopReason};
 use flip_core::wire::filter::HeaderFilter;
-use flip_core::{Command, HookAction, HookCall, Node, Time};
+use flip_core::{Node, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
+use self::commands::Requester;
+pub use self::commands::{CommandError, CommandReply};
 use self::handler::EffectHandler;
+pub use self::receive::MAX_DATAGRAMS_PER_TURN;
 pub use self::released::Application;
+use self::shutdown::Shutdown;
 use crate::environment::{Environment, Sockets};
 use crate::net::stream::StreamEvent;
-use crate::net::udp::{RECV_BUFFER_SIZE, UdpEvent};
+use crate::net::udp::RECV_BUFFER_SIZE;
 use crate::state::StoreCallback;
 use crate::state::store::StateStore;
 
-/// How many datagrams are taken in one turn, so that a flood does not delay the timers.
-pub const MAX_DATAGRAMS_PER_TURN: usize = 256;
-/// How long a turn may spend on datagrams, however few they are. Frames get the same time.
-const MAX_RECEIVE_TIME: Duration = Duration::from_millis(20);
-/// The time that a leaving node gets beyond its handover and hooks, before the loop gives up.
-const SHUTDOWN_MARGIN: Duration = Duration::from_secs(5);
 /// How long a node that has ended waits for its last writes. A hung disk must not block a shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The channel for the result of a command.
-pub type CommandReply = oneshot::Sender<Result<String, CommandError>>;
-
-/// The reason why a command was not carried out.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CommandError {
-    /// The node has ended: it left, was aborted, or could not continue.
-    Ended,
-    /// The node rejected it. One line for the operator gives the reason and the remedy.
-    Refused(String),
-    /// It is in effect and on this server's disk, but did not reach the disks of a majority in
-    /// time. The text says how many servers have it; replication continues.
-    Late(String),
-}
-
-impl fmt::Display for CommandError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ended => f.write_str("the daemon is shutting down"),
-            Self::Refused(why) | Self::Late(why) => f.write_str(why),
-        }
-    }
-}
-
-impl std::error::Error for CommandError {}
-
-impl From<CommandFailure> for CommandError {
-    fn from(failure: CommandFailure) -> Self {
-        match failure.kind {
-            FailureKind::Late => Self::Late(failure.message),
-            FailureKind::Refused
-            | FailureKind::CatalogIncomplete
-            | FailureKind::VotersBusy
-            | FailureKind::Overwritten => Self::Refused(failure.message),
-        }
-    }
-}
-
-/// A caller that waits for the result of a command, whatever type it wants for a failure.
-trait Requester: Send + Sync {
-    fn is_gone(&self) -> bool;
-    fn respond(self: Box<Self>, result: Result<String, CommandFailure>);
-}
-
-impl<E: From<CommandFailure> + Send> Requester for oneshot::Sender<Result<String, E>> {
-    fn is_gone(&self) -> bool {
-        self.is_closed()
-    }
-
-    fn respond(self: Box<Self>, result: Result<String, CommandFailure>) {
-        // The caller may be gone.
-        let _ = self.send(result.map_err(E::from));
-    }
-}
 
 /// Why the loop has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,7 +88,7 @@ pub struct Driver {
     completion_sender: mpsc::UnboundedSender<Completion>,
     completions: mpsc::UnboundedReceiver<Completion>,
     /// The results of effects that the node has not been given yet.
-    results: VecDeque<NodeInput<'static>>,
+    immediate_results: VecDeque<NodeInput<'static>>,
     /// The callers that wait for the response to a command.
     pending_commands: HashMap<u64, Box<dyn Requester>>,
     /// The last id of a command or a connection.
@@ -155,17 +97,14 @@ pub struct Driver {
     is_voter_state_unsaved: bool,
     /// The host names whose last lookup failed.
     unresolved_names: BTreeSet<String>,
-    /// When this node was asked to leave.
-    leaving_since: Option<Time>,
-    /// The items whose `down` hook has begun since `leaving_since`.
-    releases: BTreeSet<ItemRef>,
-    /// When the last of those hooks times out.
-    release_deadline: Time,
+    /// None until this node is asked to leave.
+    shutdown: Option<Shutdown>,
     exit: Option<Exit>,
 }
 
 impl Driver {
-    /// Must be called within the tokio runtime of the sockets.
+    /// Creates the driver of a node, with its state dir if it has one. Must be called within the
+    /// tokio runtime of the sockets.
     #[doc(hidden)]
     pub fn with_store(
         node: Node,
@@ -188,14 +127,12 @@ impl Driver {
             stream_reply: None,
             completion_sender,
             completions,
-            results: VecDeque::new(),
+            immediate_results: VecDeque::new(),
             pending_commands: HashMap::new(),
             last_id: 0,
             is_voter_state_unsaved: false,
             unresolved_names: BTreeSet::new(),
-            leaving_since: None,
-            releases: BTreeSet::new(),
-            release_deadline: Time::ZERO,
+            shutdown: None,
             exit: None,
         }
     }
@@ -211,8 +148,8 @@ impl Driver {
     #[doc(hidden)]
     pub async fn drive(&mut self, app: &mut impl EffectHandler) -> io::Result<Exit> {
         // Dropping the set ends the task.
-        let mut server = JoinSet::new();
-        server.spawn(self.sockets.serve(self.filter.subscribe(), self.frame_sender.clone()));
+        let mut tcp_server = JoinSet::new();
+        tcp_server.spawn(self.sockets.serve(self.filter.subscribe(), self.frame_sender.clone()));
         let mut buffer = [0; RECV_BUFFER_SIZE];
 
         // The event that ends a wait is kept in one of these until the timers were handled.
@@ -295,51 +232,6 @@ impl Driver {
         self.node.handle_input(NodeInput::Host(state), self.env.now());
     }
 
-    /// Passes a command to the node, and later its result to `reply`.
-    #[doc(hidden)]
-    pub fn submit<E: From<CommandFailure> + Send + 'static>(
-        &mut self,
-        app: &mut impl EffectHandler,
-        command: Command,
-        reply: oneshot::Sender<Result<String, E>>,
-    ) {
-        let request = self.register(reply);
-        self.deliver(app, NodeInput::Command { request, command });
-    }
-
-    /// Like [`Driver::submit`], for a command that carries a config file. The running config is
-    /// made equal to that file.
-    #[doc(hidden)]
-    pub fn replace_config(&mut self, app: &mut impl EffectHandler, command: Command, reply: CommandReply) {
-        let request = self.register(reply);
-        self.deliver(app, NodeInput::ReplaceConfig { request, command });
-    }
-
-    /// Makes the node go on without the voters that are silent, and later passes the result to
-    /// `reply`.
-    #[doc(hidden)]
-    pub fn force_quorum(&mut self, app: &mut impl EffectHandler, reply: CommandReply) {
-        let request = self.register(reply);
-        self.deliver(app, NodeInput::ForceQuorum { request });
-    }
-
-    /// Returns the id under which the node answers a caller.
-    fn register(&mut self, requester: impl Requester + 'static) -> u64 {
-        // Callers that are gone get no answer.
-        self.pending_commands.retain(|_, requester| !requester.is_gone());
-
-        self.last_id += 1;
-        self.pending_commands.insert(self.last_id, Box::new(requester));
-        self.last_id
-    }
-
-    /// Makes the node hand over its items and leave.
-    #[doc(hidden)]
-    pub fn begin_leave(&mut self, app: &mut impl EffectHandler) {
-        self.leaving_since.get_or_insert(self.env.now());
-        self.deliver(app, NodeInput::Leave);
-    }
-
     /// Ends the loop at once, as a crash would.
     pub const fn abort(&mut self) {
         self.exit = Some(Exit::Aborted);
@@ -404,50 +296,24 @@ impl Driver {
         }
     }
 
-    /// Returns the deadline for leaving; `None` if the node was not asked to leave.
-    fn shutdown_deadline(&self, app: &impl EffectHandler) -> Option<Time> {
-        let since = self.leaving_since?;
-        // The node may wait for successors to take its items, and then runs the `down` hooks. It
-        // hands over its vote at the same time, so the longer of the two counts.
-        let hook_time = self.node.config().timing.hook_timeout + app.grace_period();
-        let handover_time = (HANDOVER_TIMEOUT + hook_time).max(self.node.vote_handover_timeout());
-
-        let handover_deadline = since + handover_time;
-        Some(handover_deadline.max(self.release_deadline) + SHUTDOWN_MARGIN)
-    }
-
-    /// Extends the deadline for leaving, so that the `down` hook of each item gets its whole
-    /// timeout, also if it had to wait for other hooks. Retries get no extra time, so that a
-    /// shutdown ends.
-    fn extend_shutdown_for(&mut self, call: &HookCall) {
-        if self.leaving_since.is_none() || call.action != HookAction::Down {
-            return;
-        }
-
-        let is_first_attempt = self.releases.insert(call.item);
-        if is_first_attempt {
-            self.release_deadline = self.release_deadline.max(self.env.now() + call.timeout);
-        }
-    }
-
     fn handle_completion(&mut self, app: &mut impl EffectHandler, completion: Completion) {
         match completion {
             Completion::CatalogStored(id, result) => {
                 self.deliver(app, NodeInput::CatalogStored { id, result })
             }
             Completion::VoterStateStored(result) => {
-                self.note_voter_state_write(&result);
+                self.log_voter_state_write(&result);
                 self.deliver(app, NodeInput::VoterStateStored { succeeded: result.is_ok() });
             }
             Completion::LookupDone(name, result) => {
-                self.note_lookup(&name, &result);
+                self.log_lookup(&name, &result);
                 self.deliver(app, NodeInput::LookedUp { name, result });
             }
         }
     }
 
     /// Logs the first of a series of failed writes.
-    fn note_voter_state_write(&mut self, result: &Result<(), String>) {
+    fn log_voter_state_write(&mut self, result: &Result<(), String>) {
         if let Err(error) = result
             && !self.is_voter_state_unsaved
         {
@@ -460,7 +326,7 @@ impl Driver {
     }
 
     /// Logs when a name ceases to resolve, and when it resolves again.
-    fn note_lookup(&mut self, name: &str, result: &Result<Vec<IpAddr>, String>) {
+    fn log_lookup(&mut self, name: &str, result: &Result<Vec<IpAddr>, String>) {
         if let Err(why) = result {
             let is_first_failure = self.unresolved_names.insert(name.to_owned());
             if is_first_failure {
@@ -474,58 +340,10 @@ impl Driver {
         }
     }
 
-    /// Takes at most [`MAX_DATAGRAMS_PER_TURN`] datagrams, within [`MAX_RECEIVE_TIME`]. Returns
-    /// whether there may be more.
-    fn receive_datagrams(&mut self, app: &mut impl EffectHandler, buffer: &mut [u8]) -> bool {
-        let deadline = self.env.now() + MAX_RECEIVE_TIME;
-        for _ in 0..MAX_DATAGRAMS_PER_TURN {
-            match self.sockets.try_recv(buffer) {
-                Some(UdpEvent::Datagram { from, len }) => {
-                    self.deliver(app, NodeInput::Datagram { from, data: &buffer[..len] });
-                }
-                Some(UdpEvent::Unreachable { addr }) => self.deliver(app, NodeInput::Unreachable { addr }),
-                None => return false,
-            }
-
-            if self.env.now() >= deadline {
-                break;
-            }
-        }
-        true
-    }
-
-    /// Handles the frames that wait, within [`MAX_RECEIVE_TIME`]. With one frame in each turn, a
-    /// busy node would answer joins and pulls too late, and they would be repeated.
-    fn receive_frames(&mut self, app: &mut impl EffectHandler, received: Option<StreamEvent>) {
-        let Some(first) = received.or_else(|| self.frames.try_recv().ok()) else { return };
-        let deadline = self.env.now() + MAX_RECEIVE_TIME;
-
-        self.handle_frame(app, first);
-        while self.env.now() < deadline
-            && let Ok(frame) = self.frames.try_recv()
-        {
-            self.handle_frame(app, frame);
-        }
-    }
-
-    fn handle_frame(&mut self, app: &mut impl EffectHandler, frame: StreamEvent) {
-        match frame {
-            StreamEvent::Request { data, reply } => {
-                self.last_id += 1;
-                self.stream_reply = Some(reply);
-                self.deliver(app, NodeInput::StreamRequest { conn: self.last_id, data: &data });
-                // The node answers at once or never. Without an answer the connection is closed.
-                self.stream_reply = None;
-            }
-            StreamEvent::Reply(data) => self.deliver(app, NodeInput::StreamReply { data: &data }),
-            StreamEvent::Failed { to, fault } => self.deliver(app, NodeInput::StreamFailed { to, fault }),
-        }
-    }
-
     /// Carries out the outputs of an input, and passes their immediate results to the node.
     fn finish_input(&mut self, app: &mut impl EffectHandler) {
         self.drain_outputs(app);
-        while let Some(result) = self.results.pop_front() {
+        while let Some(result) = self.immediate_results.pop_front() {
             self.node.handle_input(result, self.env.now());
             self.drain_outputs(app);
         }
@@ -545,7 +363,7 @@ impl Driver {
                     }
                 }
                 NodeOutput::Lookup { name } => self.start_lookup(name),
-                NodeOutput::Store(write) => self.write(app, write),
+                NodeOutput::Store(write) => self.pass_write_to_store(app, write),
                 NodeOutput::Effect(effect) => self.apply_effect(app, effect),
                 NodeOutput::Response { request, result } => {
                     if let Some(requester) = self.pending_commands.remove(&request) {
@@ -569,7 +387,7 @@ impl Driver {
     }
 
     /// Passes a write to the state dir, or to `app` if there is none.
-    fn write(&mut self, app: &mut impl EffectHandler, write: StateWrite) {
+    fn pass_write_to_store(&mut self, app: &mut impl EffectHandler, write: StateWrite) {
         let done = match write {
             StateWrite::Catalog { id, .. } => {
                 self.store_callback(move |result| Completion::CatalogStored(id, result))
@@ -617,7 +435,7 @@ impl Driver {
         }
 
         if let Some(result) = app.handle_effect(&self.node, effect) {
-            self.results.push_back(result);
+            self.immediate_results.push_back(result);
         }
     }
 

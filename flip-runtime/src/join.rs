@@ -1,26 +1,23 @@
 //! The client side of joining: asks the members of a cluster to admit this server, and fetches
 //! the *catalog*, the cluster's replicated config. Those functions are in `procedures.rs`.
+//! [`ask_program`] uses the same protocol for a request to the program that runs another node.
 //!
-//! This file has their helpers, and [`ask_program`], which sends a request to the program that runs
-//! another node.
+//! This file has the helpers that they share.
 
 mod procedures;
+mod program_query;
 pub(crate) mod tasks;
 
 use std::io;
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use flip_core::config::{ClusterKey, SeedAddress};
-use flip_core::internal::join::{InvalidResponse, ProgramQuery, ProgramQueryStep};
-use tokio::time::{Instant, sleep, timeout_at};
+use flip_core::config::SeedAddress;
 
 pub use self::procedures::{catalog, catalog_by_name, join, join_by_name, join_in, join_or_bootstrap};
+pub use self::program_query::ask_program;
 use crate::environment::{Environment, Host};
-use crate::net::stream;
 
-/// The interval at which a request is repeated while the program is still working on it.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The real clock and network, for the functions whose caller passes no `Environment`.
 const HOST: &Host = &Host { source: None };
 
 /// Returns the present addresses of these members.
@@ -44,59 +41,8 @@ pub async fn resolve(env: &dyn Environment, members: &[SeedAddress]) -> Result<V
     if addresses.is_empty() && !errors.is_empty() { Err(errors.join("; ")) } else { Ok(addresses) }
 }
 
-/// Sends a request to the program that runs the node at an address, and returns its response. The
-/// node's cluster has this key and id; this server need not be in it.
-///
-/// # Errors
-/// One line for the operator: why there is no answer.
-pub async fn ask_program(
-    to: SocketAddr,
-    (key, cluster_id): (&ClusterKey, &str),
-    text: &str,
-    timeout: Duration,
-) -> Result<String, String> {
-    let deadline = Instant::now() + timeout;
-    let mut query = ProgramQuery::new(key, cluster_id, text, random(HOST)?);
-    // A node with another key closes the connection, and asking again is useless. But once the node
-    // has proved that it has the key, a closed connection means that it restarts.
-    let mut has_key = false;
-
-    loop {
-        // A host that is down sends no reset, so the exchange is limited to the caller's deadline.
-        let request = query.question(random(HOST)?);
-        let exchange = timeout_at(deadline, stream::exchange(None, to, &request));
-        let result = exchange.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-
-        let why = match result {
-            Ok(response) => match query.answer(&response) {
-                Ok(ProgramQueryStep::Answer(text)) => return Ok(text),
-                Ok(ProgramQueryStep::Refused(why)) => return Err(why),
-                // The node has answered under the key, and the query goes on with its next request
-                // at once.
-                Ok(ProgramQueryStep::Ask) => {
-                    has_key = true;
-                    continue;
-                }
-                // The program is still working. The text is reported only if the time runs out.
-                Ok(ProgramQueryStep::Wait) => "timed out waiting for the server's response".to_owned(),
-                Err(InvalidResponse) => "the server sent an invalid response".to_owned(),
-            },
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !has_key => {
-                return Err(
-                    "the server closed the connection: it uses a different key, or runs an older release"
-                        .to_owned(),
-                );
-            }
-            Err(error) => format!("the server does not answer: {error}"),
-        };
-
-        if Instant::now() + POLL_INTERVAL >= deadline {
-            return Err(why);
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
+/// Returns the message for a server that cannot store its vote on the first members of a new
+/// cluster.
 pub(crate) fn vote_not_stored(error: &io::Error) -> String {
     format!("cannot store the vote on the initial voters: {error}")
 }

@@ -96,7 +96,8 @@ impl<A: Application> EffectHandler for A {
 }
 
 impl Driver {
-    /// Must be called within the tokio runtime of the sockets.
+    /// Creates the driver of a node without a state dir. Must be called within the tokio runtime of
+    /// the sockets.
     pub fn new(node: Node, env: Arc<dyn Environment>, sockets: Box<dyn Sockets>) -> Self {
         Self::with_store(node, None, env, sockets)
     }

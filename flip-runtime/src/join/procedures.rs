@@ -6,7 +6,7 @@
 //! its cluster. To *bootstrap* is to start a new cluster, by a vote of the seeds on its first
 //! voters.
 //!
-//! flip-core's `JoinProcedure` makes all decisions, and `run` does its I/O.
+//! flip-core's `JoinProcedure` makes all decisions, and `run_procedure` does its I/O.
 
 use std::io;
 use std::net::SocketAddr;
@@ -44,7 +44,7 @@ pub async fn join(
         known: members.to_vec(),
         deadline: Some(HOST.now() + timeout),
     };
-    ask_members(HOST, target, on_failure).await
+    request_catalog(HOST, target, on_failure).await
 }
 
 /// Like [`join`], for members with host names. The names are resolved again for each round, because
@@ -66,7 +66,7 @@ pub async fn join_by_name(
         known: Vec::new(),
         deadline: Some(HOST.now() + timeout),
     };
-    ask_members(HOST, target, on_failure).await
+    request_catalog(HOST, target, on_failure).await
 }
 
 /// Like [`join_by_name`], in any environment and without a time limit.
@@ -85,7 +85,7 @@ pub async fn join_in(
         known: Vec::new(),
         deadline: None,
     };
-    ask_members(env, target, on_failure).await
+    request_catalog(env, target, on_failure).await
 }
 
 /// Fetches the current catalog of a cluster from one of `members`, for a server that belongs to it.
@@ -100,7 +100,7 @@ pub async fn catalog(members: &[SocketAddr], config: &Config, timeout: Duration)
         known: members.to_vec(),
         deadline: Some(HOST.now() + timeout),
     };
-    ask_members(HOST, target, |_| {}).await
+    request_catalog(HOST, target, |_| {}).await
 }
 
 /// Like [`catalog`], for members with host names, as in [`join_by_name`].
@@ -120,7 +120,7 @@ pub async fn catalog_by_name(
         known: Vec::new(),
         deadline: Some(HOST.now() + timeout),
     };
-    ask_members(HOST, target, on_failure).await
+    request_catalog(HOST, target, on_failure).await
 }
 
 /// Like [`join_by_name`], but if no seed is in a cluster, the seeds bootstrap a new one. It has no
@@ -148,16 +148,18 @@ pub async fn join_or_bootstrap(
     let procedure = JoinProcedure::bootstrap(file.clone(), settings.clone(), stored, random(env)?, env.now());
     let mut tasks = JoinTasks::new(env);
     tasks.accept(&file.config, serve);
-    run(env, procedure, tasks, store, on_wait).await
+    run_procedure(env, procedure, tasks, store, on_wait).await
 }
 
-async fn ask_members(
+/// Gets the catalog from an existing cluster. If `target` has an `entry`, it first asks to be
+/// admitted.
+async fn request_catalog(
     env: &dyn Environment,
     target: JoinTarget,
     on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
     let procedure = JoinProcedure::join(target, random(env)?, env.now());
-    run(
+    run_procedure(
         env,
         procedure,
         JoinTasks::new(env),
@@ -168,7 +170,7 @@ async fn ask_members(
 }
 
 /// Does the I/O of a procedure until it has a catalog or has failed.
-async fn run(
+async fn run_procedure(
     env: &dyn Environment,
     mut procedure: JoinProcedure,
     mut tasks: JoinTasks<'_>,

@@ -59,7 +59,7 @@ impl<'a> JoinTasks<'a> {
     pub(crate) fn exchange(&mut self, id: u64, to: SocketAddr, data: Vec<u8>) {
         let exchange = self.env.exchange(to, data);
         self.exchanges.spawn(async move {
-            let result = exchange.await.map_err(|error| classify(&error));
+            let result = exchange.await.map_err(|error| to_exchange_error(&error));
             LifecycleInput::Response { id, result }
         });
     }
@@ -110,7 +110,7 @@ impl<'a> JoinTasks<'a> {
     }
 }
 
-fn classify(error: &io::Error) -> ExchangeError {
+fn to_exchange_error(error: &io::Error) -> ExchangeError {
     match error.kind() {
         ErrorKind::UnexpectedEof => ExchangeError::Closed,
         ErrorKind::ConnectionRefused => ExchangeError::ConnectionRefused(error.to_string()),

@@ -80,7 +80,7 @@ const REPEAT_SUPPRESSION_WINDOW: Duration = Duration::from_secs(60);
 /// suppressed ones: a flood of datagrams must not fill the disk.
 #[derive(Debug, Default)]
 pub struct EventLogger {
-    repeats: BTreeMap<RateLimitKey, Repeats>,
+    repeats: BTreeMap<RepeatKey, Repeats>,
     /// Limits for items that are announced again, and for those that others confirm. Both happen to
     /// all items at once, for instance when a member comes up.
     announced_limit: LogRateLimiter,
@@ -103,7 +103,7 @@ impl Repeats {
 
 /// The kinds of records that are logged at most once per [`REPEAT_SUPPRESSION_WINDOW`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum RateLimitKey {
+enum RepeatKey {
     Stalled,
     /// Datagrams that were refused for this reason.
     Refused(Cow<'static, str>),
@@ -115,7 +115,7 @@ enum RateLimitKey {
     },
 }
 
-impl RateLimitKey {
+impl RepeatKey {
     fn drift(record: &Record, is_removal: bool) -> Self {
         Self::RepeatedDrift { system: record.system.clone(), item: record.item.clone(), is_removal }
     }
@@ -155,7 +155,7 @@ impl EventLogger {
             "reannounced" => write_limited(record, &mut self.announced_limit, now),
             "confirmed" => write_limited(record, &mut self.confirmed_limit, now),
             "stalled" => {
-                if let Some(left_out) = self.check_rate_limit(RateLimitKey::Stalled, now) {
+                if let Some(left_out) = self.admit_unless_repeated(RepeatKey::Stalled, now) {
                     write_record(record, record.level, &record.text, Some(left_out));
                 }
             }
@@ -166,7 +166,8 @@ impl EventLogger {
             "drift" if record.times.is_some_and(|times| times >= REPEATED_DRIFT_THRESHOLD) => {
                 // In a record of drift, `on` says whether the item is present now.
                 let is_removal = record.on == Some(false);
-                if let Some(left_out) = self.check_rate_limit(RateLimitKey::drift(record, is_removal), now) {
+                if let Some(left_out) = self.admit_unless_repeated(RepeatKey::drift(record, is_removal), now)
+                {
                     let text = if is_removal { REPEATED_REMOVAL_HINT } else { &record.text };
                     write_record(record, record.level, text, Some(left_out));
                 }
@@ -184,7 +185,7 @@ impl EventLogger {
         let hint = if self.is_for_library { library_refusal_hint(&why) } else { refusal_hint(&why) };
         let Some(hint) = hint else { return };
 
-        if let Some(left_out) = self.check_rate_limit(RateLimitKey::Refused(why), now) {
+        if let Some(left_out) = self.admit_unless_repeated(RepeatKey::Refused(why), now) {
             let text = format!("{}: {hint}", record.text);
             write_record(record, EventLevel::Warning, &text, Some(left_out));
         }
@@ -199,13 +200,13 @@ impl EventLogger {
 
         // An item that becomes active again undoes a removal.
         let is_removal = record.to == Some(ItemState::Active);
-        let repeats = self.repeats.get(&RateLimitKey::drift(record, is_removal));
+        let repeats = self.repeats.get(&RepeatKey::drift(record, is_removal));
         repeats.is_some_and(|repeats| repeats.is_suppressing(now))
     }
 
-    /// Returns how many records were suppressed before this one; `None` if this one is suppressed
-    /// too.
-    fn check_rate_limit(&mut self, key: RateLimitKey, now: Time) -> Option<u64> {
+    /// Counts a record. Returns `None` if it is to be suppressed, because one of its kind was
+    /// logged recently. Otherwise returns how many were suppressed before it.
+    fn admit_unless_repeated(&mut self, key: RepeatKey, now: Time) -> Option<u64> {
         if let Some(repeats) = self.repeats.get_mut(&key)
             && repeats.is_suppressing(now)
         {
@@ -277,11 +278,11 @@ mod tests {
         let table = [(0, Some(0)), (1, None), (59, None), (60, Some(2)), (119, None), (500, Some(1))];
         for (seconds, left_out) in table {
             assert_eq!(
-                log.check_rate_limit(RateLimitKey::Refused("cluster".into()), at(seconds)),
+                log.admit_unless_repeated(RepeatKey::Refused("cluster".into()), at(seconds)),
                 left_out,
                 "{seconds}"
             );
         }
-        assert_eq!(log.check_rate_limit(RateLimitKey::Stalled, at(500)), Some(0), "each for itself");
+        assert_eq!(log.admit_unless_repeated(RepeatKey::Stalled, at(500)), Some(0), "each for itself");
     }
 }

@@ -1,8 +1,10 @@
-//! The error queue of a UDP socket, in which Linux keeps ICMP errors (ip(7), IP_RECVERR).
+//! The error queue of a UDP socket, in which Linux keeps ICMP errors (ip(7), IP_RECVERR). `UdpPort`
+//! reads it for "port unreachable", which shows within one round trip that a peer's daemon has
+//! died.
 
 use std::io;
 use std::mem::{size_of, zeroed};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use socket2::{SockAddr, SockAddrStorage};
@@ -11,9 +13,9 @@ use socket2::{SockAddr, SockAddrStorage};
 ///
 /// # Errors
 /// Those of setsockopt(2).
-pub(super) fn enable_error_queue(socket: BorrowedFd<'_>, v6: bool) -> io::Result<()> {
+pub(super) fn enable_error_queue(socket: BorrowedFd<'_>, is_ipv6: bool) -> io::Result<()> {
     let (level, name) =
-        if v6 { (libc::IPPROTO_IPV6, libc::IPV6_RECVERR) } else { (libc::IPPROTO_IP, libc::IP_RECVERR) };
+        if is_ipv6 { (libc::IPPROTO_IPV6, libc::IPV6_RECVERR) } else { (libc::IPPROTO_IP, libc::IP_RECVERR) };
     let on: libc::c_int = 1;
 
     // SAFETY: the descriptor is open for as long as it is borrowed; value and length belong to a
@@ -41,13 +43,13 @@ pub(super) fn take_queued_error(socket: BorrowedFd<'_>) -> io::Result<Option<Soc
     let mut control = [0u64; 32];
     // The start of the lost datagram comes as data, and is not needed.
     let mut data = [0u8; 1];
-    let mut name = SockAddrStorage::zeroed();
+    let mut destination = SockAddrStorage::zeroed();
     let mut iov = libc::iovec { iov_base: data.as_mut_ptr().cast(), iov_len: data.len() };
 
     // SAFETY: all-zero bytes are a valid `msghdr`.
     let mut message: libc::msghdr = unsafe { zeroed() };
-    message.msg_name = (&raw mut name).cast();
-    message.msg_namelen = name.size_of();
+    message.msg_name = (&raw mut destination).cast();
+    message.msg_namelen = destination.size_of();
     message.msg_iov = &raw mut iov;
     message.msg_iovlen = 1;
     message.msg_control = control.as_mut_ptr().cast();
@@ -68,7 +70,7 @@ pub(super) fn take_queued_error(socket: BorrowedFd<'_>) -> io::Result<Option<Soc
     }
 
     // SAFETY: the kernel has written an address of this length, or left the zeros.
-    let to = unsafe { SockAddr::new(name, message.msg_namelen) }.as_socket();
+    let to = unsafe { SockAddr::new(destination, message.msg_namelen) }.as_socket();
 
     // SAFETY: the kernel filled `message`; CMSG_FIRSTHDR and CMSG_NXTHDR stay within
     // msg_controllen.
@@ -82,36 +84,54 @@ pub(super) fn take_queued_error(socket: BorrowedFd<'_>) -> io::Result<Option<Soc
             (libc::IPPROTO_IP, libc::IP_RECVERR) | (libc::IPPROTO_IPV6, libc::IPV6_RECVERR)
         );
         // SAFETY: CMSG_LEN only computes.
-        let start = unsafe { libc::CMSG_LEN(0) } as usize;
-        let length = (cmsg.cmsg_len as usize).saturating_sub(start);
-        let extended = size_of::<libc::sock_extended_err>();
-        if is_error && length >= extended {
-            // SAFETY: `length` bytes follow the header, enough for a `sock_extended_err`.
-            let payload = unsafe { libc::CMSG_DATA(header) };
-            // SAFETY: as above.
-            let error = unsafe { payload.cast::<libc::sock_extended_err>().read_unaligned() };
-            // These are the types and codes of "port unreachable" (RFC 792, RFC 4443).
-            let is_port_unreachable = matches!(
-                (error.ee_origin, error.ee_type, error.ee_code),
-                (libc::SO_EE_ORIGIN_ICMP, 3, 3) | (libc::SO_EE_ORIGIN_ICMP6, 1, 4)
-            );
-
-            // The sender of the ICMP error follows as a socket address (SO_EE_OFFENDER).
-            let mut offender = SockAddrStorage::zeroed();
-            let rest = (length - extended).min(size_of::<SockAddrStorage>());
-            // SAFETY: `rest` bytes are readable behind the error and writable in `offender`.
-            unsafe {
-                std::ptr::copy_nonoverlapping(payload.add(extended), (&raw mut offender).cast::<u8>(), rest);
-            }
-            // SAFETY: as for the destination.
-            let offender = unsafe { SockAddr::new(offender, rest as libc::socklen_t) }.as_socket();
+        let header_len = unsafe { libc::CMSG_LEN(0) } as usize;
+        let payload_len = (cmsg.cmsg_len as usize).saturating_sub(header_len);
+        if is_error && payload_len >= size_of::<libc::sock_extended_err>() {
+            // SAFETY: `payload_len` bytes follow the header, enough for a `sock_extended_err`.
+            let error = unsafe { IcmpError::read(libc::CMSG_DATA(header), payload_len) };
 
             // Only the destination's own host knows that nobody listens; a router does not.
-            let is_from_destination = offender.map(|addr| addr.ip()) == to.map(|addr| addr.ip());
-            return Ok(if is_port_unreachable && is_from_destination { to } else { None });
+            let is_from_destination = error.sender == to.map(|addr| addr.ip());
+            return Ok(if error.is_port_unreachable && is_from_destination { to } else { None });
         }
         // SAFETY: `header` came from this `message`.
         header = unsafe { libc::CMSG_NXTHDR(&raw const message, header) };
     }
     Ok(None)
+}
+
+/// The parts of an entry of the error queue that matter here.
+struct IcmpError {
+    is_port_unreachable: bool,
+    /// The host or router that sent the ICMP message.
+    sender: Option<IpAddr>,
+}
+
+impl IcmpError {
+    /// Reads the payload of a control message: a `sock_extended_err`, followed by the socket
+    /// address of the sender (SO_EE_OFFENDER).
+    ///
+    /// # Safety
+    /// `len` bytes must be readable at `payload`, and be enough for a `sock_extended_err`.
+    unsafe fn read(payload: *const u8, len: usize) -> Self {
+        // SAFETY: the caller guarantees that many bytes.
+        let error = unsafe { payload.cast::<libc::sock_extended_err>().read_unaligned() };
+        // These are the types and codes of "port unreachable" (RFC 792, RFC 4443).
+        let is_port_unreachable = matches!(
+            (error.ee_origin, error.ee_type, error.ee_code),
+            (libc::SO_EE_ORIGIN_ICMP, 3, 3) | (libc::SO_EE_ORIGIN_ICMP6, 1, 4)
+        );
+
+        let error_len = size_of::<libc::sock_extended_err>();
+        let sender_len = (len - error_len).min(size_of::<SockAddrStorage>());
+        let mut sender = SockAddrStorage::zeroed();
+        // SAFETY: `sender_len` bytes are readable behind the error and writable in `sender`.
+        unsafe {
+            std::ptr::copy_nonoverlapping(payload.add(error_len), (&raw mut sender).cast::<u8>(), sender_len);
+        }
+        // SAFETY: the kernel has written an address of this length, or the zeros are left.
+        let sender = unsafe { SockAddr::new(sender, sender_len as libc::socklen_t) }.as_socket();
+
+        Self { is_port_unreachable, sender: sender.map(|addr| addr.ip()) }
+    }
 }

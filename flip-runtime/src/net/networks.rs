@@ -26,9 +26,10 @@ type QueuedEvent = (UdpEvent, Vec<u8>);
 
 /// The sockets of the additional networks.
 pub(crate) struct ExtraNetworks {
+    /// The sockets by their local address.
     ports: HashMap<SocketAddr, Arc<UdpPort>>,
     /// For each additional address of another server, the local socket in the same network.
-    by_address: HashMap<SocketAddr, Arc<UdpPort>>,
+    port_by_peer: HashMap<SocketAddr, Arc<UdpPort>>,
     event_sender: mpsc::Sender<QueuedEvent>,
     events: mpsc::Receiver<QueuedEvent>,
 }
@@ -36,20 +37,20 @@ pub(crate) struct ExtraNetworks {
 impl ExtraNetworks {
     pub(crate) fn new() -> Self {
         let (event_sender, events) = mpsc::channel(RECEIVE_QUEUE_CAPACITY);
-        Self { ports: HashMap::new(), by_address: HashMap::new(), event_sender, events }
+        Self { ports: HashMap::new(), port_by_peer: HashMap::new(), event_sender, events }
     }
 
     /// Opens what a config needs, and closes the rest. Call it within a tokio runtime.
     pub(crate) fn configure(&mut self, config: &Config) {
         let own = &config.my().more;
         self.ports.retain(|address, _| own.contains(address));
-        self.by_address.clear();
+        self.port_by_peer.clear();
 
         for (network, address) in own.iter().enumerate() {
             let Some(port) = self.get_or_bind(*address) else { continue };
             let others = config.servers.iter().enumerate().filter(|(at, _)| *at != config.me);
             for peer_address in others.filter_map(|(_, server)| server.more.get(network)) {
-                self.by_address.insert(*peer_address, Arc::clone(&port));
+                self.port_by_peer.insert(*peer_address, Arc::clone(&port));
             }
         }
     }
@@ -75,7 +76,7 @@ impl ExtraNetworks {
 
     /// Returns the socket for an address of another server, if it is in one of these networks.
     pub(crate) fn port_for(&self, address: SocketAddr) -> Option<&UdpPort> {
-        self.by_address.get(&address).map(AsRef::as_ref)
+        self.port_by_peer.get(&address).map(AsRef::as_ref)
     }
 
     /// Waits for the next datagram. Cancel safe.

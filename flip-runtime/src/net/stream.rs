@@ -120,8 +120,8 @@ pub(crate) async fn serve_shared(listener: Arc<TcpListener>, filter: FilterWatch
             }
         };
 
-        let servers = filter.borrow().servers_at(from.ip());
-        let Some(permit) = limiter.admit(from.ip(), servers) else {
+        let servers_at_source = filter.borrow().servers_at(from.ip());
+        let Some(permit) = limiter.admit(from.ip(), servers_at_source) else {
             tracing::debug!(%from, "closed a connection: too many connections from the same address");
             continue;
         };
@@ -143,7 +143,7 @@ async fn serve_connection(
     filter: &FilterWatch,
     frames: FrameSender,
 ) -> io::Result<()> {
-    let mut prefix = [0; 4 + HEADER_LEN];
+    let mut prefix = [0; size_of::<u32>() + HEADER_LEN];
     timeout(HEADER_TIMEOUT, stream.read_exact(&mut prefix)).await??;
     let (len_bytes, rest) = prefix.split_first_chunk().expect("the length comes first");
     let len = u32::from_be_bytes(*len_bytes) as usize;

@@ -271,7 +271,7 @@ impl UdpPort {
 
         let mut result = socket.send_to(data, &address);
         if let Err(error) = &result
-            && !is_full(error)
+            && !is_buffer_full(error)
         {
             // This may be the error of an earlier datagram, perhaps to another address (ip(7),
             // IP_RECVERR). Reporting it has cleared it.
@@ -282,7 +282,7 @@ impl UdpPort {
         let mut counters = lock(&self.counters);
         match result {
             Ok(_) => counters.sent += 1,
-            Err(error) if is_full(&error) => counters.send_full += 1,
+            Err(error) if is_buffer_full(&error) => counters.send_full += 1,
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::NETDOWN) => {
                     counters.send_unreachable += 1
@@ -305,7 +305,7 @@ fn recv_from(socket: &Socket, buffer: &mut [u8]) -> io::Result<(usize, SocketAdd
     Ok((len, from.ok_or(Errno::AFNOSUPPORT)?.try_into()?))
 }
 
-fn is_full(error: &io::Error) -> bool {
+fn is_buffer_full(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::AGAIN | Errno::NOBUFS))
 }
 

@@ -30,7 +30,7 @@ impl StateDir {
         match StoredFlags::from_bytes(&bytes) {
             Ok(flags) => Ok(Some(flags)),
             Err(error) => {
-                let aside = self.quarantine(FILE_NAME);
+                let aside = self.set_aside_damaged(FILE_NAME);
                 tracing::warn!(
                     file = %self.dir.join(FILE_NAME).display(), set_aside = %aside.display(),
                     "cannot read the stored flags: {error}; recovering the `drained` and `unclean` flags \

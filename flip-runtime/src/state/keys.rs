@@ -21,7 +21,7 @@ impl StateDir {
         match StoredKeys::from_bytes(&bytes) {
             Ok(keys) => Ok(Some(keys)),
             Err(error) => {
-                let aside = self.quarantine("keys");
+                let aside = self.set_aside_damaged("keys");
                 tracing::warn!(
                     file = %self.dir.join("keys").display(), set_aside = %aside.display(),
                     "cannot read the stored keys: {error}; continuing with the configured key"

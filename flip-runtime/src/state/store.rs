@@ -3,7 +3,7 @@
 //! Loading has two steps: `load_membership` reads what is needed to get into the cluster, and
 //! `load_node_state` reads the rest. The event loop then passes each write to the `StateStore`. The
 //! generation, the lease duration and the keys are written at once, and repeated if that fails
-//! (`write_retry.rs`). All other writes go to a background thread (`catalog.rs`).
+//! (`write_retry.rs`). All other writes go to a background thread (`writer.rs`).
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -49,8 +49,10 @@ impl StateDir {
 /// are repeated, and [`StorageProblems`] says what is at risk meanwhile.
 pub struct StateStore {
     dir: StateDir,
+    /// Does the writes that may take long, on its own thread.
     writer: StateWriter,
-    pending: PendingStateWrites,
+    /// Does the other writes at once, and repeats those that fail.
+    retries: PendingStateWrites,
     problems: StorageProblems,
     addresses: AddressCache,
     /// True if a server has come up or the config has changed since the addresses were stored.
@@ -80,7 +82,7 @@ impl StateStore {
     ) -> io::Result<Self> {
         let store = Self {
             addresses: AddressCache::open(&dir, stored, config.my().addr),
-            pending: PendingStateWrites::start(&dir, generation, longest_lease, config),
+            retries: PendingStateWrites::start(&dir, generation, longest_lease, config),
             writer: dir.spawn_writer()?,
             problems: StorageProblems::default(),
             has_new_addresses: false,
@@ -109,9 +111,9 @@ impl StateStore {
     /// Carries out a write. `done` gets the result of one that the node waits for.
     pub(crate) fn write(&mut self, write: StateWrite, done: StoreCallback) {
         match write {
-            StateWrite::Generation(generation) => self.pending.store_generation(&self.dir, generation),
-            StateWrite::LongestLease(lease) => self.pending.store_lease(&self.dir, lease),
-            StateWrite::Keys(keys) => self.pending.store_keys(&self.dir, &keys),
+            StateWrite::Generation(generation) => self.retries.store_generation(&self.dir, generation),
+            StateWrite::LongestLease(lease) => self.retries.store_lease(&self.dir, lease),
+            StateWrite::Keys(keys) => self.retries.store_keys(&self.dir, &keys),
             StateWrite::Flags(flags) => self.writer.store_flags(&flags),
             StateWrite::Catalog { bytes, whole, .. } => self.writer.store_catalog(bytes, whole, done),
             StateWrite::LoadedFile(bytes) => self.writer.store_loaded_file(bytes),
@@ -142,19 +144,19 @@ impl StateStore {
             self.addresses.update(node);
         }
 
-        if self.pending.next_deadline().is_some_and(|due| due <= now) {
-            self.pending.retry_if_due(&self.dir, now);
+        if self.retries.next_deadline().is_some_and(|due| due <= now) {
+            self.retries.retry_if_due(&self.dir, now);
             self.publish_problems();
         }
-        self.pending.next_deadline()
+        self.retries.next_deadline()
     }
 
     /// Returns whether the next run will know how long the leases of this one last.
     pub(crate) const fn is_lease_stored(&self) -> bool {
-        self.pending.remembers_leases()
+        self.retries.remembers_leases()
     }
 
     fn publish_problems(&self) {
-        *lock(&self.problems.0) = self.pending.hints().collect();
+        *lock(&self.problems.0) = self.retries.hints().collect();
     }
 }

@@ -9,7 +9,8 @@ use std::io;
 
 use flip_core::internal::stored::StoredVoterState;
 
-use super::{Context, GENERATION_FILES, StateDir};
+use super::generation::GENERATION_FILES;
+use super::{Context, StateDir};
 
 pub(super) const FILE_NAME: &str = "voters";
 /// The mark: an empty line after the number, which every release ignores.

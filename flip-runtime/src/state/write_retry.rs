@@ -1,10 +1,17 @@
-//! Retries failed writes to the state dir, and reports what is at risk until they succeed. So a
-//! full disk costs this server none of its items, and does not keep its daemon from starting.
+//! Writes three small files of the *state dir*, the directory that survives a restart, and retries
+//! the writes that fail. So a full disk neither stops the daemon nor keeps it from starting.
+//! `StateStore` calls this from the event loop.
 //!
-//! Three values are handled here: the *generation*, which numbers the runs of this server, the
-//! cluster's keys, and the longest duration of the *leases* that this server grants. After a
-//! restart, a server grants nothing for that duration, because it has forgotten its earlier grants
-//! (rule R4).
+//! A failed write is kept in memory, and repeated every 30 s until it succeeds or a newer value
+//! replaces it. Meanwhile `flip status` shows a *hint* that says what a restart would put at risk:
+//!
+//! | value | why the next run needs it |
+//! | --- | --- |
+//! | generation | It numbers the runs of this server, and the next number must be larger. |
+//! | keys | The cluster's keys may have been rotated, and differ from the config's. |
+//! | lease duration | The next run has forgotten this one's leases, and must wait until they end. |
+//!
+//! A *lease* is this server's promise that only one server may hold an item for a certain time.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,72 +28,62 @@ use crate::clock;
 /// The pause before failed writes are repeated.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A value that could not be stored, with the error of the last attempt.
-struct FailedWrite<T> {
-    value: T,
-    error: String,
-}
-
-impl<T> FailedWrite<T> {
-    fn hint(&self, risk: &str) -> String {
-        format!("{}: free up disk space; until then, {risk}", self.error)
-    }
-}
-
-/// The data that is still to be written, each with the error of the last attempt.
+/// The writes that have failed, and are still to be repeated.
 #[derive(Default)]
 pub struct PendingStateWrites {
-    generation: Option<FailedWrite<u64>>,
-    lease: Option<FailedWrite<Duration>>,
-    keys: Option<FailedWrite<StoredKeys>>,
-    /// True if the start could not store the config's lease duration, so this server grants no
-    /// leases. A write that fails later does not set this, and only gives a hint.
-    lease_not_persisted: bool,
-    /// Each error is logged only once.
+    failed_generation: Option<FailedWrite<u64>>,
+    failed_lease: Option<FailedWrite<Duration>>,
+    failed_keys: Option<FailedWrite<StoredKeys>>,
+    /// True from a failed write of the lease duration at the start, until such a write succeeds.
+    /// This server grants no leases meanwhile, because the next run would not wait long enough. A
+    /// write that fails later in the run does not set this, and only causes a hint.
+    must_refuse_leases: bool,
+    /// The errors that were logged since the disk was last writable, so that a retry does not log
+    /// them again.
     logged_errors: BTreeSet<String>,
     retry_at: Option<Time>,
 }
 
 impl PendingStateWrites {
-    /// Stores the generation of this run. The disk must also have the duration of this run's
-    /// leases, because the next run has to wait until they have expired (rule R4).
-    pub fn start(state: &StateDir, generation: u64, stored: Option<Duration>, config: &Config) -> Self {
+    /// Does the writes with which a run begins. `stored_lease` is the duration that the disk has
+    /// from the previous run. It is replaced if the leases of this run may be longer.
+    pub fn start(state: &StateDir, generation: u64, stored_lease: Option<Duration>, config: &Config) -> Self {
         let mut writes = Self::default();
         writes.store_generation(state, generation);
 
         // The duration is stored now, because the disk may be full by the time of the first grant.
-        if must_store_lease(stored, config) {
+        if must_store_lease(stored_lease, config) {
             writes.store_lease(state, config.lease);
-            writes.lease_not_persisted = writes.lease.is_some();
+            writes.must_refuse_leases = writes.failed_lease.is_some();
         }
         writes
     }
 
     /// Stores the generation, now or at a retry.
     pub fn store_generation(&mut self, state: &StateDir, generation: u64) {
-        let stored = state.store_generation(generation);
-        self.generation = self.check_write(generation, stored);
+        let result = state.store_generation(generation);
+        self.failed_generation = self.schedule_retry_if_failed(generation, result);
     }
 
     /// Stores the longest lease duration, now or at a retry.
     pub fn store_lease(&mut self, state: &StateDir, lease: Duration) {
-        let stored = state.store_lease(lease);
-        self.lease = self.check_write(lease, stored);
-        if self.lease.is_none() {
-            self.lease_not_persisted = false;
+        let result = state.store_lease(lease);
+        self.failed_lease = self.schedule_retry_if_failed(lease, result);
+        if self.failed_lease.is_none() {
+            self.must_refuse_leases = false;
         }
     }
 
     /// Stores the keys, now or at a retry.
     pub fn store_keys(&mut self, state: &StateDir, keys: &StoredKeys) {
-        let stored = state.store_keys(keys);
-        self.keys = self.check_write(keys.clone(), stored);
+        let result = state.store_keys(keys);
+        self.failed_keys = self.schedule_retry_if_failed(keys.clone(), result);
     }
 
-    /// Returns `None` if a write has succeeded. Otherwise it schedules a retry, and returns the
-    /// value with the error.
-    fn check_write<T>(&mut self, value: T, stored: io::Result<()>) -> Option<FailedWrite<T>> {
-        let error = stored.err()?.to_string();
+    /// Takes the result of writing `value`. After an error it schedules a retry, and returns the
+    /// write for the caller to keep. Returns `None` after a success.
+    fn schedule_retry_if_failed<T>(&mut self, value: T, result: io::Result<()>) -> Option<FailedWrite<T>> {
+        let error = result.err()?.to_string();
         let is_new_error = self.logged_errors.insert(error.clone());
         if is_new_error {
             tracing::error!("{error}; continuing, and retrying every {} s", WRITE_RETRY_INTERVAL.as_secs());
@@ -96,9 +93,10 @@ impl PendingStateWrites {
         Some(FailedWrite { value, error })
     }
 
-    /// Returns whether the next run will know how long the leases of this one last.
+    /// Returns whether this server may grant leases, because the next run will know how long they
+    /// last.
     pub const fn remembers_leases(&self) -> bool {
-        !self.lease_not_persisted
+        !self.must_refuse_leases
     }
 
     /// Returns when failed writes are repeated.
@@ -114,13 +112,13 @@ impl PendingStateWrites {
 
         // A write that fails again sets a new time.
         self.retry_at = None;
-        if let Some(failed) = self.generation.take() {
+        if let Some(failed) = self.failed_generation.take() {
             self.store_generation(state, failed.value);
         }
-        if let Some(failed) = self.lease.take() {
+        if let Some(failed) = self.failed_lease.take() {
             self.store_lease(state, failed.value);
         }
-        if let Some(failed) = self.keys.take() {
+        if let Some(failed) = self.failed_keys.take() {
             self.store_keys(state, &failed.value);
         }
 
@@ -132,23 +130,39 @@ impl PendingStateWrites {
 
     /// Returns hints for `flip status` about data that is at risk while the disk is full.
     pub fn hints(&self) -> impl Iterator<Item = String> + '_ {
-        let generation = self.generation.as_ref().map(|failed| {
+        let generation = self.failed_generation.as_ref().map(|failed| {
             failed.hint("do not set the system clock back, because the next start depends on the clock")
         });
-        let lease = self.lease.as_ref().map(|failed| failed.hint(&self.lease_risk(failed.value)));
-        let keys = self.keys.as_ref().map(|failed| failed.hint("the new key will be lost at a restart"));
+        let lease = self.failed_lease.as_ref().map(|failed| failed.hint(&self.lease_risk(failed.value)));
+        let keys =
+            self.failed_keys.as_ref().map(|failed| failed.hint("the new key will be lost at a restart"));
 
         [generation, lease, keys].into_iter().flatten()
     }
 
+    /// Describes the consequence of a missing lease duration. A "drop" item is one that needs a
+    /// lease, because its config has `"isolated": "drop"`.
     fn lease_risk(&self, lease: Duration) -> String {
-        if self.lease_not_persisted {
+        if self.must_refuse_leases {
             return "this server grants no leases for \"drop\" items".to_owned();
         }
         format!(
             "do not start this server with a `lease` below {} ms, or two servers may hold a \"drop\" item",
             lease.as_millis()
         )
+    }
+}
+
+/// A value that could not be stored, with the error of the last attempt.
+struct FailedWrite<T> {
+    value: T,
+    error: String,
+}
+
+impl<T> FailedWrite<T> {
+    /// Returns the error with its remedy. `risk` completes the sentence "until then, ...".
+    fn hint(&self, risk: &str) -> String {
+        format!("{}: free up disk space; until then, {risk}", self.error)
     }
 }
 

@@ -1,0 +1,67 @@
+//! Passes the traffic that has arrived to the node: UDP datagrams, and *frames*, the longer
+//! messages that come over TCP. The event loop calls this once in each pass (*turn*). A turn takes
+//! only a limited amount, so that a flood does not delay the node's timers.
+
+use std::time::Duration;
+
+use flip_core::internal::NodeInput;
+
+use super::{Driver, EffectHandler};
+use crate::net::stream::StreamEvent;
+use crate::net::udp::UdpEvent;
+
+/// How many datagrams are taken in one turn, so that a flood does not delay the timers.
+pub const MAX_DATAGRAMS_PER_TURN: usize = 256;
+
+/// How long a turn may spend on datagrams, however few they are. Frames get the same time.
+const MAX_RECEIVE_TIME: Duration = Duration::from_millis(20);
+
+impl Driver {
+    /// Takes at most [`MAX_DATAGRAMS_PER_TURN`] datagrams, within [`MAX_RECEIVE_TIME`]. Returns
+    /// whether there may be more.
+    pub(super) fn receive_datagrams(&mut self, app: &mut impl EffectHandler, buffer: &mut [u8]) -> bool {
+        let deadline = self.env.now() + MAX_RECEIVE_TIME;
+        for _ in 0..MAX_DATAGRAMS_PER_TURN {
+            match self.sockets.try_recv(buffer) {
+                Some(UdpEvent::Datagram { from, len }) => {
+                    self.deliver(app, NodeInput::Datagram { from, data: &buffer[..len] });
+                }
+                Some(UdpEvent::Unreachable { addr }) => self.deliver(app, NodeInput::Unreachable { addr }),
+                None => return false,
+            }
+
+            if self.env.now() >= deadline {
+                break;
+            }
+        }
+        true
+    }
+
+    /// Handles the frames that wait, within [`MAX_RECEIVE_TIME`]. With one frame in each turn, a
+    /// busy node would answer joins and pulls too late, and they would be repeated.
+    pub(super) fn receive_frames(&mut self, app: &mut impl EffectHandler, received: Option<StreamEvent>) {
+        let Some(first) = received.or_else(|| self.frames.try_recv().ok()) else { return };
+        let deadline = self.env.now() + MAX_RECEIVE_TIME;
+
+        self.handle_frame(app, first);
+        while self.env.now() < deadline
+            && let Ok(frame) = self.frames.try_recv()
+        {
+            self.handle_frame(app, frame);
+        }
+    }
+
+    fn handle_frame(&mut self, app: &mut impl EffectHandler, frame: StreamEvent) {
+        match frame {
+            StreamEvent::Request { data, reply } => {
+                self.last_id += 1;
+                self.stream_reply = Some(reply);
+                self.deliver(app, NodeInput::StreamRequest { conn: self.last_id, data: &data });
+                // The node answers at once or never. Without an answer the connection is closed.
+                self.stream_reply = None;
+            }
+            StreamEvent::Reply(data) => self.deliver(app, NodeInput::StreamReply { data: &data }),
+            StreamEvent::Failed { to, fault } => self.deliver(app, NodeInput::StreamFailed { to, fault }),
+        }
+    }
+}

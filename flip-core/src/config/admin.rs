@@ -68,7 +68,7 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<AdminConf
     let fields = node.fields("an object with the key `listen`", &["admin"], problems)?;
     let (admin, given) = AdminConfig::parse(&fields, problems);
     // A missing or invalid `listen` has been reported by its row.
-    let listen_at = given.at("listen")?;
+    let listen_at = given.location_of("listen")?;
     // These flags test whether a key is written, not whether its value is valid. So an invalid
     // value is not reported a second time as missing.
     let has_token = fields.get("token_file").is_some();
@@ -86,13 +86,13 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<AdminConf
     }
 
     // Without a token and TLS, other hosts could control the cluster.
-    let (lacks, help) = match (has_token, has_tls) {
+    let (missing_keys, help) = match (has_token, has_tls) {
         (true, true) => return Some(admin),
         (false, false) => ("`token_file` and `tls` are", "add both keys"),
         (false, true) => ("`token_file` is", "create a token file with `flip keygen --out FILE`"),
         (true, false) => ("`tls` is", "set `tls` with `cert` and `key` to encrypt the token in transit"),
     };
-    let message = format!("{} is reachable from other hosts, but {lacks} missing", admin.listen);
+    let message = format!("{} is reachable from other hosts, but {missing_keys} missing", admin.listen);
     problems.error(listen_at, message, format!("{help}, or listen on 127.0.0.1:{}", admin.listen.port()));
     Some(admin)
 }
@@ -112,7 +112,7 @@ fn read_tls(node: &JsonNode, problems: &mut Problems) -> Option<AdminTls> {
 
 fn read_hosts(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
     let elements = node.elements("an array of host names", problems)?;
-    node.at_most(elements.len(), MAX_HOST_NAMES, "names", problems)?;
+    node.require_at_most(elements.len(), MAX_HOST_NAMES, "names", problems)?;
 
     let mut hosts = Vec::new();
     for element in &elements {
@@ -121,7 +121,7 @@ fn read_hosts(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
             hosts.push(name.value.to_ascii_lowercase());
         } else {
             let message = format!("found \"{name}\", expected a host name without a port");
-            problems.plain_error(&name.at, message);
+            problems.error_without_help(&name.at, message);
         }
     }
     Some(hosts)

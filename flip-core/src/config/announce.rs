@@ -184,14 +184,14 @@ struct AgainAfterForm;
 impl ValueForm<Vec<Duration>> for AgainAfterForm {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Vec<Duration>> {
         let elements = node.one_or_many(problems);
-        node.at_most(elements.len(), bounds::ANNOUNCE_AGAIN_ENTRIES, "times", problems)?;
+        node.require_at_most(elements.len(), bounds::ANNOUNCE_AGAIN_ENTRIES, "times", problems)?;
 
         let mut times = Vec::new();
         for element in &elements {
             times.push(Millis(bounds::ANNOUNCE_AFTER).read(element, problems)?);
         }
         if !times.is_sorted() {
-            problems.plain_error(&node.at, "the times must be in ascending order");
+            problems.error_without_help(&node.at, "the times must be in ascending order");
         }
         Some(times)
     }
@@ -232,7 +232,7 @@ fn read_networks(node: &JsonNode, problems: &mut Problems) -> Option<Vec<IpNet>>
     const EXPECTED: &str = "\"arp-cache\" or a network such as \"10.0.0.0/24\"";
     let elements = node
         .elements("an array whose entries are \"arp-cache\" or networks such as \"10.0.0.0/24\"", problems)?;
-    node.at_most(elements.len(), bounds::NOTIFY, "entries", problems)?;
+    node.require_at_most(elements.len(), bounds::NOTIFY, "entries", problems)?;
 
     let mut networks = Vec::new();
     for element in &elements {

@@ -47,8 +47,9 @@ impl Item {
         servers.is_none_or(|servers| servers.binary_search(&server).is_ok())
     }
 
-    /// Takes a flag for each server, and clears those of the servers that may not hold the item.
-    pub(crate) fn filter_allowed(&self, servers: &[bool]) -> Vec<bool> {
+    /// Returns a copy of `servers`, a flag for each server, in which only those servers stay true
+    /// that the config allows for the item.
+    pub(crate) fn restrict_to_allowed_servers(&self, servers: &[bool]) -> Vec<bool> {
         servers.iter().enumerate().map(|(server, is_in)| *is_in && self.may_be_on(server)).collect()
     }
 }
@@ -96,8 +97,15 @@ pub(super) fn read_names(
     problems: &mut Problems,
 ) -> Option<Vec<LocatedValue<String>>> {
     let elements = node.one_or_many(problems);
-    node.at_most(elements.len(), bounds::NAMES_PER_KEY, "names", problems)?;
+    node.require_at_most(elements.len(), bounds::NAMES_PER_KEY, "names", problems)?;
     Some(read_texts(&elements, what, problems))
+}
+
+/// The keys `prefer`, `servers` and `apart` of one item, with positions and ids instead of names.
+pub(super) struct ResolvedConstraints {
+    /// The first valid server in `prefer`.
+    pub preferred_home: Option<usize>,
+    pub constraints: Option<Arc<PlacementConstraints>>,
 }
 
 /// Finds the servers and items that the items of one system name.
@@ -130,11 +138,7 @@ impl<'p> ConstraintResolver<'p> {
     }
 
     /// Returns the home that an item names, and its constraints.
-    pub(super) fn resolve(
-        &self,
-        item: &ParsedItem,
-        problems: &mut Problems,
-    ) -> (Option<usize>, Option<Arc<PlacementConstraints>>) {
+    pub(super) fn resolve(&self, item: &ParsedItem, problems: &mut Problems) -> ResolvedConstraints {
         let own_ids = self.own_server_ids(item, problems);
         let servers = match own_ids {
             Some(ids) => Some(self.resolve_servers(ids, problems)),
@@ -142,17 +146,17 @@ impl<'p> ConstraintResolver<'p> {
         };
 
         let mut next = self.resolve_preferred(&item.constraints.prefer, servers.as_deref(), problems);
-        let home = if next.is_empty() { None } else { Some(next.remove(0)) };
+        let preferred_home = if next.is_empty() { None } else { Some(next.remove(0)) };
         let apart = self.resolve_anti_affinity(item, problems);
 
         // Items that add nothing to the constraints of their system share one allocation.
-        let is_as_system = own_ids.is_none() && next.is_empty() && apart.is_empty();
-        let constraints = if is_as_system {
+        let adds_no_constraints = own_ids.is_none() && next.is_empty() && apart.is_empty();
+        let constraints = if adds_no_constraints {
             self.system_constraints.clone()
         } else {
             Some(Arc::new(PlacementConstraints { servers, next, apart }))
         };
-        (home, constraints)
+        ResolvedConstraints { preferred_home, constraints }
     }
 
     /// Returns the item's own `servers`, if that key constrains its placement. Warns if it only
@@ -163,13 +167,13 @@ impl<'p> ConstraintResolver<'p> {
         problems: &mut Problems,
     ) -> Option<&'i [LocatedValue<String>]> {
         let ids = item.constraints.servers.as_ref()?;
-        if self.is_server_constrained(item) {
+        if self.is_servers_key_a_constraint(item) {
             return Some(ids);
         }
 
         // Here `servers` is a setting for the item's script. If it lists only ids of servers, the
         // author probably meant it as a constraint.
-        if ids.iter().all(|id| self.is_server(id)) {
+        if ids.iter().all(|id| self.is_known_server_id(id)) {
             let message = "`servers` is passed to the item's script and does not restrict placement";
             let help = "to restrict placement, add `servers` to the system as well";
             problems.warning(&ids[0].at, message, help);
@@ -187,7 +191,7 @@ impl<'p> ConstraintResolver<'p> {
     ) -> Vec<usize> {
         let mut preferred = Vec::new();
         for id in ids {
-            let Some(server) = self.find_member(id, "prefer", problems) else { continue };
+            let Some(server) = self.find_server_in_system(id, "prefer", problems) else { continue };
             if allowed.is_some_and(|allowed| !allowed.contains(&server)) {
                 let message = format!("preferred server `{id}` is not listed in `servers`");
                 problems.warn_dangling(&id.at, message, "add the server to `servers`, or change `prefer`");
@@ -209,26 +213,26 @@ impl<'p> ConstraintResolver<'p> {
     /// Returns whether the key `servers` of an item constrains its placement. Earlier releases
     /// passed it to scripts as a setting, so with scripts it counts only if the system has the key
     /// too.
-    pub(super) fn is_server_constrained(&self, item: &ParsedItem) -> bool {
+    pub(super) fn is_servers_key_a_constraint(&self, item: &ParsedItem) -> bool {
         let Some(ids) = &item.constraints.servers else { return false };
-        let is_enabled = self.system.servers.is_some() || !self.has_user_handler();
+        let can_be_constraint = self.system.servers.is_some() || !self.has_user_handler();
         // In an `ip` system the key is always a constraint. In other systems, a list with any name
         // that is no server id is left to the hooks as a setting.
-        ip::is_ip(self.system) || (is_enabled && ids.iter().all(|id| self.is_server(id)))
+        ip::is_ip(self.system) || (can_be_constraint && ids.iter().all(|id| self.is_known_server_id(id)))
     }
 
     fn has_user_handler(&self) -> bool {
         handlers::is_user_defined(&handlers::alive_name(self.system))
     }
 
-    fn is_server(&self, id: &LocatedValue<String>) -> bool {
+    fn is_known_server_id(&self, id: &LocatedValue<String>) -> bool {
         self.parsed.server_ids().any(|known| known == id.value)
     }
 
     fn resolve_servers(&self, ids: &[LocatedValue<String>], problems: &mut Problems) -> Vec<usize> {
         let mut servers = Vec::new();
         for id in ids {
-            if let Some(server) = self.find_member(id, "servers", problems) {
+            if let Some(server) = self.find_server_in_system(id, "servers", problems) {
                 servers.push(server);
             }
         }
@@ -240,8 +244,13 @@ impl<'p> ConstraintResolver<'p> {
 
     /// Returns the position of a server that is a member of the system. `key` is the key that lists
     /// it.
-    fn find_member(&self, id: &LocatedValue<String>, key: &str, problems: &mut Problems) -> Option<usize> {
-        let Some(index) = self.parsed.server_ids().position(|known| known == id.value) else {
+    fn find_server_in_system(
+        &self,
+        id: &LocatedValue<String>,
+        key: &str,
+        problems: &mut Problems,
+    ) -> Option<usize> {
+        let Some(index) = self.parsed.server_position(&id.value) else {
             self.report_unknown_server(id, key, problems);
             return None;
         };

@@ -51,11 +51,11 @@ impl Edition {
         Self { year: year.unwrap_or_default(), changes: BTreeSet::new() }
     }
 
-    /// Sets `field` to `newest`, its default since the first edition (2027), and returns whether
-    /// that changed the field. For a file without an edition, it only records the text `change`.
-    /// Call it only for a key that the file lacks.
-    fn set_default<T: PartialEq>(&mut self, field: &mut T, newest: T, change: &'static str) -> bool {
-        self.set_default_since(FIRST_EDITION, field, newest, change)
+    /// Sets `field` to its default since the first edition (2027), and returns whether that changed
+    /// the field. For a file without an edition, it only records the text `change`. Call it only
+    /// for a key that the file lacks.
+    fn set_default<T: PartialEq>(&mut self, field: &mut T, new_default: T, change: &'static str) -> bool {
+        self.set_default_since(FIRST_EDITION, field, new_default, change)
     }
 
     /// Like [`Self::set_default`], for a default that came with the edition `year`.
@@ -63,20 +63,25 @@ impl Edition {
         &mut self,
         year: u64,
         field: &mut T,
-        newest: T,
+        new_default: T,
         change: &'static str,
     ) -> bool {
-        if *field == newest {
+        if *field == new_default || !self.accept_or_record(year, change) {
             return false;
         }
 
-        if self.year < year {
-            self.changes.insert(change);
-            return false;
-        }
-
-        *field = newest;
+        *field = new_default;
         true
+    }
+
+    /// Returns true if the file has opted in to a `change` that came with the edition `year`.
+    /// Otherwise it records the change for `flip check`.
+    fn accept_or_record(&mut self, year: u64, change: &'static str) -> bool {
+        let has_opted_in = self.year >= year;
+        if !has_opted_in {
+            self.changes.insert(change);
+        }
+        has_opted_in
     }
 
     /// Returns whether a `quorum` below the majority counts only while there are two voters. Such a
@@ -173,12 +178,12 @@ pub(super) fn apply(
 
 /// Lets items stay where they are if their checks fail everywhere.
 fn apply_when_all_fail(system: &mut ParsedSystem, edition: &mut Edition) {
-    if system.given_keys.at("when_all_fail").is_some() {
+    if system.given_keys.has("when_all_fail") {
         return;
     }
 
     for item in &mut system.items {
-        if item.given_keys.at("when_all_fail").is_none() && may_stay_unhealthy(item, &system.checks) {
+        if !item.given_keys.has("when_all_fail") && may_stay_unhealthy(item, &system.checks) {
             let change = "an item stays where it is if its checks fail on all servers (`when_all_fail`)";
             edition.set_default(&mut item.policy.when_all_fail, WhenAllFail::Keep, change);
         }
@@ -198,19 +203,19 @@ fn may_stay_unhealthy(item: &ParsedItem, system_checks: &[Check]) -> bool {
 fn apply_failback_of_jobs(system: &mut ParsedSystem, scripts: &[NamedScript], edition: &mut Edition) {
     let is_job =
         system.kind == SystemKind::Shard && handlers::is_run_handler(&handlers::alive_name(system), scripts);
-    if !is_job || system.given_keys.at("failback").is_some() {
+    if !is_job || system.given_keys.has("failback") {
         return;
     }
 
     for item in &mut system.items {
-        if item.given_keys.at("failback").is_some() {
+        if item.given_keys.has("failback") {
             continue;
         }
         let change = "a job is not stopped for a move back to its home (`failback`)";
         let is_changed = edition.set_default(&mut item.policy.failback, Failback::Never, change);
         if is_changed {
             // `failback::for_item` uses the value only if the key counts as given.
-            item.given_keys.add("failback", system.name.at.clone());
+            item.given_keys.add_implied("failback", system.name.at.clone());
         }
     }
 }
@@ -237,13 +242,10 @@ fn apply_to_hooks(system: &mut ParsedSystem, scripts: &[NamedScript], edition: &
 
 /// Turns `tickle` on, unless the system or the `shared` settings of all systems have the key.
 fn apply_tickle(shared: &[ParsedSetting], system: &mut ParsedSystem, edition: &mut Edition) {
-    // `tickle` is a JSON setting and not a field, so `set_default` works on a flag for the key's
-    // presence. If it sets the flag, the key is added below.
-    let mut has_tickle = shared.iter().chain(&system.config).any(|setting| setting.key.value == IP_TICKLE);
+    let has_tickle = shared.iter().chain(&system.config).any(|setting| setting.key.value == IP_TICKLE);
     let change = "clients' connections are reset after a move (`tickle`)";
-    let is_changed = edition.set_default(&mut has_tickle, true, change);
 
-    if is_changed {
+    if !has_tickle && edition.accept_or_record(FIRST_EDITION, change) {
         let at = &system.name.at;
         system.config.push(ParsedSetting {
             key: LocatedValue { value: IP_TICKLE.to_owned(), at: at.clone() },

@@ -8,10 +8,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::forms::{Custom, FILE_PATH, PORT, WithLocation};
-use super::parsed::{self, ParsedConfig};
+use super::names::{check_name, name_syntax};
+use super::parsed::ParsedConfig;
 use super::problem::Problems;
 use super::raw::JsonNode;
-use super::reference::name_syntax;
 use super::rows::{Settings, settings};
 use super::source::LocatedValue;
 
@@ -60,7 +60,7 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<LocatedVa
 
 fn read_site(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     let site = node.text("the name of this site", problems)?;
-    parsed::check_name(&site, "the name of a site", problems).then_some(site.value)
+    check_name(&site, "the name of a site", problems).then_some(site.value)
 }
 
 fn read_ip(node: &JsonNode, problems: &mut Problems) -> Option<IpAddr> {
@@ -74,7 +74,7 @@ fn read_ip(node: &JsonNode, problems: &mut Problems) -> Option<IpAddr> {
 
 /// Warns if no item has the address of the site: then the site has no leader. The file of a server
 /// that joins names no items.
-pub(super) fn warn(parsed: &ParsedConfig, problems: &mut Problems) {
+pub(super) fn warn_if_no_item_has_site_address(parsed: &ParsedConfig, problems: &mut Problems) {
     let Some(LocatedValue { value, at }) = &parsed.local.federation else { return };
     let address = value.address.ip();
     let is_item = parsed.items().flat_map(|item| &item.addresses).any(|part| part.net.addr() == address);

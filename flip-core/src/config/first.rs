@@ -42,11 +42,11 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<Arc<[Star
     const EXPECTED: &str = "an array of objects with the keys `start` and `stop`";
     if !matches!(node.value, Value::Array(_)) {
         let help = r#"for example: [{"start": "mount /srv/db", "stop": "umount /srv/db"}]"#;
-        return node.invalid_hint(EXPECTED, help, problems);
+        return node.invalid_with_help(EXPECTED, help, problems);
     }
 
     let elements = node.elements(EXPECTED, problems)?;
-    node.at_most(elements.len(), bounds::FIRST_ENTRIES, "entries", problems)?;
+    node.require_at_most(elements.len(), bounds::FIRST_ENTRIES, "entries", problems)?;
     read_all(&elements, problems, read_entry).map(Arc::from)
 }
 
@@ -68,15 +68,15 @@ fn read_command(node: &JsonNode, problems: &mut Problems) -> Option<String> {
 /// disk would corrupt it.
 pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig) {
     for system in parsed.cluster.systems.iter_mut().filter(|system| system.kind == SystemKind::Shard) {
-        let is_set_by_system = system.given_keys.at("isolated").is_some();
+        let is_set_by_system = system.given_keys.has("isolated");
         for item in &mut system.items {
-            let is_explicit = is_set_by_system || item.given_keys.at("isolated").is_some();
+            let is_explicit = is_set_by_system || item.given_keys.has("isolated");
             if let Some(first) = &item.ip_keys.first
                 && !is_explicit
             {
                 item.policy.isolated = IsolationPolicy::Drop;
                 // Later messages about `drop` need a location in the file, and point at `first`.
-                item.given_keys.add("isolated", first.at.clone());
+                item.given_keys.add_implied("isolated", first.at.clone());
             }
         }
     }

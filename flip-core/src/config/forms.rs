@@ -195,7 +195,7 @@ pub(super) struct WithLocation<F>(pub F);
 impl<T, F: ValueForm<T>> ValueForm<Option<LocatedValue<T>>> for WithLocation<F> {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Option<LocatedValue<T>>> {
         let value = self.0.read(node, problems)?;
-        Some(Some(node.spanned(value)))
+        Some(Some(node.located(value)))
     }
 
     fn values(&self) -> Values {

@@ -16,7 +16,7 @@ use super::problem::Problems;
 use super::programs::{ParsedHandler, is_program};
 use super::raw::{abbreviate, format_names};
 use super::scripts::{self, NamedScript, ScriptFileStatus};
-use super::{HANDLERS, IsolationPolicy, RUN_HANDLERS, SITE_HANDLERS};
+use super::{HANDLERS, IsolationPolicy, RUN_UP, SITE_HANDLERS};
 
 /// Returns the name of the handler that brings an item up; by default `<name>_up`.
 pub(super) fn alive_name(system: &ParsedSystem) -> String {
@@ -48,30 +48,30 @@ pub(super) fn is_native(name: &str) -> bool {
 /// server. A script named `run_up` has precedence, because configs that are older than the built-in
 /// handler may use such a script.
 pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
-    alive == RUN_HANDLERS.0 && !is_script(alive, scripts)
+    alive == RUN_UP && !has_script_file(alive, scripts)
 }
 
 /// Defaults `isolated` to `drop` for the items of `flip run`, whose commands must run on at most
 /// one server.
 pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig, scripts: &[NamedScript]) {
     for system in &mut parsed.cluster.systems {
-        if system.given_keys.at("isolated").is_some() || !is_run_handler(&alive_name(system), scripts) {
+        if system.given_keys.has("isolated") || !is_run_handler(&alive_name(system), scripts) {
             continue;
         }
 
         system.policy.isolated = IsolationPolicy::Drop;
         // Later messages about `drop` need a location in the file, and point at the system's name.
-        system.given_keys.add("isolated", system.name.at.clone());
+        system.given_keys.add_implied("isolated", system.name.at.clone());
         // The items have inherited the system's policy before this default was set.
-        for item in system.items.iter_mut().filter(|item| item.given_keys.at("isolated").is_none()) {
+        for item in system.items.iter_mut().filter(|item| !item.given_keys.has("isolated")) {
             item.policy.isolated = IsolationPolicy::Drop;
         }
     }
 }
 
 /// Returns whether a name under `alive` is a program, a native handler or a valid script.
-pub(super) fn is_known(alive: &str, scripts: &[NamedScript]) -> bool {
-    let script = scripts::find(alive, scripts);
+pub(super) fn is_valid_alive_handler(alive: &str, scripts: &[NamedScript]) -> bool {
+    let script = scripts::file_status(alive, scripts);
     is_program(alive)
         || HANDLERS.iter().any(|(up, _)| *up == alive)
         || matches!(script, Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_)))
@@ -81,7 +81,7 @@ pub(super) fn is_known(alive: &str, scripts: &[NamedScript]) -> bool {
 pub(super) fn missing_scripts(systems: &[ParsedSystem], scripts: &[NamedScript]) -> Vec<String> {
     let names = systems.iter().flat_map(|system| [alive_name(system), down_name(system)]);
 
-    names.filter(|name| !is_program(name) && !is_native(name) && !is_script(name, scripts)).collect()
+    names.filter(|name| !is_program(name) && !is_native(name) && !has_script_file(name, scripts)).collect()
 }
 
 /// Checks that both handlers are known and belong together: a pair of native ones, or scripts.
@@ -93,11 +93,11 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
         return;
     }
 
-    if let Some(partner) = native_down_name(&alive, scripts) {
-        if down != partner {
-            reject_unmatched_down(system, &alive, partner, problems);
+    if let Some(expected_down) = native_down_name(&alive, scripts) {
+        if down != expected_down {
+            reject_unmatched_down(system, &alive, expected_down, problems);
         }
-    } else if is_script(&alive, scripts) {
+    } else if has_script_file(&alive, scripts) {
         check_scripts(system, scripts, problems);
     } else {
         report_unknown_handler(system, scripts, problems);
@@ -106,23 +106,23 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
 
 /// Returns the `down` handler that belongs to a native `alive` handler.
 fn native_down_name(alive: &str, scripts: &[NamedScript]) -> Option<&'static str> {
-    let is_shadowed_by_script = alive == RUN_HANDLERS.0 && !is_run_handler(alive, scripts);
+    let is_shadowed_by_script = alive == RUN_UP && !is_run_handler(alive, scripts);
     if is_shadowed_by_script {
         return None;
     }
     HANDLERS.iter().find(|(up, _)| *up == alive).map(|(_, down)| *down)
 }
 
-/// Reports that `down` is not the `partner` of the native handler `alive`.
-fn reject_unmatched_down(system: &ParsedSystem, alive: &str, partner: &str, problems: &mut Problems) {
+/// Reports that `down` is not the handler that belongs to the native handler `alive`.
+fn reject_unmatched_down(system: &ParsedSystem, alive: &str, expected_down: &str, problems: &mut Problems) {
     let Some(handler) = &system.down else {
-        reject_default_handler(system, "down", &[partner], problems);
+        reject_default_handler(system, "down", &[expected_down], problems);
         return;
     };
 
     let found = abbreviate(&handler.name);
-    let message = format!("found \"{found}\", expected \"{partner}\" to match `{alive}`");
-    problems.plain_error(&handler.at, message);
+    let message = format!("found \"{found}\", expected \"{expected_down}\" to match `{alive}`");
+    problems.error_without_help(&handler.at, message);
 }
 
 /// Checks that `down` is a program, because `alive` is one.
@@ -138,13 +138,13 @@ fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
         let found = abbreviate(down);
         let message =
             format!("found \"{found}\", expected the path of a program, because `alive` is set to a program");
-        problems.plain_error(&handler.at, message);
+        problems.error_without_help(&handler.at, message);
     }
 }
 
 /// Returns whether a file with this name exists, valid or not.
-fn is_script(name: &str, scripts: &[NamedScript]) -> bool {
-    scripts::find(name, scripts).is_some_and(|found| !matches!(found, ScriptFileStatus::Missing(_)))
+fn has_script_file(name: &str, scripts: &[NamedScript]) -> bool {
+    scripts::file_status(name, scripts).is_some_and(|found| !matches!(found, ScriptFileStatus::Missing(_)))
 }
 
 /// Reports that no handler has the name under `alive`.
@@ -167,7 +167,7 @@ fn report_unknown_handler(system: &ParsedSystem, scripts: &[NamedScript], proble
 
     if let Some(down) = &system.down
         && !HANDLERS.iter().any(|(_, name)| *name == down.name)
-        && !is_script(&down.name, scripts)
+        && !has_script_file(&down.name, scripts)
     {
         reject_handler(down, "down", scripts, problems);
     }
@@ -176,19 +176,19 @@ fn report_unknown_handler(system: &ParsedSystem, scripts: &[NamedScript], proble
 /// Checks a system whose `alive` is a script: `down` must be a script too. A script is either the
 /// plain body of one hook, or returns functions, of which one must have the name of the key.
 fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
-    let roles = [("alive", alive_name(system), &system.alive), ("down", down_name(system), &system.down)];
-    for (role, name, given) in roles {
+    let handlers = [("alive", alive_name(system), &system.alive), ("down", down_name(system), &system.down)];
+    for (key, name, given) in handlers {
         let at = given.as_ref().map_or(&system.name.at, |given| &given.at);
-        match scripts::find(&name, scripts) {
+        match scripts::file_status(&name, scripts) {
             Some(ScriptFileStatus::Body) => {}
-            Some(ScriptFileStatus::Functions(functions)) if functions.iter().any(|known| known == role) => {}
+            Some(ScriptFileStatus::Functions(functions)) if functions.iter().any(|known| known == key) => {}
             Some(ScriptFileStatus::Functions(functions)) => {
                 let names = format_names(functions.iter().map(String::as_str));
                 let message =
-                    format!("script `{}` has no function `{role}` (found {names})", abbreviate(&name));
-                problems.error(at, message, format!("add the function, or use another script for `{role}`"));
+                    format!("script `{}` has no function `{key}` (found {names})", abbreviate(&name));
+                problems.error(at, message, format!("add the function, or use another script for `{key}`"));
             }
-            Some(ScriptFileStatus::Wrong(why)) => problems.plain_error(at, why.to_owned()),
+            Some(ScriptFileStatus::Wrong(why)) => problems.error_without_help(at, why.to_owned()),
             // The caller has found the script of `alive`, so the missing script is that of `down`.
             Some(ScriptFileStatus::Missing(_)) | None => {
                 report_missing_down_script(system, scripts, problems)
@@ -201,7 +201,7 @@ fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut 
 fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
     let down = down_name(system);
     let found = abbreviate(&down);
-    let path_hint = match scripts::find(&down, scripts) {
+    let path_hint = match scripts::file_status(&down, scripts) {
         Some(ScriptFileStatus::Missing(path)) => format!("; {path} does not exist"),
         _ => String::new(),
     };
@@ -209,7 +209,7 @@ fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], pr
     if let Some(handler) = &system.down {
         let message = format!("found \"{found}\", expected a script, because `alive` is a script{path_hint}");
         if is_native(&down) {
-            problems.plain_error(&handler.at, message);
+            problems.error_without_help(&handler.at, message);
         } else {
             problems.warn_dangling(&handler.at, message, "create the script and run `flip reload`");
         }
@@ -230,13 +230,13 @@ fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], pr
     }
 }
 
-/// Reports an unknown handler under the key `role`, which is `alive` or `down`.
-fn reject_handler(handler: &ParsedHandler, role: &str, scripts: &[NamedScript], problems: &mut Problems) {
+/// Reports an unknown handler under `key`, which is `alive` or `down`.
+fn reject_handler(handler: &ParsedHandler, key: &str, scripts: &[NamedScript], problems: &mut Problems) {
     let at = &handler.at;
     let found = handler.name.as_str();
-    let known = HANDLERS.map(|(up, down)| if role == "alive" { up } else { down });
+    let known = HANDLERS.map(|(up, down)| if key == "alive" { up } else { down });
     let names = format_names(known);
-    let message = format!("found \"{}\", expected a handler for `{role}`: {names}", abbreviate(found));
+    let message = format!("found \"{}\", expected a handler for `{key}`: {names}", abbreviate(found));
 
     // This test comes first, so that a typo in a built-in name is an error, and not only a warning
     // about a missing script.
@@ -244,12 +244,12 @@ fn reject_handler(handler: &ParsedHandler, role: &str, scripts: &[NamedScript], 
         problems.error(at, message, format!("did you mean \"{near}\"?"));
         return;
     }
-    match scripts::find(found, scripts) {
+    match scripts::file_status(found, scripts) {
         Some(ScriptFileStatus::Missing(path)) => {
             let message = format!("{message}, or a script");
             problems.warn_dangling(at, message, format!("create the script {path}"));
         }
-        Some(ScriptFileStatus::Wrong(why)) => problems.plain_error(at, why.to_owned()),
+        Some(ScriptFileStatus::Wrong(why)) => problems.error_without_help(at, why.to_owned()),
         _ if found.contains('/') => {
             problems.error(at, message, "to run a program, specify its absolute path")
         }
@@ -258,19 +258,19 @@ fn reject_handler(handler: &ParsedHandler, role: &str, scripts: &[NamedScript], 
             let help = format!("if `{}` is a new script, run `flip reload` to load it", abbreviate(found));
             problems.warn_dangling(at, message, help);
         }
-        _ => problems.plain_error(at, message),
+        _ => problems.error_without_help(at, message),
     }
 }
 
-/// Reports a system without the key `role` whose default handler does not exist.
-fn reject_default_handler(system: &ParsedSystem, role: &str, known: &[&str], problems: &mut Problems) {
+/// Reports a system without `key` whose default handler does not exist.
+fn reject_default_handler(system: &ParsedSystem, key: &str, known: &[&str], problems: &mut Problems) {
     let name = &system.name;
-    let default = if role == "alive" { alive_name(system) } else { down_name(system) };
+    let default = if key == "alive" { alive_name(system) } else { down_name(system) };
     let default = abbreviate(&default);
     let names = format_names(known.iter().copied());
     let message = format!(
-        "`{role}` is not set for system `{name}`, and the default `{default}` is not a known handler; \
+        "`{key}` is not set for system `{name}`, and the default `{default}` is not a known handler; \
          expected {names}"
     );
-    problems.error(&name.at, message, format!("add the key, for example \"{role}\": \"{}\"", known[0]));
+    problems.error(&name.at, message, format!("add the key, for example \"{key}\": \"{}\"", known[0]));
 }

@@ -207,16 +207,7 @@ impl ResolvedHosts {
                 _ => self.of(&host.name),
             };
 
-            // A floating IP moves between servers, so it cannot be the address of one server.
-            let mut usable: Vec<_> = answer
-                .iter()
-                .copied()
-                .filter(|ip| is_routable(ip) && !floating_ips.contains_key(ip))
-                .collect();
-            // The other family is used only if the name has no address in the preferred family.
-            if usable.iter().any(|ip| ip.is_ipv6() == prefer_v6) {
-                usable.retain(|ip| ip.is_ipv6() == prefer_v6);
-            }
+            let usable = usable_addresses(answer, &floating_ips, prefer_v6);
 
             let port = server.addr.port();
             let free = usable.iter().map(|ip| SocketAddr::new(*ip, port)).find(|addr| !taken.contains(addr));
@@ -280,6 +271,22 @@ impl fmt::Display for ResolvedHosts {
         }
         Ok(())
     }
+}
+
+/// Returns the addresses in a DNS answer that a server may have, all of one family.
+fn usable_addresses(
+    answer: &[IpAddr],
+    floating_ips: &BTreeMap<IpAddr, String>,
+    prefer_v6: bool,
+) -> Vec<IpAddr> {
+    // A floating IP moves between servers, so it cannot be the address of one server.
+    let mut usable: Vec<_> =
+        answer.iter().copied().filter(|ip| is_routable(ip) && !floating_ips.contains_key(ip)).collect();
+    // The other family is used only if the name has no address in the preferred family.
+    if usable.iter().any(|ip| ip.is_ipv6() == prefer_v6) {
+        usable.retain(|ip| ip.is_ipv6() == prefer_v6);
+    }
+    usable
 }
 
 /// Returns the floating IPs of all items, each with the name of its item.

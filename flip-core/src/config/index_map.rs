@@ -189,15 +189,20 @@ fn has_same_items(old: &System, new: &System) -> bool {
 }
 
 /// Changes the keys of a table, and drops the entries that get none.
-pub fn rekey<K: Ord, V>(table: &mut BTreeMap<K, V>, key: impl Fn(K) -> Option<K>) {
-    *table = std::mem::take(table).into_iter().filter_map(|(at, entry)| Some((key(at)?, entry))).collect();
+pub fn rekey<K: Ord, V>(table: &mut BTreeMap<K, V>, new_key: impl Fn(K) -> Option<K>) {
+    *table =
+        std::mem::take(table).into_iter().filter_map(|(key, entry)| Some((new_key(key)?, entry))).collect();
 }
 
-/// Reindexes a vector with one entry for each item. `at` maps an old position to the new one, and
-/// new items get none.
-pub fn reindex_item_vec<V>(vector: &mut Vec<Option<V>>, len: usize, at: impl Fn(usize) -> Option<usize>) {
+/// Reindexes a vector with one entry for each item. `len` is the new number of items, and new
+/// items get none.
+pub fn reindex_item_vec<V>(
+    vector: &mut Vec<Option<V>>,
+    len: usize,
+    new_position: impl Fn(usize) -> Option<usize>,
+) {
     let entries = std::mem::take(vector).into_iter().enumerate();
-    let kept = entries.filter_map(|(before, entry)| Some((at(before)?, entry)));
+    let kept = entries.filter_map(|(before, entry)| Some((new_position(before)?, entry)));
     *vector = vec_from_positions(len, kept, || None);
 }
 

@@ -26,7 +26,7 @@ pub(super) fn select_secret<'a>(
 ) -> ClusterSecret<'a> {
     match &parsed.local.key_file {
         None => read_inline_key(parsed, problems),
-        Some(path) if parsed.key_given => {
+        Some(path) if parsed.has_inline_key => {
             let message = "`key` and `key_file` are mutually exclusive";
             problems.error(&path.at, message, "remove `key` to keep the secret out of the config file");
             ClusterSecret::None
@@ -38,10 +38,12 @@ pub(super) fn select_secret<'a>(
 /// Reads the value of `key`, and warns if there is none.
 fn read_inline_key<'a>(parsed: &'a ParsedConfig, problems: &mut Problems) -> ClusterSecret<'a> {
     let at = match &parsed.local.key {
-        Some(key) if !key.value.is_empty() => return read(key.value.as_bytes(), &key.at, problems),
+        Some(key) if !key.value.is_empty() => {
+            return parse_key_or_passphrase(key.value.as_bytes(), &key.at, problems);
+        }
         Some(empty) => &empty.at,
         // An invalid `key` has been reported already.
-        None if parsed.key_given => return ClusterSecret::None,
+        None if parsed.has_inline_key => return ClusterSecret::None,
         None => &parsed.at,
     };
 
@@ -68,7 +70,44 @@ fn read_key_file<'a>(
         problems.error(&path.at, message, "generate a key with `flip keygen` and save it in this file");
         return ClusterSecret::None;
     }
-    read(content, &path.at, problems)
+    parse_key_or_passphrase(content, &path.at, problems)
+}
+
+fn parse_key_or_passphrase<'a>(
+    text: &'a [u8],
+    at: &SourceLocation,
+    problems: &mut Problems,
+) -> ClusterSecret<'a> {
+    if let Some(key) = from_hex(text) {
+        return ClusterSecret::Key(key);
+    }
+
+    // A byte order mark stays a part of the passphrase, because stripping it would change the key
+    // of a running cluster.
+    let has_bom = text.starts_with("\u{feff}".as_bytes());
+    let found = if has_bom {
+        "this key begins with an invisible byte order mark (U+FEFF)"
+    } else if text.len() == 64 {
+        "this key contains non-hexadecimal characters"
+    } else {
+        "this key does not consist of 64 hexadecimal digits"
+    };
+    let message = format!(
+        "{found}, so it is treated as a passphrase; one captured packet is enough to brute-force a \
+         passphrase offline"
+    );
+    let help = if has_bom {
+        "removing the mark changes the key: in a running cluster, replace the key with `flip key`"
+    } else {
+        "generate a key with `flip keygen` and use it on all servers"
+    };
+    problems.warning(at, message, help);
+    ClusterSecret::Passphrase(text)
+}
+
+fn from_hex(text: &[u8]) -> Option<ClusterKey> {
+    // Nothing is hashed here. This is only a parser for exactly 64 hexadecimal digits.
+    blake3::Hash::from_hex(text).ok().map(|bytes| ClusterKey(bytes.into()))
 }
 
 /// Returns the key of a cluster whose config has none. Everybody can derive it.
@@ -96,39 +135,6 @@ pub(super) fn derive(secret: ClusterSecret, cluster_id: &str) -> Result<ClusterK
         }
         ClusterSecret::None => default_key(cluster_id),
     })
-}
-
-fn read<'a>(text: &'a [u8], at: &SourceLocation, problems: &mut Problems) -> ClusterSecret<'a> {
-    if let Some(key) = from_hex(text) {
-        return ClusterSecret::Key(key);
-    }
-
-    // A byte order mark stays a part of the passphrase, because stripping it would change the key
-    // of a running cluster.
-    let has_mark = text.starts_with("\u{feff}".as_bytes());
-    let found = if has_mark {
-        "this key begins with an invisible byte order mark (U+FEFF)"
-    } else if text.len() == 64 {
-        "this key contains non-hexadecimal characters"
-    } else {
-        "this key does not consist of 64 hexadecimal digits"
-    };
-    let message = format!(
-        "{found}, so it is treated as a passphrase; one captured packet is enough to brute-force a \
-         passphrase offline"
-    );
-    let help = if has_mark {
-        "removing the mark changes the key: in a running cluster, replace the key with `flip key`"
-    } else {
-        "generate a key with `flip keygen` and use it on all servers"
-    };
-    problems.warning(at, message, help);
-    ClusterSecret::Passphrase(text)
-}
-
-fn from_hex(text: &[u8]) -> Option<ClusterKey> {
-    // Nothing is hashed here. This is only a parser for exactly 64 hexadecimal digits.
-    blake3::Hash::from_hex(text).ok().map(|bytes| ClusterKey(bytes.into()))
 }
 
 #[cfg(test)]

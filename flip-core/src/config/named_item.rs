@@ -12,11 +12,12 @@
 
 use jsonc_parser::ast::Value;
 
+use super::names::check_item_name;
 use super::nearest::nearest;
 use super::parsed::ParsedItem;
 use super::problem::Problems;
 use super::raw::{Fields, JsonNode};
-use super::{ItemPolicy, bounds, failback, reference};
+use super::{ItemPolicy, failback, reference};
 
 const EXPECTED: &str = "an item: a string, or an object with the key `name`";
 
@@ -35,11 +36,11 @@ pub(super) fn read(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems)
     }
 
     let name = node.text(EXPECTED, problems)?;
-    check_name(node, &name.value, problems).then(|| ParsedItem::plain(name, policy))
+    check_item_name(&name, problems).then(|| ParsedItem::plain(name, policy))
 }
 
 fn read_object(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> Option<ParsedItem> {
-    let mut fields = node.any_fields(EXPECTED, problems)?;
+    let mut fields = node.fields_with_any_keys(EXPECTED, problems)?;
     warn_misspelt_keys(&fields, problems);
     if fields.get("name").is_none() {
         let help = "for example: {\"name\": \"x\", \"isolated\": \"drop\"}";
@@ -47,11 +48,11 @@ fn read_object(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> 
     }
 
     // Earlier releases passed `failback` to hooks, so an unknown value is a setting for them.
-    let foreign_failback = fields.remove_if("failback", |node| !failback::is_failback_value(node));
+    let failback_for_hooks = fields.remove_if("failback", |node| !failback::is_failback_value(node));
     let has_settings =
-        foreign_failback.is_some() || fields.all().iter().any(|entry| is_hook_setting(entry.key.value));
+        failback_for_hooks.is_some() || fields.all().iter().any(|entry| is_hook_setting(entry.key.value));
     let hook_settings = if has_settings { node.json(problems)?.as_object().cloned() } else { None };
-    if let Some(node) = &foreign_failback {
+    if let Some(node) = &failback_for_hooks {
         let message = "this `failback` value is passed to the item's hooks and does not control failback";
         let help = "to control failback, use \"auto\", \"never\", \"manual\", or a delay in milliseconds";
         problems.warning(&node.at, message, help);
@@ -65,7 +66,7 @@ fn read_object(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> 
 
     let item = ParsedItem { hook_settings, ..ParsedItem::read(&fields, policy, problems) };
     // A missing or invalid `name` has been reported above.
-    item.given_keys.at("name").is_some().then_some(item)
+    item.given_keys.has("name").then_some(item)
 }
 
 /// Warns of settings for the hooks whose names resemble a key of flip.
@@ -83,14 +84,4 @@ fn warn_misspelt_keys(fields: &Fields, problems: &mut Problems) {
 fn is_list_of_names(value: &Value) -> bool {
     let names = value.as_array().map_or(std::slice::from_ref(value), |array| &array.elements);
     !names.is_empty() && names.iter().all(|name| name.as_string_lit().is_some())
-}
-
-/// Reports a text that cannot name an item of any system, and returns false for it.
-pub(super) fn check_name(node: &JsonNode, text: &str, problems: &mut Problems) -> bool {
-    if text.is_empty() || text.len() > bounds::ITEM_NAME_BYTES || text.contains(char::is_control) {
-        let expected = format!("an item: 1 to {} bytes without control characters", bounds::ITEM_NAME_BYTES);
-        node.reject(&expected, problems);
-        return false;
-    }
-    true
 }

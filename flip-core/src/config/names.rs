@@ -1,14 +1,57 @@
-//! Checks the names of systems and items that a program gives to the library flip-cluster, which
-//! has no config file. To get the same rules and messages as for a file, this module wraps each
-//! name in a made-up JSON node and calls the checks of the config parser.
+//! The rules for names. Servers, systems, clusters, sites and scripts have short ASCII names,
+//! because these appear in messages, paths and command lines. The name of an item may be almost any
+//! text.
+//!
+//! The `validate_*` functions are the rules. The config parser calls them through `check_name` and
+//! `check_item_name`. The library flip-cluster, which has no config file, calls
+//! `check_system_names`.
 
-use jsonc_parser::ast::{StringLit, Value};
-use jsonc_parser::common::Range;
-
+use super::bounds;
 use super::problem::{ConfigProblem, Problems};
-use super::raw::{JsonNode, abbreviate};
+use super::raw::{abbreviate, describe_string};
 use super::source::{ConfigSource, LocatedValue, SourceLocation};
-use super::{named_item, parsed};
+
+/// Validates any name but that of an item. `what` describes the name in the error message, as in
+/// "the id of a server".
+fn validate_name(name: &str, what: &str) -> Result<(), String> {
+    let has_valid_length = (1..=bounds::NAME_LENGTH).contains(&name.chars().count());
+    let has_valid_characters = name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+    if has_valid_length && has_valid_characters {
+        return Ok(());
+    }
+    Err(format!("found \"{}\", expected {what}: {}", abbreviate(name), name_syntax()))
+}
+
+/// Describes the names that `validate_name` accepts.
+pub(super) fn name_syntax() -> String {
+    format!("1 to {} of the characters A-Z a-z 0-9 . _ -", bounds::NAME_LENGTH)
+}
+
+/// Validates the name of an item.
+fn validate_item_name(name: &str) -> Result<(), String> {
+    if (1..=bounds::ITEM_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control) {
+        return Ok(());
+    }
+    Err(format!(
+        "found {}, expected an item: 1 to {} bytes without control characters",
+        describe_string(name),
+        bounds::ITEM_NAME_BYTES
+    ))
+}
+
+/// Returns whether a name in a config file is valid, and reports an error if it is not.
+pub(super) fn check_name(name: &LocatedValue<String>, what: &str, problems: &mut Problems) -> bool {
+    let Err(message) = validate_name(&name.value, what) else { return true };
+    problems.error_without_help(&name.at, message);
+    false
+}
+
+/// Like [`check_name`], for the name of an item.
+pub(super) fn check_item_name(name: &LocatedValue<String>, problems: &mut Problems) -> bool {
+    let Err(message) = validate_item_name(&name.value) else { return true };
+    problems.error_without_help(&name.at, message);
+    false
+}
 
 /// Checks the name of a system and the names of its items, by the rules for those in a config.
 ///
@@ -18,17 +61,16 @@ pub fn check_system_names(system: &str, items: &[&str]) -> Result<(), Vec<Config
     let mut problems = Problems::new(&ConfigSource { file: system, text: "" });
     let system_path = format!("cluster.system.{}", abbreviate(system));
 
-    let name = LocatedValue { value: system.to_owned(), at: location(system_path.clone()) };
-    parsed::check_name(&name, "the name of a system", &mut problems);
-
-    for (index, &item) in items.iter().enumerate() {
-        let value = Value::StringLit(StringLit { range: Range { start: 0, end: 0 }, value: item.into() });
-        let node = JsonNode { value: &value, at: location(format!("{system_path}.data[{index}]")) };
-        named_item::check_name(&node, item, &mut problems);
+    if let Err(message) = validate_name(system, "the name of a system") {
+        problems.error_without_help(&location(system_path.clone()), message);
+    }
+    for (index, item) in items.iter().enumerate() {
+        if let Err(message) = validate_item_name(item) {
+            problems.error_without_help(&location(format!("{system_path}.data[{index}]")), message);
+        }
     }
 
-    let (found, has_errors) = problems.finish();
-    if has_errors { Err(found) } else { Ok(()) }
+    if problems.has_errors() { Err(problems.into_sorted()) } else { Ok(()) }
 }
 
 /// Returns a location that has a key path, but no place in a text.

@@ -1,16 +1,11 @@
 //! Configs that are built without a file, for simulations and tests. They have the defaults.
-//!
-//! This file also lets `Item` and `Config` dereference to the structs into which some of their
-//! public fields have moved, so that programs for earlier releases still compile.
 
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use super::{
     ClusterKey, ClusterRules, Config, DEFAULT_LEASE_TTL, DEFAULT_ORPHAN_TTL, HookSettings, Item, ItemPolicy,
     LogLevel, LuaConfig, PrivilegeSettings, Profile, ReleaseMechanism, Servers, System, SystemKind,
 };
-
 use crate::base::id::ItemId;
 use crate::base::quorum;
 
@@ -93,35 +88,5 @@ impl Item {
             ip: None,
             retired: false,
         }
-    }
-}
-
-/// Programs that were written for earlier releases read `item.failback`.
-impl Deref for Item {
-    type Target = ItemPolicy;
-
-    fn deref(&self) -> &ItemPolicy {
-        &self.policy
-    }
-}
-
-impl DerefMut for Item {
-    fn deref_mut(&mut self) -> &mut ItemPolicy {
-        &mut self.policy
-    }
-}
-
-/// Programs that were written for earlier releases read `config.spread_systems`.
-impl Deref for Config {
-    type Target = ClusterRules;
-
-    fn deref(&self) -> &ClusterRules {
-        &self.rules
-    }
-}
-
-impl DerefMut for Config {
-    fn deref_mut(&mut self) -> &mut ClusterRules {
-        &mut self.rules
     }
 }

@@ -46,8 +46,8 @@ impl EtcdPool {
     /// Returns the prefix that one of its addresses gets.
     #[must_use]
     pub fn prefix_of(&self, address: IpAddr) -> u8 {
-        let whole = if address.is_ipv4() { 32 } else { 128 };
-        self.prefix.unwrap_or(whole).min(whole)
+        let max_length = if address.is_ipv4() { 32 } else { 128 };
+        self.prefix.unwrap_or(max_length).min(max_length)
     }
 
     /// Returns whether it reads a file.
@@ -77,7 +77,8 @@ settings! {
     pub(super) struct PoolKeys {
         /// The etcd endpoints.
         etcd: Vec<String> = "etcd",
-            Custom(format_args!("a URL, or an array of up to {} URLs", bounds::NAMES_PER_KEY), read_members),
+            Custom(format_args!("a URL, or an array of up to {} URLs", bounds::NAMES_PER_KEY),
+                read_endpoints),
             r#"["http://10.0.0.5:2379", "http://10.0.0.6:2379"]"#, required "the etcd endpoint URLs";
         /// The key prefix. Each address has an entry in `ips` below it.
         service: String = "service", Custom("a folder", read_service), r#""/service/shop/""#,
@@ -161,26 +162,26 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedPoo
     })))
 }
 
-fn read_members(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
+fn read_endpoints(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
     let urls = constraints::read_names(node, "an etcd endpoint URL", problems)?;
     if urls.is_empty() {
         node.reject("at least one etcd endpoint URL", problems);
     }
 
-    let mut members = Vec::with_capacity(urls.len());
+    let mut endpoints = Vec::with_capacity(urls.len());
     for text in &urls {
         match parse_etcd_url(&text.value) {
-            Ok(url) => members.push(url),
+            Ok(url) => endpoints.push(url),
             Err(help) => {
                 let message = format!("found \"{text}\", expected an etcd endpoint URL");
                 problems.error(&text.at, message, help);
             }
         }
     }
-    Some(members)
+    Some(endpoints)
 }
 
-/// Returns the URL of a member with its port, or the remedy.
+/// Returns the URL of an endpoint with its port, or the remedy.
 fn parse_etcd_url(text: &str) -> Result<String, &'static str> {
     const EXAMPLE: &str = "for example: http://10.0.0.5:2379";
     let mut url = url::parse(text).map_err(|_| EXAMPLE)?;
@@ -202,7 +203,7 @@ fn parse_etcd_url(text: &str) -> Result<String, &'static str> {
 fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     let text = node.text("an etcd key prefix", problems)?.value;
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
-        return node.invalid_hint("an etcd key prefix", "for example: \"/service/shop/\"", problems);
+        return node.invalid_with_help("an etcd key prefix", "for example: \"/service/shop/\"", problems);
     }
 
     let name = text.trim_matches('/');
@@ -210,10 +211,10 @@ fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
 }
 
 /// Rejects `pool` and `via` in a system whose items are not addresses.
-pub(super) fn check(parsed: &ParsedConfig, problems: &mut Problems) {
+pub(super) fn reject_outside_ip_systems(parsed: &ParsedConfig, problems: &mut Problems) {
     for system in parsed.cluster.systems.iter().filter(|system| !ip::is_ip(system)) {
         for key in ["pool", "via"] {
-            let Some(at) = system.given_keys.at(key) else { continue };
+            let Some(at) = system.given_keys.location_of(key) else { continue };
             let message = format!("`{key}` is supported only in ip systems, not in system `{}`", system.name);
             problems.error(at, message, format!("remove `{key}`, or set `alive` to \"ip_up\""));
         }

@@ -16,25 +16,21 @@
 //! A dropped capability cannot be regained. So when the config changes, `PrivilegePlan::lacks` and
 //! `PrivilegePlan::misses` compare the plan from the start with the plan for the new config.
 
-use std::collections::BTreeSet;
+mod needs;
+
 use std::fmt;
 use std::time::Duration;
 
 use super::forms::{Custom, OneOf, Optional};
 use super::problem::Problems;
-use super::programs::is_program;
 use super::raw::{JsonNode, abbreviate};
 use super::rows::{GivenKeys, settings};
-use super::{Check, CheckKind, Config, HANDLERS, HookSettings, RUN_HANDLERS, System, bounds};
-
+use super::{Config, bounds};
 pub use crate::aliases::config_privileges::*;
 
 /// With a `ping_timeout` this short, the daemon needs real-time priority. If its loop is late by a
 /// third of the timeout, it casts no ballots.
 const MAX_REALTIME_PING_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Ports below this need a privilege, unless `net.ipv4.ip_unprivileged_port_start` says otherwise.
-const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 settings! {
     /// The config's settings for the daemon's privileges. A program that embeds a node manages its
@@ -116,54 +112,6 @@ pub struct PrivilegePlan {
     pub programs: Option<String>,
 }
 
-impl PrivilegePlan {
-    /// Returns the capabilities without which a config that needs `now` cannot work here, because
-    /// the daemon gave them up when it started with this plan.
-    #[must_use]
-    pub fn lacks(&self, now: &Self) -> Vec<Capability> {
-        let Some(kept) = &self.keep else { return Vec::new() };
-        now.vital.iter().filter(|capability| !kept.contains(capability)).copied().collect()
-    }
-
-    /// Returns a message about the privileges that the new plan `now` requires and that the daemon
-    /// dropped when it started with this plan; none if nothing is missing.
-    #[must_use]
-    pub fn misses(&self, now: &Self) -> Option<String> {
-        let kept = self.keep.as_ref()?;
-        // The new plan keeps everything, whereas the running daemon has dropped something.
-        let Some(needed) = &now.keep else {
-            let why = now.programs.as_deref().unwrap_or("the config sets \"privileges\": \"keep\"");
-            let kept = if kept.is_empty() { "nothing".into() } else { format_capabilities(kept) };
-            return Some(format!(
-                "{why}, but the daemon dropped root privileges at startup and kept {kept}: restart the \
-                 daemon if it needs more privileges, or set \"privileges\": \"least\""
-            ));
-        };
-
-        // Of the capabilities that are not vital, only CAP_SYS_NICE is reported, because a missing
-        // real-time priority would go unnoticed. A check that lacks another one fails, and reports
-        // that by itself.
-        let missing: Vec<_> = needed
-            .iter()
-            .copied()
-            .filter(|capability| now.vital.contains(capability) || *capability == Capability::SysNice)
-            .filter(|capability| !kept.contains(capability))
-            .collect();
-        if missing.is_empty() {
-            return None;
-        }
-
-        let missing = format_capabilities(&missing);
-        Some(format!(
-            "the config requires {missing}, which the daemon dropped at startup: restart the daemon"
-        ))
-    }
-}
-
-fn format_capabilities(capabilities: &[Capability]) -> String {
-    capabilities.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
 impl Config {
     /// Returns the changes that the daemon of this server makes to its privileges.
     #[must_use]
@@ -197,7 +145,7 @@ impl Config {
         }
 
         let vital = self.required_capabilities(server);
-        let keep = self.capabilities_to_keep(server, user.is_none(), &vital);
+        let keep = self.capabilities_to_keep(server, user.as_deref(), &vital);
         let pass_on = if programs.is_some() {
             [Capability::NetAdmin, Capability::NetRaw].into_iter().filter(|net| keep.contains(net)).collect()
         } else {
@@ -218,127 +166,63 @@ impl Config {
     pub fn is_urgent(&self) -> bool {
         self.timing.ping_timeout <= MAX_REALTIME_PING_TIMEOUT
     }
+}
 
-    /// Returns the capabilities without which this server's daemon cannot work, ascending.
-    fn required_capabilities(&self, server: usize) -> Vec<Capability> {
-        // `HANDLERS[0].0` is `ip_up`, the handler of floating IPs.
-        let has_ip_system = self.systems_of(server).any(|system| system.alive == HANDLERS[0].0);
-        // Scripts manage addresses with `flip.ip`.
-        let manages_addresses = has_ip_system || self.reason_for_scripts(server).is_some();
-        let cluster_port = self.servers.get(server).map(|server| server.addr.port());
-        let admin_port = self.admin.as_ref().map(|admin| admin.listen.port());
-
-        let mut required = Vec::new();
-        if manages_addresses {
-            required.push(Capability::NetAdmin);
-        }
-        // Announcements (ARP, NDP) and the pings to the witness need raw sockets.
-        if manages_addresses || self.witness.is_some() {
-            required.push(Capability::NetRaw);
-        }
-        if [cluster_port, admin_port].into_iter().flatten().any(|port| port < FIRST_UNPRIVILEGED_PORT) {
-            required.push(Capability::NetBindService);
-        }
-        required
+impl PrivilegePlan {
+    /// Returns the capabilities without which the config of `new_plan` cannot work here, because
+    /// the daemon gave them up when it started with this plan.
+    #[must_use]
+    pub fn lacks(&self, new_plan: &Self) -> Vec<Capability> {
+        let Some(kept) = &self.keep else { return Vec::new() };
+        new_plan.vital.iter().filter(|capability| !kept.contains(capability)).copied().collect()
     }
 
-    /// Returns the capabilities that this server's daemon needs or may need, ascending. A daemon
-    /// that stays `root` keeps the right to read the files of checks and `admin`, regardless of
-    /// their owner. Any other user must have access to these files.
-    fn capabilities_to_keep(&self, server: usize, stays_root: bool, vital: &[Capability]) -> Vec<Capability> {
-        let mut keep: BTreeSet<_> = vital.iter().copied().collect();
+    /// Returns a message about the privileges that `new_plan` requires and that the daemon dropped
+    /// when it started with this plan; none if nothing is missing.
+    #[must_use]
+    pub fn misses(&self, new_plan: &Self) -> Option<String> {
+        let kept = self.keep.as_ref()?;
+        // The new plan keeps everything, whereas the running daemon has dropped something.
+        let Some(needed) = &new_plan.keep else {
+            let why = new_plan.programs.as_deref().unwrap_or("the config sets \"privileges\": \"keep\"");
+            let kept = if kept.is_empty() { "nothing".into() } else { format_capabilities(kept) };
+            return Some(format!(
+                "{why}, but the daemon dropped root privileges at startup and kept {kept}: restart the \
+                 daemon if it needs more privileges, or set \"privileges\": \"least\""
+            ));
+        };
 
-        // A ping check makes CAP_NET_RAW useful but not vital, because some hosts let every user
-        // ping.
-        if self.checks_of(server).any(|(_, check)| matches!(check.kind, CheckKind::Ping { .. })) {
-            keep.insert(Capability::NetRaw);
-        }
-        if self.is_urgent() {
-            keep.insert(Capability::SysNice);
-        }
-
-        let reads_files = self.checks_of(server).any(|(_, check)| check.kind.reads_file())
-            || self.pools_of(server).any(|pool| pool.reads_file())
-            || self.admin.as_ref().is_some_and(|admin| admin.files().next().is_some());
-        if stays_root && reads_files {
-            keep.insert(Capability::DacReadSearch);
-        }
-        keep.into_iter().collect()
-    }
-
-    fn systems_of(&self, server: usize) -> impl Iterator<Item = &System> {
-        let systems = self.servers.get(server).into_iter().flat_map(|server| &server.systems);
-        systems.map(|system| &self.systems[*system])
-    }
-
-    fn checks_of(&self, server: usize) -> impl Iterator<Item = (&System, &Check)> {
-        self.systems_of(server).flat_map(|system| {
-            let own = system.items.iter().flat_map(|item| &item.checks);
-            system.checks.iter().chain(own).map(move |check| (system, check))
-        })
-    }
-
-    /// Returns the reason why external programs run on this server, if any do.
-    fn reason_for_programs(&self, server: usize) -> Option<String> {
-        if let Some(reason) = self.reason_for_scripts(server) {
-            return Some(reason);
+        // Of the capabilities that are not vital, only CAP_SYS_NICE is reported, because a missing
+        // real-time priority would go unnoticed. A check that lacks another one fails, and reports
+        // that by itself.
+        let missing: Vec<_> = needed
+            .iter()
+            .copied()
+            .filter(|capability| new_plan.vital.contains(capability) || *capability == Capability::SysNice)
+            .filter(|capability| !kept.contains(capability))
+            .collect();
+        if missing.is_empty() {
+            return None;
         }
 
-        for (system, check) in self.checks_of(server) {
-            if let CheckKind::Exec { command, .. } = &check.kind {
-                return Some(format!("a health check in system {} runs {command}", system.name));
-            }
-        }
-        self.reason_for_notify(server)
-    }
-
-    /// Returns the reason why a `notify` program runs on this server, if one does.
-    fn reason_for_notify(&self, server: usize) -> Option<String> {
-        self.systems_of(server).find_map(|system| {
-            let program = system.items.iter().find_map(|item| item.notify.as_ref())?;
-            Some(format!("system {} notifies {}", system.name, program.path))
-        })
-    }
-
-    /// Returns the reason why scripts run on this server, if any do.
-    fn reason_for_scripts(&self, server: usize) -> Option<String> {
-        for system in self.systems_of(server) {
-            if let Some(script) = first_script(system) {
-                let what = if is_program(script) { "program" } else { "script" };
-                return Some(format!("system {} runs the {what} {script}", system.name));
-            }
-        }
-
-        for (system, check) in self.checks_of(server) {
-            if let CheckKind::Lua { script } = &check.kind {
-                return Some(format!("a health check in system {} runs the script {script}", system.name));
-            }
-        }
-
-        let plugin = self.lua.plugins.first()?;
-        Some(format!("the plugin {plugin} is enabled"))
+        let missing = format_capabilities(&missing);
+        Some(format!(
+            "the config requires {missing}, which the daemon dropped at startup: restart the daemon"
+        ))
     }
 }
 
-/// Returns a script or program that a system runs: its handler, else `post`, `via` or `pool`.
-fn first_script(system: &System) -> Option<&str> {
-    // A script may have the name of the handler of `flip run`.
-    let is_native = if system.alive == RUN_HANDLERS.0 {
-        system.is_run()
-    } else {
-        HANDLERS.iter().any(|(alive, _)| *alive == system.alive)
-    };
-    if !is_native {
-        return Some(&system.alive);
-    }
-
-    let HookSettings { post, via, pool, .. } = &system.hooks;
-    post.as_deref().or(via.as_deref()).or(pool.as_deref())
+fn format_capabilities(capabilities: &[Capability]) -> String {
+    capabilities.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// Rejects `user` together with `"privileges": "keep"`.
-pub(super) fn check(settings: &PrivilegeSettings, given: &GivenKeys, problems: &mut Problems) {
-    if let (Some(user), Some(at)) = (&settings.user, given.at("privileges"))
+pub(super) fn reject_user_with_keep(
+    settings: &PrivilegeSettings,
+    given: &GivenKeys,
+    problems: &mut Problems,
+) {
+    if let (Some(user), Some(at)) = (&settings.user, given.location_of("privileges"))
         && settings.keep == PrivilegeMode::All
     {
         let message =

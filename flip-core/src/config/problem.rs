@@ -137,7 +137,7 @@ impl<'a> Problems<'a> {
         }
     }
 
-    pub(super) fn plain_error(&mut self, at: &SourceLocation, message: impl ToString) {
+    pub(super) fn error_without_help(&mut self, at: &SourceLocation, message: impl ToString) {
         self.add(Severity::Error, at, message.to_string(), None);
     }
 
@@ -153,10 +153,10 @@ impl<'a> Problems<'a> {
     /// quorum above the number of voters. The config stays valid, but the cluster refuses an edit
     /// that would add such a warning.
     pub(super) fn warn_dangling(&mut self, at: &SourceLocation, message: impl ToString, help: impl ToString) {
-        let known = self.warnings.list.len();
+        let new_index = self.warnings.list.len();
         self.warning(at, message, help);
-        // The new warning is at index `known`, unless the list was full and it was only counted.
-        if let Some((_, problem)) = self.warnings.list.get_mut(known) {
+        // If the list was full, the warning was only counted, and has no entry.
+        if let Some((_, problem)) = self.warnings.list.get_mut(new_index) {
             problem.is_dangling_reference = true;
         }
     }
@@ -171,7 +171,7 @@ impl<'a> Problems<'a> {
     }
 
     /// Formats a location for a message: its key path and line.
-    pub(super) fn locate(&self, at: &SourceLocation) -> String {
+    pub(super) fn describe_location(&self, at: &SourceLocation) -> String {
         format!("{} on line {}", at.path, self.text.line(at.span.start))
     }
 
@@ -198,10 +198,8 @@ impl<'a> Problems<'a> {
         }
     }
 
-    /// Returns all problems in the order of the file, and whether one of them is an error.
-    pub(super) fn finish(self) -> (Vec<ConfigProblem>, bool) {
-        let failed = self.has_errors();
-
+    /// Returns all problems in the order of the file.
+    pub(super) fn into_sorted(self) -> Vec<ConfigProblem> {
         let mut all: Vec<(usize, ConfigProblem)> = Vec::new();
         for (problems, what) in [(self.errors, "errors"), (self.warnings, "warnings")] {
             let ProblemList { mut list, omitted } = problems;
@@ -216,6 +214,6 @@ impl<'a> Problems<'a> {
         }
 
         all.sort_by_key(|(offset, _)| *offset);
-        (all.into_iter().map(|(_, problem)| problem).collect(), failed)
+        all.into_iter().map(|(_, problem)| problem).collect()
     }
 }

@@ -86,14 +86,14 @@ fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executabl
     let Some(path) = words.next().filter(|path| is_program(path) && !path.contains('\0')) else {
         let help = "the program is not run through a shell: specify an absolute path, for example \
             \"/etc/flip/up.sh\"";
-        return node.invalid_hint(EXPECTED, help, problems);
+        return node.invalid_with_help(EXPECTED, help, problems);
     };
 
     let args: Vec<_> = words.collect();
     if args.len() > bounds::ARGS || args.iter().any(|arg| arg.contains('\0')) {
         let message =
             format!("{} has {} arguments, expected at most {}", abbreviate(&path), args.len(), bounds::ARGS);
-        problems.plain_error(&node.at, message);
+        problems.error_without_help(&node.at, message);
         return None;
     }
     Some(Executable { path, args })

@@ -101,8 +101,7 @@ impl<'t> JsonNode<'t> {
     /// Describes this value for a message.
     pub(super) fn describe(&self) -> String {
         match self.value {
-            Value::StringLit(text) if text.value.is_empty() => "an empty string".into(),
-            Value::StringLit(text) => format!("\"{}\"", abbreviate(&text.value)),
+            Value::StringLit(text) => describe_string(&text.value),
             Value::NumberLit(number) => format!("the number {}", abbreviate(number.value)),
             Value::BooleanLit(bool) => format!("`{}`", bool.value),
             Value::NullKeyword(_) => "`null`".into(),
@@ -113,7 +112,7 @@ impl<'t> JsonNode<'t> {
 
     /// Reports that this value is not what was `expected`.
     pub(super) fn reject(&self, expected: &str, problems: &mut Problems) {
-        problems.plain_error(&self.at, format!("found {}, expected {expected}", self.describe()));
+        problems.error_without_help(&self.at, format!("found {}, expected {expected}", self.describe()));
     }
 
     /// Like [`Self::reject`], and returns `None` as the result of a reader.
@@ -123,7 +122,12 @@ impl<'t> JsonNode<'t> {
     }
 
     /// Like [`Self::invalid`], with a help text.
-    pub(super) fn invalid_hint<T>(&self, expected: &str, help: &str, problems: &mut Problems) -> Option<T> {
+    pub(super) fn invalid_with_help<T>(
+        &self,
+        expected: &str,
+        help: &str,
+        problems: &mut Problems,
+    ) -> Option<T> {
         problems.error(&self.at, format!("found {}, expected {expected}", self.describe()), help);
         None
     }
@@ -154,7 +158,7 @@ impl<'t> JsonNode<'t> {
     }
 
     /// Reads an object with any keys.
-    pub(super) fn any_fields(&self, expected: &str, problems: &mut Problems) -> Option<Fields<'t>> {
+    pub(super) fn fields_with_any_keys(&self, expected: &str, problems: &mut Problems) -> Option<Fields<'t>> {
         let entries = self.entries(expected, problems)?;
         Some(Fields { at: self.at.clone(), entries, misspelled: Vec::new() })
     }
@@ -167,7 +171,7 @@ impl<'t> JsonNode<'t> {
         sections: &[&str],
         problems: &mut Problems,
     ) -> Option<Fields<'t>> {
-        let mut fields = self.any_fields(expected, problems)?;
+        let mut fields = self.fields_with_any_keys(expected, problems)?;
         let known = reference::keys_at(sections);
         for JsonEntry { key, .. } in &fields.entries {
             if known.contains(&key.value) {
@@ -200,9 +204,15 @@ impl<'t> JsonNode<'t> {
 
     /// Reports an error and returns `None` if this value has more than `max` entries. `what` names
     /// the entries in the message.
-    pub(super) fn at_most(&self, len: usize, max: usize, what: &str, problems: &mut Problems) -> Option<()> {
+    pub(super) fn require_at_most(
+        &self,
+        len: usize,
+        max: usize,
+        what: &str,
+        problems: &mut Problems,
+    ) -> Option<()> {
         if len > max {
-            problems.plain_error(&self.at, format!("found {len} {what}, expected at most {max}"));
+            problems.error_without_help(&self.at, format!("found {len} {what}, expected at most {max}"));
             return None;
         }
         Some(())
@@ -210,9 +220,9 @@ impl<'t> JsonNode<'t> {
 
     pub(super) fn text(&self, expected: &str, problems: &mut Problems) -> Option<LocatedValue<String>> {
         match self.value {
-            Value::StringLit(text) => Some(self.spanned(text.value.clone().into_owned())),
+            Value::StringLit(text) => Some(self.located(text.value.clone().into_owned())),
             Value::NumberLit(_) | Value::BooleanLit(_) => {
-                self.invalid_hint(expected, "enclose the value in double quotes", problems)
+                self.invalid_with_help(expected, "enclose the value in double quotes", problems)
             }
             _ => self.invalid(expected, problems),
         }
@@ -230,14 +240,14 @@ impl<'t> JsonNode<'t> {
 
         match self.value {
             Value::NumberLit(number) if number.value.contains(['.', 'e', 'E']) => {
-                self.invalid_hint(&expected, "use an integer without a fraction or exponent", problems)
+                self.invalid_with_help(&expected, "use an integer without a fraction or exponent", problems)
             }
             Value::NumberLit(number) => match parse_in_range(number.value) {
                 Some(number) => Some(number),
                 None => self.invalid(&expected, problems),
             },
             Value::StringLit(text) if parse_in_range(&text.value).is_some() => {
-                self.invalid_hint(&expected, "remove the quotes", problems)
+                self.invalid_with_help(&expected, "remove the quotes", problems)
             }
             _ => self.invalid(&expected, problems),
         }
@@ -253,7 +263,7 @@ impl<'t> JsonNode<'t> {
             return Some(*meaning);
         }
         match nearest(&text.value, words) {
-            Some(near) => self.invalid_hint(&expected, &format!("did you mean \"{near}\"?"), problems),
+            Some(near) => self.invalid_with_help(&expected, &format!("did you mean \"{near}\"?"), problems),
             None => self.invalid(&expected, problems),
         }
     }
@@ -269,7 +279,7 @@ impl<'t> JsonNode<'t> {
         match self.value {
             Value::BooleanLit(bool) => Some(bool.value),
             Value::StringLit(text) if matches!(&*text.value, "true" | "false") => {
-                self.invalid_hint("`true` or `false`", "remove the quotes", problems)
+                self.invalid_with_help("`true` or `false`", "remove the quotes", problems)
             }
             _ => self.invalid("`true` or `false`", problems),
         }
@@ -302,7 +312,7 @@ impl<'t> JsonNode<'t> {
     }
 
     /// Attaches the location of this node to a value that was read from it.
-    pub(super) fn spanned<T>(&self, value: T) -> LocatedValue<T> {
+    pub(super) fn located<T>(&self, value: T) -> LocatedValue<T> {
         LocatedValue { value, at: self.at.clone() }
     }
 }
@@ -393,7 +403,7 @@ impl<'t> Fields<'t> {
     pub(super) fn require_together(&self, one: &str, other: &str, problems: &mut Problems) {
         for (given, missing) in [(one, other), (other, one)] {
             if let (Some(node), None) = (self.get(given), self.get(missing)) {
-                problems.plain_error(&node.at, format!("`{given}` requires `{missing}`"));
+                problems.error_without_help(&node.at, format!("`{given}` requires `{missing}`"));
             }
         }
     }
@@ -425,6 +435,11 @@ fn highlight_span(value: &Value) -> Span {
 
 fn join_path(path: &str, key: &str) -> String {
     if path.is_empty() { abbreviate(key) } else { format!("{path}.{}", abbreviate(key)) }
+}
+
+/// Describes a string for a message.
+pub(super) fn describe_string(text: &str) -> String {
+    if text.is_empty() { "an empty string".into() } else { format!("\"{}\"", abbreviate(text)) }
 }
 
 /// Shortens a text from the file for a message: one line, and not too long.

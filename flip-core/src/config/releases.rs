@@ -81,7 +81,7 @@ pub(crate) struct NewKeys(pub(crate) Vec<NewKey>);
 
 impl NewKeys {
     fn visit_root(&mut self, root: &Map<String, Value>) {
-        self.visit("", &["cluster-wide", "timings", "local"], root);
+        self.collect_from_object("", &["cluster-wide", "timings", "local"], root);
 
         // The key `edition` is older than its value 2028, which needs a later release.
         if root.get("edition").and_then(Value::as_u64) >= Some(MERGING_EDITION)
@@ -94,53 +94,58 @@ impl NewKeys {
             // A file without `servers` is that of a joining server. Such a file has always had
             // `join`, which is new only in a full config.
             self.0.retain(|key| key.path != "join");
-            self.visit("", &["bootstrap"], root);
+            self.collect_from_object("", &["bootstrap"], root);
         }
 
-        for (id, server) in objects_in(root.get("servers")) {
+        for (id, server) in objects_in_map(root.get("servers")) {
             self.visit_settings(&format!("servers.{id}."), server);
         }
 
         let Some(cluster) = root.get("cluster").and_then(Value::as_object) else { return };
         self.visit_settings("cluster.", cluster);
-        for (name, system) in objects_in(cluster.get("system").or_else(|| cluster.get("systems"))) {
+        for (name, system) in objects_in_map(cluster.get("system").or_else(|| cluster.get("systems"))) {
             self.visit_system(&format!("cluster.system.{name}."), system);
         }
     }
 
     pub(crate) fn visit_system(&mut self, path: &str, system: &Map<String, Value>) {
-        self.visit(path, &["systems"], system);
+        self.collect_from_object(path, &["systems"], system);
         self.visit_settings(path, system);
         self.visit_checks(path, system);
         if let Some(pool) = system.get("pool").and_then(Value::as_object) {
-            self.visit(&format!("{path}pool."), &["pool.script"], pool);
+            self.collect_from_object(&format!("{path}pool."), &["pool.script"], pool);
         }
 
-        for (index, item) in elements_of(system.get("data")) {
+        for (index, item) in objects_in_array(system.get("data")) {
             self.visit_item(&format!("{path}data[{index}]."), item);
         }
     }
 
     pub(crate) fn visit_item(&mut self, path: &str, item: &Map<String, Value>) {
-        self.visit(path, &["ip-items"], item);
+        self.collect_from_object(path, &["ip-items"], item);
         self.visit_checks(path, item);
     }
 
     /// Visits the `config` of a server, the cluster or a system.
     pub(crate) fn visit_settings(&mut self, path: &str, owner: &Map<String, Value>) {
         if let Some(settings) = owner.get("config").and_then(Value::as_object) {
-            self.visit(&format!("{path}config."), &["settings"], settings);
+            self.collect_from_object(&format!("{path}config."), &["settings"], settings);
         }
     }
 
     fn visit_checks(&mut self, path: &str, owner: &Map<String, Value>) {
-        for (index, check) in elements_of(owner.get("checks")) {
+        for (index, check) in objects_in_array(owner.get("checks")) {
             let kind = check.get("type").and_then(Value::as_str).unwrap_or_default();
-            self.visit(&format!("{path}checks[{index}]."), &["checks", &format!("checks.{kind}")], check);
+            self.collect_from_object(
+                &format!("{path}checks[{index}]."),
+                &["checks", &format!("checks.{kind}")],
+                check,
+            );
         }
     }
 
-    fn visit(&mut self, path: &str, sections: &[&str], object: &Map<String, Value>) {
+    /// Adds the new keys of one object, whose keys these sections of the config reference describe.
+    fn collect_from_object(&mut self, path: &str, sections: &[&str], object: &Map<String, Value>) {
         for (section, name, version) in NEW_KEYS {
             // In an edit, `null` removes the key.
             if sections.contains(&section) && object.get(name).is_some_and(|value| !value.is_null()) {
@@ -152,13 +157,13 @@ impl NewKeys {
 }
 
 /// Returns the values of an object that are objects themselves, with their keys.
-fn objects_in(object: Option<&Value>) -> impl Iterator<Item = (&String, &Map<String, Value>)> {
+fn objects_in_map(object: Option<&Value>) -> impl Iterator<Item = (&String, &Map<String, Value>)> {
     let entries = object.and_then(Value::as_object).into_iter().flatten();
     entries.filter_map(|(key, value)| Some((key, value.as_object()?)))
 }
 
 /// Returns the elements of an array that are objects, with their positions.
-fn elements_of(array: Option<&Value>) -> impl Iterator<Item = (usize, &Map<String, Value>)> {
+fn objects_in_array(array: Option<&Value>) -> impl Iterator<Item = (usize, &Map<String, Value>)> {
     let elements = array.and_then(Value::as_array).into_iter().flatten().enumerate();
     elements.filter_map(|(index, value)| Some((index, value.as_object()?)))
 }

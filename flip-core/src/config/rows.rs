@@ -179,7 +179,7 @@ impl RowVisitor for RowReader<'_, '_, '_> {
             match form.read(node, self.problems) {
                 Some(value) => {
                     *field = value;
-                    self.given.add(row.name, node.at.clone());
+                    self.given.valid.push((row.name, node.at.clone()));
                 }
                 None => self.given.invalid.push(row.name),
             }
@@ -225,8 +225,13 @@ pub(super) struct GivenKeys {
 
 impl GivenKeys {
     /// Returns the location of a key's value; none if the key is missing or invalid.
-    pub(super) fn at(&self, key: &str) -> Option<&SourceLocation> {
+    pub(super) fn location_of(&self, key: &str) -> Option<&SourceLocation> {
         self.valid.iter().find(|(name, _)| *name == key).map(|(_, at)| at)
+    }
+
+    /// Returns whether the object has a key with a valid value.
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.location_of(key).is_some()
     }
 
     pub(super) fn is_invalid(&self, key: &str) -> bool {
@@ -237,9 +242,9 @@ impl GivenKeys {
         self.invalid.is_empty()
     }
 
-    pub(super) fn add(&mut self, key: &'static str, at: SourceLocation) {
-        // Some callers also add a key that the file lacks, when another key implies its value.
-        // Later checks then treat the key as given, and point at `at`.
+    /// Adds a key that the file lacks, because another key implies its value. Later checks then
+    /// treat the key as given, and their messages point at `at`.
+    pub(super) fn add_implied(&mut self, key: &'static str, at: SourceLocation) {
         self.valid.push((key, at));
     }
 }

@@ -5,14 +5,16 @@
 //!
 //! Settings of scripts have no schema, so secrets are recognized by their names.
 
+pub(super) mod invalid_json;
+
 use jsonc_parser::ast::Value;
 use jsonc_parser::common::Ranged as _;
 
-use super::raw;
-use super::source::{ConfigSource, Span, is_secret};
+use super::source::{ConfigSource, Span};
+use super::{nearest, raw};
 
 /// The endings of the names of secrets, in lower case.
-pub(super) const SECRET_SUFFIXES: [&str; 10] = [
+const SECRET_SUFFIXES: [&str; 10] = [
     "key",
     "secret",
     "pass",
@@ -32,34 +34,42 @@ pub fn secret_paths(source: &ConfigSource) -> Vec<Vec<String>> {
     let Ok(Some(root)) = raw::parse(text) else { return Vec::new() };
 
     // An empty string is no secret.
-    let secrets = find(&root).into_iter().filter(|(_, span)| &text[span.start..span.end] != "\"\"");
+    let secrets = find_secrets(&root).into_iter().filter(|(_, span)| &text[span.start..span.end] != "\"\"");
     secrets.map(|(path, _)| path).collect()
 }
 
 /// Returns the spans of the secrets, including the cluster's key under a misspelt name.
 pub(super) fn spans(root: &Value) -> impl Iterator<Item = Span> {
-    find(root).into_iter().map(|(_, span)| span)
+    find_secrets(root).into_iter().map(|(_, span)| span)
 }
 
 /// Returns the key path and the span of each secret.
-fn find(root: &Value) -> Vec<(Vec<String>, Span)> {
+fn find_secrets(root: &Value) -> Vec<(Vec<String>, Span)> {
     let Value::Object(object) = root else { return Vec::new() };
     let mut found = Vec::new();
     for property in &object.properties {
         let name = property.name.as_str();
         let value = &property.value;
-        if is_secret(name) {
+        if may_name_cluster_key(name) {
             found.push((vec![name.to_owned()], span(value)));
         } else if name != "admin" {
             // `admin` is skipped because it only names files, one of them under `key`.
-            search(value, name, &mut vec![name.to_owned()], &mut found);
+            collect_secrets(value, name, &mut vec![name.to_owned()], &mut found);
         }
     }
     found
 }
 
+/// Returns true for a top-level key that holds the cluster's key, or that is probably a misspelt
+/// name of it.
+fn may_name_cluster_key(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
+    let named = ["key", "secret", "pass"].iter().any(|word| key.contains(word));
+    key != "key_file" && (named || nearest::edit_distance(&key, "key") == 1 || key == "kye" || key == "eky")
+}
+
 /// Adds the secrets in a value. `name` is its key, or the option before it in a list of arguments.
-fn search(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Vec<String>, Span)>) {
+fn collect_secrets(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Vec<String>, Span)>) {
     match value {
         Value::StringLit(text) if has_secret_name(name, &text.value) || contains_secret(&text.value) => {
             found.push((path.clone(), span(value)));
@@ -67,7 +77,7 @@ fn search(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Ve
         Value::Object(object) => {
             for property in &object.properties {
                 path.push(property.name.as_str().to_owned());
-                search(&property.value, property.name.as_str(), path, found);
+                collect_secrets(&property.value, property.name.as_str(), path, found);
                 path.pop();
             }
         }
@@ -76,7 +86,7 @@ fn search(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Ve
             let mut option = "";
             for (at, element) in array.elements.iter().enumerate() {
                 path.push(at.to_string());
-                search(element, option, path, found);
+                collect_secrets(element, option, path, found);
                 path.pop();
                 option = match element {
                     Value::StringLit(text) if text.value.starts_with("--") => &text.value,

@@ -53,7 +53,7 @@ impl Servers {
     /// Returns the position of the server with this short id.
     #[must_use]
     pub fn with_short(&self, short: ShortId) -> Option<usize> {
-        find(self.0.by_short.get_or_init(|| sorted(&self.0.servers, |server| server.short)), short)
+        look_up(self.0.by_short.get_or_init(|| build_index(&self.0.servers, |server| server.short)), short)
     }
 
     /// Returns the positions of the servers that may have this short id in another config, but do
@@ -94,7 +94,7 @@ impl Servers {
     }
 
     pub(crate) fn with_hash(&self, hash: ServerHash) -> Option<usize> {
-        find(self.by_hash(), hash)
+        look_up(self.by_hash(), hash)
     }
 
     /// Returns the position of the server with this id.
@@ -114,7 +114,7 @@ impl Servers {
     /// Returns the position of the server with this address.
     #[must_use]
     pub fn with_addr(&self, addr: SocketAddr) -> Option<usize> {
-        find(self.by_addr(), addr)
+        look_up(self.by_addr(), addr)
     }
 
     /// Returns the position of the server that sends from this address: the server with exactly
@@ -152,18 +152,19 @@ impl Servers {
     }
 
     fn by_addr(&self) -> &[(SocketAddr, u32)] {
-        self.0.by_addr.get_or_init(|| sorted(&self.0.servers, |server| server.addr))
+        self.0.by_addr.get_or_init(|| build_index(&self.0.servers, |server| server.addr))
     }
 }
 
-fn sorted<K: Ord>(servers: &[Server], key: impl Fn(&Server) -> K) -> Vec<(K, u32)> {
+/// Returns the key and the position of each server, sorted by key.
+fn build_index<K: Ord>(servers: &[Server], key: impl Fn(&Server) -> K) -> Vec<(K, u32)> {
     let mut sorted: Vec<_> = servers.iter().zip(0..).map(|(server, at)| (key(server), at)).collect();
     sorted.sort_unstable();
     sorted
 }
 
-/// Returns the first position in listed order, if several servers have the key.
-fn find<K: Ord + Copy>(sorted: &[(K, u32)], key: K) -> Option<usize> {
+/// Returns the position of the server with this key; the first in listed order if several have it.
+fn look_up<K: Ord + Copy>(sorted: &[(K, u32)], key: K) -> Option<usize> {
     let at = sorted.partition_point(|(other, _)| *other < key);
     sorted.get(at).filter(|(found, _)| *found == key).map(|(_, at)| *at as usize)
 }
@@ -184,10 +185,10 @@ impl Deref for Servers {
 impl DerefMut for Servers {
     fn deref_mut(&mut self) -> &mut Vec<Server> {
         // The caller may change any server, so the indexes are discarded.
-        let listed = Arc::make_mut(&mut self.0);
-        let servers = std::mem::take(&mut listed.servers);
-        *listed = IndexedServers { servers, ..IndexedServers::default() };
-        &mut listed.servers
+        let indexed = Arc::make_mut(&mut self.0);
+        let servers = std::mem::take(&mut indexed.servers);
+        *indexed = IndexedServers { servers, ..IndexedServers::default() };
+        &mut indexed.servers
     }
 }
 

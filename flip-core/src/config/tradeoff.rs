@@ -26,11 +26,12 @@ impl Timing {
     /// Returns the median time until a dead server is declared down, without loss.
     #[must_use]
     pub fn detection(&self, servers: usize) -> Duration {
-        // `missed` is the time from the death until the first ping goes unanswered, as a fraction
-        // of `probe_interval`. If all servers ping each other in turn, that time shrinks with their
+        // The time from the death until the first ping goes unanswered, as a fraction of
+        // `probe_interval`. If all servers ping each other in turn, that time shrinks with their
         // number. Otherwise each server pings one random peer, and the time stays the same.
-        let missed = if self.probes_everybody(servers) { 0.85 / servers.max(1) as f64 } else { 0.7 };
-        self.ping_timeout + self.probe_interval.mul_f64(missed) + Duration::from_millis(3)
+        let until_first_miss =
+            if self.probes_everybody(servers) { 0.85 / servers.max(1) as f64 } else { 0.7 };
+        self.ping_timeout + self.probe_interval.mul_f64(until_first_miss) + Duration::from_millis(3)
     }
 
     /// Returns the number of datagrams that each server sends per second while nothing happens.

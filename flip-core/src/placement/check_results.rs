@@ -1,12 +1,16 @@
-//! Compares servers on all of which some check of an item fails. With `"when_all_fail": "keep"`,
-//! the checks that fail everywhere are ignored, and the others still decide.
+//! Finds the least bad servers for an item whose health checks pass on no server. With
+//! `"when_all_fail": "keep"`, checks that fail everywhere are ignored, and the others still decide:
 //!
-//! A server publishes each check that it does not pass as if that were an item for which it is
-//! unfit. Older releases carry such facts along, and publish none.
+//! ```text
+//!          shared backend   local nginx
+//! web1     fails            passes        <- may hold the item
+//! web2     fails            fails
+//! ```
 //!
-//! For example, if a shared backend is down, its check fails on all servers. A server on which a
-//! second check fails too is still the worse holder. `eligible.rs` uses this file to leave that
-//! server out.
+//! Servers gossip for which items they are unfit, but have no message for single checks. So each
+//! check gets an id in the form of an item's id (`check_ids`), and a server that fails the check
+//! reports that it is unfit for that id. Older releases pass such reports on, but make none.
+//! `eligible.rs` collects the results, and calls `best_servers`.
 
 use crate::base::id::{ItemId, ItemRef};
 use crate::config::{Config, WhenAllFail};
@@ -27,14 +31,15 @@ pub(crate) fn check_ids(config: &Config, at: ItemRef) -> Vec<ItemId> {
     names.map(|name| ItemId::of(&system.name, &name)).collect()
 }
 
-/// Returns the servers that pass every check which any of them passes. `results` has, for each
-/// server, whether it passes each check.
+/// Returns the servers that pass every check which any of them passes. `results` has the position
+/// of each server, and whether it passes each check. The item is unhealthy on all of these servers.
 ///
-/// Returns none if there is no such server, or if one has not published which checks fail there:
-/// it runs an older release, and would place the item differently.
+/// Returns none if there is no such server, or if a server has reported no failed check: that
+/// server runs an older release, and would place the item differently.
 pub(super) fn best_servers(results: &[(usize, Vec<bool>)]) -> Option<Vec<usize>> {
     let (_, first) = results.first()?;
-    if results.iter().any(|(_, passes)| !passes.contains(&false)) {
+    let has_older_release = results.iter().any(|(_, passes)| !passes.contains(&false));
+    if has_older_release {
         return None;
     }
 

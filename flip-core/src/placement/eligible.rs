@@ -1,35 +1,36 @@
-//! The rules for which servers may hold an item. Placement uses them, and so do
-//! [`crate::placement::plan`], which predicts it, and [`crate::report::why`], which explains it.
+//! The rules for which servers may hold an item (a resource that fails over, such as a floating
+//! IP). Placement uses them, and so do [`crate::placement::plan`], which predicts it, and
+//! [`crate::report::why`], which explains it. `SystemRules` is the entry.
 //!
-//! `SystemRules` is the entry. A server is *ready* if it is not down, drained (kept empty by an
-//! operator), inactive or leaving. It is in its *hold-down* for a while after its start or
-//! recovery. For each item, the first of these groups that has a server is eligible:
+//! A server is *ready* if it is not down, drained (kept empty by an operator), inactive or leaving.
+//! It is in its *hold-down* for a while after its start or recovery. For each item, the first of
+//! these groups that has a server is eligible:
 //!
 //! 1. Ready servers past their hold-down, on which the item's checks, link and hooks work.
 //! 2. Such servers in their hold-down.
 //! 3. Drained servers on which the item works, if the config allows them as a last resort.
-//! 4. The fallback of `ItemEligibility::fit`, such as the unhealthy holder with
-//!    `"when_all_fail": "keep"`.
+//! 4. Servers on which the item does not work, in the cases of `ItemEligibility::fallback`.
 //!
-//! `Fitness` sums up an item's checks and link on one server. `Unproven` means that there is no
-//! result yet. `Young` means the same just after the server's start, and counts as passing, so that
-//! the item waits for that server instead of moving twice.
+//! A set of servers is a `Vec<bool>` with an entry for each server of the config.
+
+mod by_health;
 
 use std::cell::OnceCell;
 use std::time::Duration;
 
+pub use self::by_health::ItemEligibility;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::{Config, SystemKind, WhenAllFail};
+use crate::config::{Config, Item, SystemKind, WhenAllFail};
 use crate::placement::{self, HolderList, check_results, sticky};
 
 /// The cluster state that the rules depend on. A node provides its members and their facts, and a
 /// plan provides a hypothetical state.
 pub(crate) trait EligibilitySource {
     fn now(&self) -> Time;
-    /// Returns when a server's hold-down ends, so that it may get items; none if it may hold none
-    /// at all.
+    /// Returns when a server's hold-down ends, so that it may get items; none if the server is not
+    /// ready.
     fn hold_down_end(&self, server: usize) -> Option<Time>;
     /// Returns whether a server is drained, and could hold items otherwise.
     fn is_only_drained(&self, server: usize) -> bool;
@@ -51,23 +52,32 @@ pub(crate) trait EligibilitySource {
 }
 
 /// The rules for one system: which servers may hold its items now, and which ones do.
-pub(crate) struct SystemRules<'a, L> {
+pub(crate) struct SystemRules<'a, S> {
     config: &'a Config,
     system: usize,
-    cluster: L,
+    cluster: S,
     ready: Vec<bool>,
     past_hold_down: Vec<bool>,
     /// The drained servers that hold an item if no other one can. Empty if the config forbids that.
     last_resort: Vec<bool>,
     /// The next time at which a server's hold-down ends.
     pub(crate) next_hold_down_end: Option<Time>,
-    /// For each item, the servers that may hold it; none if its fitness is the same on all of them.
-    /// Empty if no item has checks or is unfit anywhere.
-    candidates: Vec<OnceCell<Option<Vec<bool>>>>,
+    /// The candidates of each item, computed on first use. Empty if health matters for no item, and
+    /// no server is a last resort.
+    candidates: Vec<OnceCell<Candidates>>,
 }
 
-impl<'a, L: EligibilitySource> SystemRules<'a, L> {
-    pub(crate) fn new(config: &'a Config, system: usize, cluster: L) -> Self {
+/// The servers that may hold one item.
+#[derive(Clone)]
+enum Candidates {
+    /// The item's checks and link favour no server, so only hold-downs and failed hooks count.
+    Unrestricted,
+    /// Exactly these servers.
+    Only(Vec<bool>),
+}
+
+impl<'a, S: EligibilitySource> SystemRules<'a, S> {
+    pub(crate) fn new(config: &'a Config, system: usize, cluster: S) -> Self {
         let spec = &config.systems[system];
         let hold_down_ends: Vec<_> = (0..config.servers.len())
             .map(
@@ -103,6 +113,33 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         Self { config, system, cluster, ready, past_hold_down, last_resort, next_hold_down_end, candidates }
     }
 
+    /// Places all items. With `is_sticky`, an item that is away from its home stays with its holder
+    /// if the loads allow it. It is false while any server runs a release without that rule.
+    pub(crate) fn place(&self, is_sticky: bool) -> Vec<HolderList> {
+        let Self { config, system, .. } = *self;
+        let mut members = placement::members(config, system);
+        if self.candidates.is_empty() {
+            // This only saves time: each item that is away from its home would otherwise try all
+            // servers that are down.
+            members.retain(|server| self.ready[*server]);
+        }
+
+        let may_hold = |server: usize, item: usize| self.may_hold(server, item);
+        if !is_sticky {
+            return placement::assign_items(config, system, &members, may_hold).placed;
+        }
+        sticky::assign_sticky(config, system, &members, may_hold, |item| {
+            self.cluster.holders(ItemRef { system, item })
+        })
+    }
+
+    /// Returns for each server whether it may hold an item.
+    pub(crate) fn eligible(&self, item: usize) -> Vec<bool> {
+        let spec = &self.config.systems[self.system].items[item];
+        let servers = 0..self.config.servers.len();
+        servers.map(|server| spec.may_be_on(server) && self.may_hold(server, item)).collect()
+    }
+
     /// Returns whether a server may hold an item, as far as the cluster's state matters.
     pub(crate) fn may_hold(&self, server: usize, item: usize) -> bool {
         let at = ItemRef { system: self.system, item };
@@ -111,7 +148,7 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         }
 
         if let Some(cell) = self.candidates.get(item)
-            && let Some(candidates) = cell.get_or_init(|| self.candidates_for(at))
+            && let Candidates::Only(candidates) = cell.get_or_init(|| self.candidates_for(at))
         {
             return candidates[server];
         }
@@ -135,6 +172,41 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
             return true;
         }
         self.ready[server] && self.config.item_at(at).stay == Some(server) && self.cluster.holds(server, at)
+    }
+
+    fn candidates_for(&self, at: ItemRef) -> Candidates {
+        if let Some(holders) = self.holders_awaiting_checks(at) {
+            return Candidates::Only(holders);
+        }
+
+        let system = &self.config.systems[at.system];
+        let item = &system.items[at.item];
+        let eligibility = ItemEligibility {
+            checked: !system.checks.is_empty() || !item.checks.is_empty(),
+            keep: item.policy.when_all_fail == WhenAllFail::Keep,
+            fitness: &|server| self.cluster.fitness(server, at),
+            failing: &|server| self.cluster.is_failing(server, at),
+            holds: &|server| self.counts_as_holder(server, at),
+        };
+
+        let past_hold_down: Vec<_> =
+            (0..self.ready.len()).map(|server| self.is_past_hold_down(server, at)).collect();
+        let ready = self.ready_servers_for(at);
+        let among_ready = eligibility.fit(&ready, &item.restrict_to_allowed_servers(&past_hold_down));
+        if !self.last_resort.contains(&true) || eligibility.works_on_any(&ready) {
+            return among_ready.map_or(Candidates::Unrestricted, Candidates::Only);
+        }
+
+        // The item works on no ready server. Drained servers come first only if it works on one of
+        // them, or if no ready server may hold it at all.
+        let among_drained = self.drained_candidates(item, &eligibility);
+        if let Some(among_ready) = among_ready
+            && among_ready.contains(&true)
+            && !eligibility.works_on_any(&among_drained)
+        {
+            return Candidates::Only(among_ready);
+        }
+        Candidates::Only(among_drained)
     }
 
     /// Returns the holders of an item with `"when_all_fail": "keep"` if it has to wait there: its
@@ -167,10 +239,19 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         (has_unhealthy_holder && awaits_result).then_some(holders)
     }
 
-    /// Returns the servers that may hold items at all, and that the config allows for this one. If
-    /// it is unhealthy on all of them, those that fail more checks than they must are left out.
-    fn ready_for(&self, at: ItemRef) -> Vec<bool> {
-        let ready = self.config.item_at(at).filter_allowed(&self.ready);
+    /// Returns whether a server counts as the holder to which `"when_all_fail": "keep"` leaves an
+    /// item. An unhealthy holder of a replicated item does not count, because that item is to stay
+    /// on all servers, not only on its last holder.
+    fn counts_as_holder(&self, server: usize, at: ItemRef) -> bool {
+        let is_sharded = self.config.systems[at.system].kind == SystemKind::Shard;
+        self.cluster.holds(server, at)
+            && (is_sharded || self.cluster.fitness(server, at) != Fitness::Unhealthy)
+    }
+
+    /// Returns the ready servers that the config allows for an item. If the item is unhealthy on
+    /// all of them, a server is left out if it fails a check that another server passes.
+    fn ready_servers_for(&self, at: ItemRef) -> Vec<bool> {
+        let ready = self.config.item_at(at).restrict_to_allowed_servers(&self.ready);
         let servers = (0..ready.len()).filter(|server| ready[*server]);
         if !servers.clone().all(|server| self.cluster.fitness(server, at) == Fitness::Unhealthy) {
             return ready;
@@ -185,74 +266,12 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         }
     }
 
-    /// Returns which servers may hold an item; none if its fitness is the same on all of them.
-    fn candidates_for(&self, at: ItemRef) -> Option<Vec<bool>> {
-        if let Some(holders) = self.holders_awaiting_checks(at) {
-            return Some(holders);
-        }
-
-        let spec = &self.config.systems[at.system];
-        let item = &spec.items[at.item];
-        let eligibility = ItemEligibility {
-            checked: !spec.checks.is_empty() || !item.checks.is_empty(),
-            keep: item.policy.when_all_fail == WhenAllFail::Keep,
-            fitness: &|server| self.cluster.fitness(server, at),
-            failing: &|server| self.cluster.is_failing(server, at),
-            // With "keep", a replicated item stays on all servers, not only on its last holder.
-            holds: &|server| {
-                self.cluster.holds(server, at)
-                    && (spec.kind == SystemKind::Shard
-                        || self.cluster.fitness(server, at) != Fitness::Unhealthy)
-            },
-        };
-
-        let servers = 0..self.ready.len();
-        let past_hold_down: Vec<_> =
-            servers.clone().map(|server| self.is_past_hold_down(server, at)).collect();
-        let ready = self.ready_for(at);
-        let regular = eligibility.fit(&ready, &item.filter_allowed(&past_hold_down));
-        if !self.last_resort.contains(&true) || eligibility.has_healthy(&ready) {
-            return regular;
-        }
-
-        let drained = item.filter_allowed(&self.last_resort);
-        let last_resort = eligibility.fit(&drained, &drained).unwrap_or_else(|| {
-            servers.map(|server| drained[server] && !eligibility.is_sick(server)).collect()
-        });
-
-        // A drained server comes before the sick ones only if it is healthy itself.
-        match regular {
-            Some(regular) if regular.contains(&true) && !eligibility.has_healthy(&last_resort) => {
-                Some(regular)
-            }
-            _ => Some(last_resort),
-        }
-    }
-
-    /// Returns for each server whether it may hold an item.
-    pub(crate) fn eligible(&self, item: usize) -> Vec<bool> {
-        let spec = &self.config.systems[self.system].items[item];
-        let servers = 0..self.config.servers.len();
-        servers.map(|server| spec.may_be_on(server) && self.may_hold(server, item)).collect()
-    }
-
-    /// Places all items. `steady` is false while a server runs a release without sticky placement,
-    /// which reassigns all items.
-    pub(crate) fn place(&self, steady: bool) -> Vec<HolderList> {
-        let Self { config, system, .. } = *self;
-        let mut members = placement::members(config, system);
-        if self.candidates.is_empty() {
-            // This only saves time: each item that is away from its home would otherwise try all
-            // servers that are down.
-            members.retain(|server| self.ready[*server]);
-        }
-
-        let may_hold = |server: usize, item: usize| self.may_hold(server, item);
-        if !steady {
-            return placement::assign_items(config, system, &members, may_hold).placed;
-        }
-        sticky::assign_sticky(config, system, &members, may_hold, |item| {
-            self.cluster.holders(ItemRef { system, item })
+    /// Returns the drained servers that may hold an item as a last resort.
+    fn drained_candidates(&self, item: &Item, eligibility: &ItemEligibility) -> Vec<bool> {
+        let drained = item.restrict_to_allowed_servers(&self.last_resort);
+        eligibility.fit(&drained, &drained).unwrap_or_else(|| {
+            let servers = 0..self.ready.len();
+            servers.map(|server| drained[server] && !eligibility.is_unhealthy_or_failing(server)).collect()
         })
     }
 }
@@ -271,91 +290,6 @@ fn servers_past_hold_down(hold_down_ends: &[Option<Time>], now: Time, hold_down:
     let ready: Vec<_> = hold_down_ends.iter().map(Option::is_some).collect();
     waive_hold_down(&mut past_hold_down, &ready);
     past_hold_down
-}
-
-/// The state of one item on every server.
-pub struct ItemEligibility<'a> {
-    /// True if the item has health checks.
-    pub checked: bool,
-    /// True if a server may keep the item although its checks fail there, as long as they fail
-    /// everywhere (`when_all_fail`).
-    pub keep: bool,
-    /// Returns the item's fitness on a server, by its checks and its link.
-    pub fitness: &'a dyn Fn(usize) -> Fitness,
-    /// Returns whether its hooks failed too often on a server.
-    pub failing: &'a dyn Fn(usize) -> bool,
-    /// Returns whether a server has the item or is about to.
-    pub holds: &'a dyn Fn(usize) -> bool,
-}
-
-impl ItemEligibility<'_> {
-    /// Returns which servers may hold the item. `ready` has the servers that may hold items at all,
-    /// and `past_hold_down` those of them that are past their hold-down. None if the servers do not
-    /// differ, so that only the item's hooks count.
-    ///
-    /// A server in hold-down is better than an unhealthy one. If no server passes,
-    /// `"when_all_fail": "keep"` leaves the item to its holder. Without one it allows all servers
-    /// whose checks fail, unless another may pass soon.
-    #[must_use]
-    pub fn fit(&self, ready: &[bool], past_hold_down: &[bool]) -> Option<Vec<bool>> {
-        let is_fit_everywhere = !self.checked
-            && (0..ready.len()).all(|server| !ready[server] || (self.fitness)(server) == Fitness::Fit);
-        if is_fit_everywhere {
-            return None;
-        }
-
-        let chosen = select(past_hold_down, |server| self.passes(server))
-            .or_else(|| select(ready, |server| self.passes(server)))
-            .or_else(|| self.fallback(ready));
-        Some(chosen.unwrap_or_else(|| vec![false; ready.len()]))
-    }
-
-    /// Returns whether the item's checks, its link and its hooks allow it on a server.
-    fn passes(&self, server: usize) -> bool {
-        match (self.fitness)(server) {
-            Fitness::Fit | Fitness::Young => !(self.failing)(server),
-            // The server held the item before it was restarted, and keeps it until its checks have
-            // a result.
-            Fitness::Unproven => (self.holds)(server),
-            Fitness::Unhealthy => false,
-        }
-    }
-
-    /// Returns the servers that may hold the item although none passes; none if it stays unheld.
-    fn fallback(&self, ready: &[bool]) -> Option<Vec<bool>> {
-        let is_unproven = |server| (self.fitness)(server) == Fitness::Unproven;
-        let is_unhealthy = |server| (self.fitness)(server) == Fitness::Unhealthy;
-
-        if !self.checked {
-            // A link that is back, but not for long, is better than none.
-            return select(ready, is_unproven);
-        }
-        if !self.keep {
-            return None;
-        }
-
-        let may_pass_soon = select(ready, is_unproven).is_some();
-        if let Some(holders) = select(ready, |server| is_unhealthy(server) && (self.holds)(server)) {
-            return Some(holders);
-        }
-        if may_pass_soon { None } else { select(ready, is_unhealthy) }
-    }
-
-    /// Returns whether the item's checks, its link or its hooks fail on a server.
-    fn is_sick(&self, server: usize) -> bool {
-        (self.fitness)(server) == Fitness::Unhealthy || (self.failing)(server)
-    }
-
-    /// Returns whether one of these servers is not sick.
-    fn has_healthy(&self, servers: &[bool]) -> bool {
-        (0..servers.len()).any(|server| servers[server] && !self.is_sick(server))
-    }
-}
-
-/// Returns those of the servers that meet a condition; none if there is no such server.
-fn select(servers: &[bool], condition: impl Fn(usize) -> bool) -> Option<Vec<bool>> {
-    let selected: Vec<_> = (0..servers.len()).map(|server| servers[server] && condition(server)).collect();
-    selected.contains(&true).then_some(selected)
 }
 
 /// Waives the hold-down of all ready servers if none of them is past it, because it must not leave

@@ -4,7 +4,8 @@
 //! It needs no messages: two nodes with the same config and the same live members compute the same
 //! holders. The present holder only decides whether an item stays there ([`place_sticky`]).
 //!
-//! The items of a *sharded* system have one holder each, which is found in three steps:
+//! An *item* is a resource that fails over, such as a floating IP, and a *system* is a list of
+//! items. The items of a *sharded* system have one holder each, which `place` finds in three steps:
 //!
 //! 1. `homes` gives each item a *home*, from the config alone: its server while all are up.
 //! 2. Each item goes to its first eligible preferred server: its *stay* (where the catalog says
@@ -14,19 +15,24 @@
 //! An item of a *replicated* system is on every eligible server. `eligible` decides which servers
 //! are eligible, and `node::items::assignment` calls all this whenever the cluster changes.
 
+mod anti_affinity;
 pub(crate) mod check_results;
 pub(crate) mod eligible;
+mod home_assignment;
+mod least_loaded;
 pub mod plan;
 mod sticky;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
-
 use smallvec::{SmallVec, smallvec};
 
+use self::anti_affinity::AntiAffinity;
+use self::least_loaded::ServersByLoad;
 pub use crate::aliases::placement::*;
-use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::id::ItemRef;
 use crate::config::{Check, Config, Item, SystemKind};
+pub use crate::placement::anti_affinity::apart_from;
+pub(crate) use crate::placement::home_assignment::is_unconstrained;
+pub use crate::placement::home_assignment::{homes, overloaded_server};
 pub use crate::placement::sticky::place_sticky;
 
 /// Positions of the servers that hold an item: one for a sharded item, any number for a replicated
@@ -35,6 +41,100 @@ pub type Holders = Vec<usize>;
 
 /// [`Holders`] that need no allocation for a sharded item.
 pub(crate) type HolderList = SmallVec<[usize; 1]>;
+
+/// Places all items of `system`. `eligible(server, item)` tells whether a server may hold an item
+/// now.
+///
+/// An item goes to the first eligible server among its stay (`failback`), its home, and the servers
+/// that it names after its home. The other items go, in listed order, to the eligible server with
+/// the fewest items. Ties are decided by priority, then by rendezvous hash. Two items that are to
+/// be `apart` are never on one server, even if one of them is then nowhere.
+///
+/// So if a server fails, only its items move, and when it returns, only its items come back. Loads
+/// differ by at most one if all items may be everywhere.
+#[must_use]
+pub fn place(config: &Config, system: usize, eligible: impl Fn(usize, usize) -> bool) -> Vec<Holders> {
+    into_holders(assign_items(config, system, &members(config, system), eligible).placed)
+}
+
+/// The placement of one system.
+struct Assignment {
+    /// The holders of each item.
+    placed: Vec<HolderList>,
+    /// The items that none of their preferred servers may hold, in listed order. They go to the
+    /// least loaded server.
+    orphans: Vec<usize>,
+}
+
+/// Places all items of a system. `members` may lack servers that are eligible for nothing.
+fn assign_items(
+    config: &Config,
+    system: usize,
+    members: &[usize],
+    eligible: impl Fn(usize, usize) -> bool,
+) -> Assignment {
+    let spec = &config.systems[system];
+    let eligible = |server: usize, item: usize| !spec.items[item].retired && eligible(server, item);
+    let may_hold = |server: usize, item: usize| spec.items[item].may_be_on(server) && eligible(server, item);
+
+    if spec.kind == SystemKind::Replicate {
+        let placed = (0..spec.items.len())
+            .map(|item| members.iter().copied().filter(|server| may_hold(*server, item)).collect())
+            .collect();
+        return Assignment { placed, orphans: Vec::new() };
+    }
+
+    // Each item goes to its first preferred server that may hold it.
+    let mut load = vec![0usize; config.servers.len()];
+    let mut placed = vec![HolderList::new(); spec.items.len()];
+    let anti_affinity = AntiAffinity::new(&spec.items);
+    for (item, home) in homes(config, system).into_iter().enumerate() {
+        let found = preferred_servers(config, ItemRef { system, item }, home)
+            .find(|server| may_hold(*server, item) && anti_affinity.allows(&placed, item, *server));
+        if let Some(server) = found {
+            load[server] += 1;
+            placed[item] = smallvec![server];
+        }
+    }
+
+    // The items that are left go to the least loaded servers.
+    let mut servers_by_load = ServersByLoad::new(config, members, &load);
+    let orphans: Vec<_> = (0..placed.len()).filter(|item| placed[*item].is_empty()).collect();
+    for &item in &orphans {
+        let id = spec.items[item].id;
+        // The predicate runs for many servers, so items without constraints get the cheaper one.
+        let found = if spec.items[item].placing.is_none() && anti_affinity.conflicts_of(item).is_empty() {
+            servers_by_load.assign_least_loaded(id, |server| eligible(server, item))
+        } else {
+            servers_by_load.assign_least_loaded(id, |server| {
+                may_hold(server, item) && anti_affinity.allows(&placed, item, server)
+            })
+        };
+        if let Some(server) = found {
+            placed[item].push(server);
+        }
+    }
+    Assignment { placed, orphans }
+}
+
+/// Returns the servers that an item tries in this order: the one where it stays, its home, and
+/// those that it names after its home.
+fn preferred_servers(config: &Config, at: ItemRef, home: usize) -> impl Iterator<Item = usize> {
+    let item = config.item_at(at);
+    let is_member = move |server: &usize| config.takes_part(*server, at.system);
+    let next = item.placing.iter().flat_map(|placing| &placing.next).copied();
+    item.stay.into_iter().filter(is_member).chain([home]).chain(next.filter(is_member))
+}
+
+/// Returns the servers of a system by priority, then by listed order. Homes are assigned in this
+/// order.
+#[must_use]
+pub fn members(config: &Config, system: usize) -> Vec<usize> {
+    let mut members: Vec<_> =
+        (0..config.servers.len()).filter(|server| config.takes_part(*server, system)).collect();
+    members.sort_by_key(|index| (config.servers[*index].priority, *index));
+    members
+}
 
 pub(crate) fn into_holders(placed: Vec<HolderList>) -> Vec<Holders> {
     placed.into_iter().map(HolderList::into_vec).collect()
@@ -70,327 +170,6 @@ impl Config {
             format!("there is no server {id}; known servers: {}", known.join(", "))
         })
     }
-}
-
-/// Returns the home of each item of `system`: the server to which it belongs while all are up.
-///
-/// An item is at home on the server that it prefers, or else on the one that the catalog names for
-/// it. The other items are assigned in listed order, each to the server of the system that is home
-/// to the fewest so far: first those that may not be everywhere. Ties are decided by priority, then
-/// by listed order, so without preferences this is round robin. With `spread_systems`, the servers
-/// with the fewest items of the systems before this one come first. Retired items have no home. The
-/// result is empty if the system has no servers or is replicated.
-#[must_use]
-pub fn homes(config: &Config, system: usize) -> Vec<usize> {
-    if !config.rules.spread_systems {
-        return assign_homes(config, system, members(config, system));
-    }
-
-    // The homes of this system depend on the loads from all systems before it, so those are
-    // computed first.
-    let mut loads = vec![0usize; config.servers.len()];
-    let mut homes = Vec::new();
-    for current in 0..=system {
-        let mut members = members(config, current);
-        members.sort_by_key(|member| loads[*member]);
-        homes = assign_homes(config, current, members);
-        for home in &homes {
-            loads[*home] += 1;
-        }
-    }
-    homes
-}
-
-/// Returns the homes of a system whose items are assigned to `members` in this order.
-fn assign_homes(config: &Config, system: usize, members: Vec<usize>) -> Vec<usize> {
-    let spec = &config.systems[system];
-    if members.is_empty() || spec.kind == SystemKind::Replicate {
-        return Vec::new();
-    }
-
-    // Retired items come last.
-    let items = &spec.items[..spec.items.iter().take_while(|item| !item.retired).count()];
-    // This is called often, and without preferences it is simple.
-    if items.iter().all(is_unconstrained) {
-        return (0..items.len()).map(|item| members[item % members.len()]).collect();
-    }
-
-    // From here on, a server is known by its rank: its position in `members`.
-    let mut ranks = vec![None; config.servers.len()];
-    for (rank, member) in members.iter().enumerate() {
-        ranks[*member] = Some(rank);
-    }
-
-    let mut homes: Vec<_> = items.iter().map(|item| stated_home(item, &ranks)).collect();
-    let mut load = vec![0usize; members.len()];
-    for rank in homes.iter().flatten() {
-        load[*rank] += 1;
-    }
-
-    assign_constrained_homes(items, &members, &mut homes, &mut load);
-    assign_remaining_homes(&mut homes, load);
-    homes.into_iter().flatten().map(|rank| members[rank]).collect()
-}
-
-/// Returns the rank of the server that an item prefers, or else of its home in the catalog.
-fn stated_home(item: &Item, ranks: &[Option<usize>]) -> Option<usize> {
-    let rank_of = |server: usize| ranks.get(server).copied().flatten();
-    item.prefer.and_then(rank_of).or_else(|| item.home.filter(|home| item.may_be_on(*home)).and_then(rank_of))
-}
-
-/// Gives each item with constraints the least loaded home that it may have, if possible apart from
-/// the items that it conflicts with. `homes` and `load` are in ranks.
-fn assign_constrained_homes(
-    items: &[Item],
-    members: &[usize],
-    homes: &mut [Option<usize>],
-    load: &mut [usize],
-) {
-    let apart = AntiAffinity::new(items);
-    for (at, item) in items.iter().enumerate() {
-        if item.placing.is_none() || homes[at].is_some() {
-            continue;
-        }
-
-        homes[at] = (0..members.len()).filter(|rank| item.may_be_on(members[*rank])).min_by_key(|rank| {
-            let has_conflict = apart.conflicts_of(at).iter().any(|other| homes[*other] == Some(*rank));
-            (has_conflict, load[*rank], *rank)
-        });
-        if let Some(rank) = homes[at] {
-            load[rank] += 1;
-        }
-    }
-}
-
-/// Gives each item that still has no home the least loaded one.
-fn assign_remaining_homes(homes: &mut [Option<usize>], load: Vec<usize>) {
-    let mut by_load: BinaryHeap<_> =
-        load.into_iter().enumerate().map(|(rank, count)| Reverse((count, rank))).collect();
-    for home in homes.iter_mut().filter(|home| home.is_none()) {
-        let Some(mut least_loaded) = by_load.peek_mut() else { break };
-        let Reverse((count, rank)) = &mut *least_loaded;
-        *count += 1;
-        *home = Some(*rank);
-    }
-}
-
-/// Returns the server with the most items, if `spread_systems` would give it fewer.
-#[must_use]
-pub fn overloaded_server(config: &Config) -> Option<usize> {
-    let (server, load) = busiest_home(config)?;
-
-    let mut spread = config.clone();
-    spread.rules.spread_systems = true;
-    let (_, spread_load) = busiest_home(&spread)?;
-    (spread_load < load).then_some(server)
-}
-
-/// Returns the first server that is home to the most items, and their number.
-fn busiest_home(config: &Config) -> Option<(usize, usize)> {
-    let mut loads = vec![0usize; config.servers.len()];
-    for home in (0..config.systems.len()).flat_map(|system| homes(config, system)) {
-        loads[home] += 1;
-    }
-    loads.into_iter().enumerate().max_by_key(|(server, load)| (*load, Reverse(*server)))
-}
-
-/// Returns whether an item may be at home on any server of its system.
-pub(crate) const fn is_unconstrained(item: &Item) -> bool {
-    item.prefer.is_none() && item.home.is_none() && item.placing.is_none()
-}
-
-/// Returns the servers of a system by priority, then by listed order. Homes are assigned in this
-/// order.
-#[must_use]
-pub fn members(config: &Config, system: usize) -> Vec<usize> {
-    let mut members: Vec<_> =
-        (0..config.servers.len()).filter(|server| config.takes_part(*server, system)).collect();
-    members.sort_by_key(|index| (config.servers[*index].priority, *index));
-    members
-}
-
-/// Places all items of `system`. `eligible(server, item)` tells whether a server may hold an item
-/// now.
-///
-/// An item goes to the first eligible server among its stay (`failback`), its home, and the servers
-/// that it names after its home. The other items go, in listed order, to the eligible server with
-/// the fewest items. Ties are decided by priority, then by rendezvous hash. Two items that are to
-/// be `apart` are never on one server, even if one of them is then nowhere.
-///
-/// So if a server fails, only its items move, and when it returns, only its items come back. Loads
-/// differ by at most one if all items may be everywhere.
-#[must_use]
-pub fn place(config: &Config, system: usize, eligible: impl Fn(usize, usize) -> bool) -> Vec<Holders> {
-    into_holders(assign_items(config, system, &members(config, system), eligible).placed)
-}
-
-/// The placement of one system.
-struct Assignment {
-    placed: Vec<HolderList>,
-    /// The items that none of their preferred servers may hold, in listed order. They go to the
-    /// least loaded server.
-    orphans: Vec<usize>,
-}
-
-/// Places all items of a system. `members` may lack servers that are eligible for nothing.
-fn assign_items(
-    config: &Config,
-    system: usize,
-    members: &[usize],
-    eligible: impl Fn(usize, usize) -> bool,
-) -> Assignment {
-    let spec = &config.systems[system];
-    let eligible = |server: usize, item: usize| !spec.items[item].retired && eligible(server, item);
-    let may_hold = |server: usize, item: usize| spec.items[item].may_be_on(server) && eligible(server, item);
-
-    if spec.kind == SystemKind::Replicate {
-        let placed = (0..spec.items.len())
-            .map(|item| members.iter().copied().filter(|server| may_hold(*server, item)).collect())
-            .collect();
-        return Assignment { placed, orphans: Vec::new() };
-    }
-
-    let mut load = vec![0usize; config.servers.len()];
-    let mut placed = vec![HolderList::new(); spec.items.len()];
-    let apart = AntiAffinity::new(&spec.items);
-    for (item, home) in homes(config, system).into_iter().enumerate() {
-        let found = preferred_servers(config, ItemRef { system, item }, home)
-            .find(|server| may_hold(*server, item) && apart.allows(&placed, item, *server));
-        if let Some(server) = found {
-            load[server] += 1;
-            placed[item] = smallvec![server];
-        }
-    }
-
-    let mut fewest = ServersByLoad::new(config, members, &load);
-    let orphans: Vec<_> = (0..placed.len()).filter(|item| placed[*item].is_empty()).collect();
-    for &item in &orphans {
-        let id = spec.items[item].id;
-        // The predicate runs for many servers, so items without constraints get the cheaper one.
-        let found = if spec.items[item].placing.is_none() && apart.conflicts_of(item).is_empty() {
-            fewest.assign_least_loaded(id, |server| eligible(server, item))
-        } else {
-            fewest.assign_least_loaded(id, |server| {
-                may_hold(server, item) && apart.allows(&placed, item, server)
-            })
-        };
-        if let Some(server) = found {
-            placed[item].push(server);
-        }
-    }
-    Assignment { placed, orphans }
-}
-
-/// Returns the servers that an item tries in this order: the one where it stays, its home, and
-/// those that it names after its home.
-fn preferred_servers(config: &Config, at: ItemRef, home: usize) -> impl Iterator<Item = usize> {
-    let item = config.item_at(at);
-    let is_member = move |server: &usize| config.takes_part(*server, at.system);
-    let next = item.placing.iter().flat_map(|placing| &placing.next).copied();
-    item.stay.into_iter().filter(is_member).chain([home]).chain(next.filter(is_member))
-}
-
-/// Returns the positions of the items that are never on one server with this one.
-#[must_use]
-pub fn apart_from(items: &[Item], item: usize) -> Vec<usize> {
-    AntiAffinity::new(items).conflicts_of(item).to_vec()
-}
-
-/// For each item of a system, the items that must not be on the same server (`apart`).
-struct AntiAffinity(BTreeMap<usize, Vec<usize>>);
-
-impl AntiAffinity {
-    fn new(items: &[Item]) -> Self {
-        let mut pairs: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-        if items.iter().flat_map(|item| &item.placing).all(|placing| placing.apart.is_empty()) {
-            return Self(pairs);
-        }
-
-        let by_id: BTreeMap<ItemId, usize> =
-            items.iter().enumerate().map(|(at, item)| (item.id, at)).collect();
-        for (at, item) in items.iter().enumerate() {
-            let apart = item.placing.iter().flat_map(|placing| &placing.apart);
-            for other in apart.filter_map(|id| by_id.get(id)).filter(|other| **other != at) {
-                pairs.entry(at).or_default().push(*other);
-                pairs.entry(*other).or_default().push(at);
-            }
-        }
-        Self(pairs)
-    }
-
-    /// Returns the items that are never on one server with this one.
-    fn conflicts_of(&self, item: usize) -> &[usize] {
-        self.0.get(&item).map_or(&[], Vec::as_slice)
-    }
-
-    /// Returns whether no item that conflicts with this one is placed on the server.
-    fn allows(&self, placed: &[HolderList], item: usize, server: usize) -> bool {
-        self.conflicts_of(item).iter().all(|other| !placed[*other].contains(&server))
-    }
-}
-
-/// The members of a system by their number of items, so that an orphan finds its server without a
-/// search through all of them.
-struct ServersByLoad {
-    /// By load and priority. The rendezvous hash decides between equal ones.
-    buckets: BTreeMap<(usize, u64), Vec<(usize, ShortId)>>,
-}
-
-impl ServersByLoad {
-    /// Sorts these members by their load.
-    fn new(config: &Config, members: &[usize], load: &[usize]) -> Self {
-        let mut buckets: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for index in members {
-            let server = &config.servers[*index];
-            buckets.entry((load[*index], server.priority)).or_default().push((*index, server.short));
-        }
-        Self { buckets }
-    }
-
-    /// Returns the eligible server with the fewest items, and counts this item for it.
-    fn assign_least_loaded(&mut self, id: ItemId, eligible: impl Fn(usize) -> bool) -> Option<usize> {
-        let mut buckets = self.buckets.iter();
-        let ((load, priority), at) =
-            buckets.find_map(|(key, servers)| Some((*key, rendezvous_winner(id, servers, &eligible)?)))?;
-
-        let servers = self.buckets.get_mut(&(load, priority))?;
-        let taken = servers.swap_remove(at);
-        if servers.is_empty() {
-            self.buckets.remove(&(load, priority));
-        }
-        self.buckets.entry((load + 1, priority)).or_default().push(taken);
-        Some(taken.0)
-    }
-}
-
-/// Returns the position in `servers` of the eligible one with the lowest weight for an item.
-fn rendezvous_winner(
-    id: ItemId,
-    servers: &[(usize, ShortId)],
-    eligible: impl Fn(usize) -> bool,
-) -> Option<usize> {
-    let mut best: Option<(u64, usize)> = None;
-    for (at, (server, short)) in servers.iter().enumerate() {
-        // The weight costs far less than the predicate, so it comes first.
-        let weight = rendezvous_weight(id, *short);
-        if best.is_none_or(|(lowest, _)| weight < lowest) && eligible(*server) {
-            best = Some((weight, at));
-        }
-    }
-    best.map(|(_, at)| at)
-}
-
-/// Returns the rendezvous weight of a server for an item (Thaler and Ravishankar 1998). The lowest
-/// one wins.
-///
-/// The id of an item is the hash of its name. It is the seed of a generator (SplitMix64: Steele,
-/// Lea and Flood 2014), and the number of the server picks one of the outputs. No two servers get
-/// the same.
-const fn rendezvous_weight(ItemId(item): ItemId, ShortId(server): ShortId) -> u64 {
-    let state = item.wrapping_add((server as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15));
-    let state = (state ^ state >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let state = (state ^ state >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
-    state ^ state >> 31
 }
 
 #[cfg(test)]

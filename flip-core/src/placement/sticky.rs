@@ -19,12 +19,14 @@ use std::collections::BTreeMap;
 use smallvec::smallvec;
 
 use crate::config::Config;
-use crate::placement::{AntiAffinity, Assignment, HolderList, Holders, assign_items, into_holders, members};
+use crate::placement::anti_affinity::AntiAffinity;
+use crate::placement::{Assignment, HolderList, Holders, assign_items, into_holders, members};
 
 /// An item that stays with its holder, although plain placement assigns it to `target`.
 #[derive(Clone, Copy)]
 struct StickyItem {
     item: usize,
+    holder: usize,
     target: usize,
 }
 
@@ -46,8 +48,8 @@ pub fn place_sticky(
     into_holders(placed)
 }
 
-/// Like [`place_sticky`], with the `members` of [`assign_items`]. `holders` returns the servers
-/// that have an item or are about to.
+/// Like [`place_sticky`]. `members` are the system's servers, possibly without those that are
+/// eligible for nothing. `holders` returns the servers that have an item or are about to.
 pub(super) fn assign_sticky(
     config: &Config,
     system: usize,
@@ -55,13 +57,15 @@ pub(super) fn assign_sticky(
     eligible: impl Fn(usize, usize) -> bool,
     holders: impl Fn(usize) -> HolderList,
 ) -> Vec<HolderList> {
+    // Step 1: the plain placement.
     let Assignment { mut placed, orphans } = assign_items(config, system, members, &eligible);
     if orphans.is_empty() {
         return placed;
     }
 
     let items = &config.systems[system].items;
-    let apart = AntiAffinity::new(items);
+    let anti_affinity = AntiAffinity::new(items);
+    // A server that may hold nothing must not make the loads look uneven.
     let mut members = members.to_vec();
     members.retain(|server| (0..items.len()).any(|item| !items[item].retired && eligible(*server, item)));
 
@@ -73,30 +77,35 @@ pub(super) fn assign_sticky(
     // than those of the plain placement.
     let plain_spread = load_spread(&members, &load);
 
-    let mut kept: BTreeMap<usize, Vec<StickyItem>> = BTreeMap::new();
+    // Step 2: leave orphans with their holders.
+    let mut kept_by_holder: BTreeMap<usize, Vec<StickyItem>> = BTreeMap::new();
     for item in orphans {
         let [target] = placed[item][..] else { continue };
+        let holders = holders(item);
+        let has_constraints = items[item].placing.is_some() || !anti_affinity.conflicts_of(item).is_empty();
         // While an item moves, both servers have it. If the target is one of them, the move goes
         // on.
-        let holders = holders(item);
-        let is_free = items[item].placing.is_none() && apart.conflicts_of(item).is_empty();
-        if !is_free || holders.contains(&target) {
+        if has_constraints || holders.contains(&target) {
             continue;
         }
 
-        let keepers = holders
+        let eligible_holders = holders
             .into_iter()
             .filter(|server| config.takes_part(*server, system) && eligible(*server, item));
-        if let Some(holder) = keepers.min_by_key(|server| (config.servers[*server].priority, *server)) {
+        if let Some(holder) =
+            eligible_holders.min_by_key(|server| (config.servers[*server].priority, *server))
+        {
             load[target] -= 1;
             load[holder] += 1;
             placed[item] = smallvec![holder];
-            kept.entry(holder).or_default().push(StickyItem { item, target });
+            kept_by_holder.entry(holder).or_default().push(StickyItem { item, holder, target });
         }
     }
 
+    // Step 3: even the loads out.
     while is_uneven(&members, &load) && load_spread(&members, &load) > plain_spread {
-        let Some((holder, StickyItem { item, target })) = take_next_move(&mut kept, &members, &load) else {
+        let Some(StickyItem { item, holder, target }) = take_next_move(&mut kept_by_holder, &members, &load)
+        else {
             break;
         };
         load[holder] -= 1;
@@ -106,20 +115,21 @@ pub(super) fn assign_sticky(
     placed
 }
 
-/// Removes the kept item whose move evens the loads most, and returns it with its holder: it is on
-/// one of the fullest servers, and has the emptiest target.
+/// Removes and returns the kept item whose move evens the loads most: it is on one of the fullest
+/// servers, and has the emptiest target.
 fn take_next_move(
-    kept: &mut BTreeMap<usize, Vec<StickyItem>>,
+    kept_by_holder: &mut BTreeMap<usize, Vec<StickyItem>>,
     members: &[usize],
     load: &[usize],
-) -> Option<(usize, StickyItem)> {
-    let most = members.iter().map(|server| load[*server]).max()?;
-    let fullest = kept.iter().filter(|(holder, _)| load[**holder] == most);
-    let movable = fullest
-        .flat_map(|(holder, items)| items.iter().enumerate().map(|(at, sticky)| (*holder, at, sticky)));
-    let (holder, at, _) = movable.min_by_key(|(.., sticky)| (load[sticky.target], sticky.item))?;
+) -> Option<StickyItem> {
+    let highest_load = members.iter().map(|server| load[*server]).max()?;
+    let on_fullest_servers = kept_by_holder
+        .iter()
+        .filter(|(holder, _)| load[**holder] == highest_load)
+        .flat_map(|(_, items)| items.iter().copied().enumerate());
+    let (index, next) = on_fullest_servers.min_by_key(|(_, kept)| (load[kept.target], kept.item))?;
 
-    Some((holder, kept.get_mut(&holder)?.swap_remove(at)))
+    Some(kept_by_holder.get_mut(&next.holder)?.swap_remove(index))
 }
 
 /// Returns whether the load of one of these servers differs from their even share by more than one.

@@ -62,7 +62,7 @@ impl Check {
 /// word. This guess is the default of `passes_on`, and released configs rely on it.
 fn mentions_role(kind: &CheckKind) -> bool {
     match kind {
-        CheckKind::Http(http) => has_role_word(&normalize_words(&http.path), true),
+        CheckKind::Http(http) => has_role_word(&http.path),
         CheckKind::Exec { command, args } => {
             is_named_for_role(command) || args.iter().any(|arg| is_role_argument(arg))
         }
@@ -75,7 +75,7 @@ fn mentions_role(kind: &CheckKind) -> bool {
 /// not count, because that is a Postfix daemon.
 fn is_named_for_role(program: &str) -> bool {
     let name = program.rsplit('/').next().unwrap_or(program);
-    has_role_word(&normalize_words(name), name != "master")
+    name != "master" && has_role_word(name)
 }
 
 /// Returns whether an argument of a program mentions a role. Many processes and units are called
@@ -83,12 +83,11 @@ fn is_named_for_role(program: &str) -> bool {
 fn is_role_argument(argument: &str) -> bool {
     let words = normalize_words(argument);
     let queries_role = words.contains(" role ") || words.contains(" is master ");
-    if has_role_word(&words, queries_role) {
+    if has_unambiguous_role_word(&words) || (queries_role && words.contains(" master ")) {
         return true;
     }
 
-    let mut paths = argument.split_whitespace().filter_map(url_path);
-    paths.any(|path| has_role_word(&normalize_words(path), true))
+    argument.split_whitespace().filter_map(url_path).any(has_role_word)
 }
 
 /// Returns the path of a URL without its first slash; none if the word is not a URL with a path.
@@ -98,11 +97,17 @@ fn url_path(word: &str) -> Option<&str> {
     Some(path)
 }
 
-/// Returns whether a result of `normalize_words` has the name of a role. The spaces around each
-/// name make it match whole words only.
-fn has_role_word(words: &str, master_counts: bool) -> bool {
+/// Returns whether a text has the name of a role as a whole word. "master" counts too.
+fn has_role_word(text: &str) -> bool {
+    let words = normalize_words(text);
+    has_unambiguous_role_word(&words) || words.contains(" master ")
+}
+
+/// Returns whether a result of `normalize_words` has the name of a role other than "master". The
+/// spaces around each name make it match whole words only.
+fn has_unambiguous_role_word(words: &str) -> bool {
     let roles = [" primary ", " leader ", " read write ", " isprimary ", " isleader ", " ismaster "];
-    roles.iter().any(|role| words.contains(role)) || (master_counts && words.contains(" master "))
+    roles.iter().any(|role| words.contains(role))
 }
 
 /// Returns the words of a text in lower case, with a space before and after each. A capital after a

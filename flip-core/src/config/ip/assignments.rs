@@ -22,7 +22,7 @@ use crate::config::{SystemKind, bounds};
 #[derive(Default)]
 pub(in crate::config) struct AddressAssignments<'p> {
     /// For each address, the interface and the location in the file of each use.
-    seen: BTreeMap<IpAddr, Vec<(Option<Interface>, &'p SourceLocation)>>,
+    uses: BTreeMap<IpAddr, Vec<(Option<Interface>, &'p SourceLocation)>>,
     /// The number of addresses so far, including duplicates.
     count: usize,
 }
@@ -57,7 +57,7 @@ impl<'p> AddressAssignments<'p> {
         let mut is_unique = true;
         for address in &item.addresses {
             let interface = address.interface.clone().or_else(|| default_interface.clone());
-            is_unique &= self.claim(address, interface.as_ref(), problems);
+            is_unique &= self.record_if_unique(address, interface.as_ref(), problems);
             reject_server_address(address.net.addr(), &address.text.at, parsed, problems);
 
             parts.push(IpItemAddress {
@@ -75,7 +75,7 @@ impl<'p> AddressAssignments<'p> {
 
     /// Records an address on an interface. Reports an error and returns false if an earlier use of
     /// the address may be on the same interface.
-    fn claim(
+    fn record_if_unique(
         &mut self,
         address: &'p ParsedAddress,
         interface: Option<&Interface>,
@@ -92,11 +92,12 @@ impl<'p> AddressAssignments<'p> {
             problems.error(&address.text.at, message, "name the interface");
         }
 
-        let earlier = self.seen.entry(address.net.addr().to_canonical()).or_default();
-        if let Some((_, first_at)) = earlier.iter().find(|(other, _)| may_be_same(other.as_ref(), interface))
+        let earlier = self.uses.entry(address.net.addr().to_canonical()).or_default();
+        if let Some((_, first_at)) =
+            earlier.iter().find(|(other, _)| may_be_same_interface(other.as_ref(), interface))
         {
             let on = interface.map(|interface| format!(" on `{interface}`")).unwrap_or_default();
-            let first = problems.locate(first_at);
+            let first = problems.describe_location(first_at);
             let message = format!("{} is listed twice{on} (first at {first})", address.net.addr());
             let help = "remove the duplicate: an address can belong to only one item";
             problems.error(&address.text.at, message, help);
@@ -133,7 +134,7 @@ fn scope_of(address: &ParsedAddress, inherited: Ipv4Scope) -> Ipv4Scope {
 }
 
 /// Returns whether two addresses may end up on the same interface. `auto` can be any interface.
-fn may_be_same(a: Option<&Interface>, b: Option<&Interface>) -> bool {
+fn may_be_same_interface(a: Option<&Interface>, b: Option<&Interface>) -> bool {
     a == b || [a, b].contains(&Some(&Interface::Auto))
 }
 

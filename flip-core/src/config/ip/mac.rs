@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crate::base::id::ItemRef;
 use crate::config::Item;
 use crate::config::problem::Problems;
 use crate::config::raw::JsonNode;
@@ -98,11 +99,11 @@ pub(in crate::config) fn assign(
         for (item, mac) in macs.iter().enumerate() {
             let Some(mac) = mac else { continue };
             let ParsedMac::Explicit(given) = mac.value else {
-                automatic.push((system, item, &mac.at));
+                automatic.push((ItemRef { system, item }, &mac.at));
                 continue;
             };
             if let Some(first) = taken.get(&given) {
-                let first = problems.locate(first);
+                let first = problems.describe_location(first);
                 let message = format!("MAC address {} is already used by {first}", format_mac(given));
                 let help = "use a unique MAC address for each item, or merge the items into one group";
                 problems.error(&mac.at, message, help);
@@ -113,7 +114,7 @@ pub(in crate::config) fn assign(
         }
     }
 
-    for (system, item, at) in automatic {
+    for (ItemRef { system, item }, at) in automatic {
         let id = items[system][item].id.0;
         let Some(mac) = virtual_mac_candidates(id).find(|mac| !taken.contains_key(mac)) else {
             let message = "found more than 255 items with virtual MAC addresses";

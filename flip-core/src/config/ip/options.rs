@@ -108,7 +108,7 @@ pub(super) fn check_scope(scope: &LocatedValue<Ipv4Scope>, net: IpNet, problems:
 pub(super) fn read_routes(fields: &Fields, net: IpNet, problems: &mut Problems) -> Option<Vec<IpRoute>> {
     let node = fields.get("routes")?;
     let elements = node.elements("an array of routes", problems)?;
-    node.at_most(elements.len(), bounds::ROUTES, "routes", problems)?;
+    node.require_at_most(elements.len(), bounds::ROUTES, "routes", problems)?;
     Some(read_valid(&elements, problems, |element, problems| read_route(element, net, problems)))
 }
 
@@ -116,7 +116,7 @@ pub(super) fn read_routes(fields: &Fields, net: IpNet, problems: &mut Problems) 
 pub(super) fn read_rules(fields: &Fields, net: IpNet, problems: &mut Problems) -> Option<Vec<IpRule>> {
     let node = fields.get("rules")?;
     let elements = node.elements("an array of rules", problems)?;
-    node.at_most(elements.len(), bounds::ROUTES, "rules", problems)?;
+    node.require_at_most(elements.len(), bounds::ROUTES, "rules", problems)?;
     Some(read_valid(&elements, problems, |element, problems| read_rule(element, net, problems)))
 }
 
@@ -145,32 +145,33 @@ fn read_rule(node: &JsonNode, net: IpNet, problems: &mut Problems) -> Option<IpR
     given.all_valid().then_some(IpRule { from, to, table, priority })
 }
 
-/// Reads a destination or a source, of the address's family.
-fn read_network(node: &JsonNode, of: IpNet, problems: &mut Problems) -> Option<IpNet> {
+/// Reads a destination or a source, which must be in the family of `floating_ip`.
+fn read_network(node: &JsonNode, floating_ip: IpNet, problems: &mut Problems) -> Option<IpNet> {
     let expected = "a network such as 10.1.0.0/16, or \"default\"";
     let text = node.text(expected, problems)?;
     if text.value == "default" {
-        return IpNet::new(of.addr(), 0).ok().map(|net| net.trunc());
+        return IpNet::new(floating_ip.addr(), 0).ok().map(|net| net.trunc());
     }
 
     let parsed = text.value.parse::<IpNet>().or_else(|_| text.value.parse::<IpAddr>().map(IpNet::from));
     let Ok(net) = parsed else { return node.invalid(expected, problems) };
-    check_same_family(node, net.addr(), of, problems).then(|| net.trunc())
+    check_same_family(node, net.addr(), floating_ip, problems).then(|| net.trunc())
 }
 
-fn read_ip(node: &JsonNode, of: IpNet, problems: &mut Problems) -> Option<IpAddr> {
+fn read_ip(node: &JsonNode, floating_ip: IpNet, problems: &mut Problems) -> Option<IpAddr> {
     let expected = "an IP address such as 10.0.0.254";
     let text = node.text(expected, problems)?;
     let Ok(address) = text.value.parse::<IpAddr>() else { return node.invalid(expected, problems) };
-    check_same_family(node, address, of, problems).then_some(address)
+    check_same_family(node, address, floating_ip, problems).then_some(address)
 }
 
-fn check_same_family(node: &JsonNode, address: IpAddr, of: IpNet, problems: &mut Problems) -> bool {
-    let same = address.is_ipv4() == of.addr().is_ipv4();
+fn check_same_family(node: &JsonNode, address: IpAddr, floating_ip: IpNet, problems: &mut Problems) -> bool {
+    let same = address.is_ipv4() == floating_ip.addr().is_ipv4();
     if !same {
-        let family = if of.addr().is_ipv4() { "an IPv4" } else { "an IPv6" };
-        let message = format!("address family mismatch: {address} must be {family} address to match {of}");
-        problems.plain_error(&node.at, message);
+        let family = if floating_ip.addr().is_ipv4() { "an IPv4" } else { "an IPv6" };
+        let message =
+            format!("address family mismatch: {address} must be {family} address to match {floating_ip}");
+        problems.error_without_help(&node.at, message);
     }
     same
 }

@@ -25,7 +25,7 @@ pub(super) fn warn(parsed: &ParsedConfig, voters: usize, quorum: Option<usize>, 
     warn_unreachable_servers(parsed, problems);
     warn_partial_networks(parsed, problems);
     warn_unused(parsed, problems);
-    federation::warn(parsed, problems);
+    federation::warn_if_no_item_has_site_address(parsed, problems);
     warn_large_turbo(parsed, problems);
 }
 

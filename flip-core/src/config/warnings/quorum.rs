@@ -93,7 +93,7 @@ fn warn_pair(parsed: &ParsedConfig, except: &str, at: &SourceLocation, problems:
         let message = format!(
             "two {who} with quorum 2, and {} is set to \"drop\": if one of the two fails, the other loses \
              quorum and releases all \"drop\" items",
-            problems.locate(drop_at),
+            problems.describe_location(drop_at),
         );
         problems.warning(at, message, help);
         return;

@@ -4,9 +4,7 @@
 //! drained and hands its items over, and then it is gone together with its vote. So an item is lost
 //! if no other server may hold it, or if the remaining voters are no quorum and the item needs one.
 
-use super::{
-    ClusterSnapshot, ClusterState, clear_server_facts, holders_without_quorum, place_all, quorum_after,
-};
+use super::{ClusterSnapshot, ClusterState, holders_without_quorum, place_all, quorum_after};
 use crate::base::id::ItemRef;
 use crate::config::Config;
 use crate::placement::Holders;
@@ -16,7 +14,7 @@ use crate::placement::Holders;
 pub(crate) struct StopImpact {
     /// The items that no server would have.
     pub(crate) lost_items: Vec<ItemRef>,
-    /// The servers that would be gone by then.
+    /// The server itself, and those that are down or may stop at any time.
     pub(crate) stopped_servers: Vec<usize>,
     /// True if the remaining voters are a quorum.
     pub(crate) has_quorum: bool,
@@ -25,46 +23,47 @@ pub(crate) struct StopImpact {
 /// Returns what would be missing if `server` stopped. An item that has no holder now is not counted
 /// as lost, unless there would be no quorum: the cluster then needs `server` to place the item.
 ///
-/// A drained server without items was already allowed to stop, so it counts as gone. Otherwise all
-/// servers could ask at the same time, and all of them would stop.
+/// A drained server without items was already allowed to stop, so it counts as stopped. Otherwise
+/// all servers could ask at the same time, and all of them would stop.
 pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: usize) -> StopImpact {
     let present = &cluster.present;
-    let gone: Vec<_> =
-        (0..config.servers.len()).filter(|other| *other == server || may_be_gone(present, *other)).collect();
+    let stopped_servers: Vec<_> = (0..config.servers.len())
+        .filter(|other| *other == server || is_down_or_fully_drained(present, *other))
+        .collect();
     let had_quorum = quorum_after(config, present).seen;
     if !present.servers[server].live {
-        return StopImpact { lost_items: Vec::new(), stopped_servers: gone, has_quorum: had_quorum };
+        return StopImpact { lost_items: Vec::new(), stopped_servers, has_quorum: had_quorum };
     }
 
-    // First the server is drained and hands its items over. Then it stops.
+    // Phase 1: the server is drained and hands its items over. Without a quorum, nothing moves.
     let mut after = cluster.clone();
     after.present.servers[server].drained = true;
-    let handed_over = had_quorum.then(|| place_all(config, &after));
+    let placed_after_drain = had_quorum.then(|| place_all(config, &after));
 
-    for server in &gone {
-        after.present.servers[*server].live = false;
-        clear_server_facts(&mut after.present, *server);
+    // Phase 2: it stops.
+    for server in &stopped_servers {
+        after.present.set_down(*server);
     }
     let has_quorum = quorum_after(config, &after.present).seen;
-    let placed = place_all(config, &after);
+    let placed_after_stop = place_all(config, &after);
 
     let mut lost_items = Vec::new();
     for at in config.item_refs() {
         let item = config.item_at(at);
+        // In a trial, another tool has the items.
         if config.systems[at.system].trial || item.retired {
             continue;
         }
 
         // An item that no other server may have stays, also on a drained server.
         let holders: Holders = present.live_holders(item).collect();
-        let successors = handed_over.as_ref().map(|placed| &placed[at.system][at.item]);
+        let successors = placed_after_drain.as_ref().map(|placed| &placed[at.system][at.item]);
         let before_stop = successors.filter(|successors| !successors.is_empty()).unwrap_or(&holders);
-        let after_stop = &placed[at.system][at.item];
+        let after_stop = &placed_after_stop[at.system][at.item];
 
         let is_lost = if has_quorum {
-            !holders.is_empty()
-                && after_stop.is_empty()
-                && before_stop.iter().all(|holder| gone.contains(holder))
+            let loses_all_holders = before_stop.iter().all(|holder| stopped_servers.contains(holder));
+            !holders.is_empty() && loses_all_holders && after_stop.is_empty()
         } else {
             holders_without_quorum(item, before_stop, after_stop, &after.present).is_empty()
         };
@@ -72,11 +71,11 @@ pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: us
             lost_items.push(at);
         }
     }
-    StopImpact { lost_items, stopped_servers: gone, has_quorum }
+    StopImpact { lost_items, stopped_servers, has_quorum }
 }
 
 /// Returns whether a server is down, or is drained and has no items.
-fn may_be_gone(present: &ClusterSnapshot, server: usize) -> bool {
+fn is_down_or_fully_drained(present: &ClusterSnapshot, server: usize) -> bool {
     let condition = present.servers[server];
     if !condition.live {
         return true;

@@ -7,15 +7,48 @@
 
 use std::collections::BTreeMap;
 
-use super::{ClusterSnapshot, ClusterState, HypotheticalCluster, TakeoverBlocker, UnprotectedItem};
+use super::state::HypotheticalCluster;
+use super::{ClusterSnapshot, ClusterState};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::config::{Check, Config, IsolationPolicy, SystemKind};
 use crate::placement::eligible::SystemRules;
 
-/// Like [`unprotected_items`](super::unprotected_items), with one more input for items that follow
-/// a role, such as a database's primary. A server normally counts as their standby although it
-/// fails the role check. It does not if `has_problem(item, server)` is true.
+/// An item that no server could take if its holder died.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnprotectedItem {
+    /// The item.
+    pub item: ItemRef,
+    /// Position of its holder.
+    pub holder: usize,
+    /// The reason against a takeover.
+    pub because: TakeoverBlocker,
+}
+
+/// The reason why no other server could take an item over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TakeoverBlocker {
+    /// The config gives it to no other server, or lets no quorum outvote a dead one.
+    Config,
+    /// Voters are gone, so there would be no quorum.
+    Quorum,
+    /// No server that is left may have it at present.
+    Servers,
+}
+
+/// Returns the items that no server could take if their holder died, in listed order. A last
+/// resort whose checks fail does not count, nor does a server whose checks have no result yet.
+///
+/// For an item that follows a role, such as that of a primary, a server may fail its checks: it can
+/// have the item once it gets the role.
+#[must_use]
+pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> Vec<UnprotectedItem> {
+    unprotected_items_given_problems(config, &cluster.into(), &|_, _| false)
+}
+
+/// Like [`unprotected_items`], with one more input for items that follow a role, such as a
+/// database's primary. A server normally counts as their standby although it fails the role check.
+/// It does not if `has_problem(item, server)` is true.
 pub(crate) fn unprotected_items_given_problems(
     config: &Config,
     state: &ClusterState,
@@ -24,9 +57,8 @@ pub(crate) fn unprotected_items_given_problems(
     let mut unprotected = Vec::new();
     let systems = config.systems.iter().enumerate();
     for (system, spec) in systems.filter(|(_, spec)| !spec.trial) {
-        // By holder, the rules as if that holder were down. They are computed once for all its
-        // items.
-        let mut without = BTreeMap::new();
+        // The rules are computed once for each holder, and serve for all of its items.
+        let mut rules_without_holder = BTreeMap::new();
         for (item, item_spec) in spec.items.iter().enumerate() {
             let mut holders = state.present.live_holders(item_spec);
             let Some(holder) = holders.next() else { continue };
@@ -41,8 +73,10 @@ pub(crate) fn unprotected_items_given_problems(
             }
 
             let item = ItemRef { system, item };
-            let left = HypotheticalCluster { config, state, failed_server: Some(holder) };
-            let rules = without.entry(holder).or_insert_with(|| SystemRules::new(config, system, left));
+            let cluster = HypotheticalCluster { config, state, failed_server: Some(holder) };
+            let rules = rules_without_holder
+                .entry(holder)
+                .or_insert_with(|| SystemRules::new(config, system, cluster));
             if let Some(because) = takeover_blocker(config, &state.present, item, holder, rules, has_problem)
             {
                 unprotected.push(UnprotectedItem { item, holder, because });
@@ -63,30 +97,31 @@ fn takeover_blocker(
     has_problem: &dyn Fn(ItemRef, usize) -> bool,
 ) -> Option<TakeoverBlocker> {
     let item = config.item_at(at);
-    let needed = if item.policy.isolated == IsolationPolicy::Take { 0 } else { config.quorum };
+    let votes_needed = if item.policy.isolated == IsolationPolicy::Take { 0 } else { config.quorum };
     let other_voters = config.voters.iter().filter(|voter| **voter != holder);
-    let mut others = config.allowed_servers(at).filter(|server| *server != holder).peekable();
+    let mut other_servers = config.allowed_servers(at).filter(|server| *server != holder).peekable();
 
-    if other_voters.clone().count() < needed || others.peek().is_none() {
+    if other_voters.clone().count() < votes_needed || other_servers.peek().is_none() {
         return Some(TakeoverBlocker::Config);
     }
-    if other_voters.filter(|voter| present.is_live(**voter)).count() < needed {
+    if other_voters.filter(|voter| present.is_live(**voter)).count() < votes_needed {
         return Some(TakeoverBlocker::Quorum);
     }
 
     // A lease also ends if its holder lives but the quorum is lost. So one voter must be to spare,
     // even if the holder does not vote.
     if item.policy.isolated == IsolationPolicy::Drop {
-        if config.voters.len() <= needed {
+        if config.voters.len() <= votes_needed {
             return Some(TakeoverBlocker::Config);
         }
-        if config.voters.iter().filter(|voter| present.is_live(**voter)).count() <= needed {
+        if config.voters.iter().filter(|voter| present.is_live(**voter)).count() <= votes_needed {
             return Some(TakeoverBlocker::Quorum);
         }
     }
 
+    // An item follows a role if one of its checks passes on only one server at a time.
     let follows_role = config.item_checks(at).any(Check::looks_for_role);
-    let has_standby = others.any(|server| {
+    let has_standby = other_servers.any(|server| {
         let fitness = present.fitness(server, item);
         if follows_role {
             // The checks of a standby fail until it gets the role.

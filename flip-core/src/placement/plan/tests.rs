@@ -1,4 +1,8 @@
+use std::collections::BTreeMap;
+
 use super::*;
+use crate::base::fitness::Fitness;
+use crate::base::id::ItemId;
 use crate::config::{CheckKind, PlacementConstraints};
 use crate::testing;
 use crate::testing::cluster::{MS, TestCluster};

@@ -14,24 +14,27 @@
 //! The entry is `load_join_config`. It treats the file as the config of a cluster of one server, so
 //! that the usual checks of `resolve` apply. `rows.rs` explains the syntax of `settings!`.
 
-use std::net::IpAddr;
-use std::str::FromStr;
+mod seed;
+mod unlisted;
 
 use serde_json::{Map, Value, json};
 
+pub use self::seed::SeedAddress;
+pub(super) use self::seed::read_seeds;
+pub use self::unlisted::join_config_of_unlisted;
 use super::forms::{Custom, Optional, Text, TrueOrFalse, WholeNumber};
+use super::names::check_name;
 use super::parsed::{self, MemberKeys, ParsedCluster, ParsedConfig, ParsedServer, ServerAddress};
 use super::problem::{ConfigProblem, Problems};
 use super::raw::{self, Fields, JsonNode};
-use super::read::{ConfigOverrides, read_source};
+use super::read::{ConfigOverrides, FileKind, read_file};
 use super::resolve::{self, ClusterKeyOrigin};
 use super::rows::{Settings, settings};
 use super::source::{ConfigSource, LocatedValue};
-use super::{ClusterKey, Config, DEFAULT_PORT, VOTES, bounds, first, handlers, key, secrets};
+use super::{ClusterKey, Config, VOTES, bounds, first, handlers, key, secrets};
 
 /// The address at which the others reach the server. A file with this key is a file for joining.
 pub const BIND: &str = "bind";
-const JOIN_SYSTEMS: &str = "join_systems";
 pub(crate) const BOOTSTRAP_EXPECT: &str = "bootstrap_expect";
 
 settings! {
@@ -79,112 +82,6 @@ pub struct JoinConfig {
     pub warnings: Vec<ConfigProblem>,
 }
 
-/// The address of a member, as written in a config: `web1`, `10.0.0.1:2201` or `[fd00::4]:2201`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SeedAddress {
-    /// A host name or an address.
-    pub host: String,
-    /// Its port; 2200 unless it is given.
-    pub port: u16,
-}
-
-impl FromStr for SeedAddress {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if let Ok(ip) = without_brackets(text).parse::<IpAddr>() {
-            return Ok(Self { host: ip.to_string(), port: DEFAULT_PORT });
-        }
-
-        let (host, port) = match text.rsplit_once(':') {
-            Some((host, digits)) => {
-                let Ok(port) = digits.parse() else {
-                    return Err(format!("`{digits}` is not a valid port; expected HOST or HOST:PORT"));
-                };
-                (host, port)
-            }
-            None => (text, DEFAULT_PORT),
-        };
-
-        let host = without_brackets(host);
-        if host.is_empty() {
-            return Err("expected HOST or HOST:PORT".to_owned());
-        }
-        Ok(Self { host: host.to_owned(), port })
-    }
-}
-
-fn without_brackets(host: &str) -> &str {
-    host.trim_start_matches('[').trim_end_matches(']')
-}
-
-/// Formats a seed as in a config, with an IPv6 address in brackets.
-fn format_seed(seed: &SeedAddress) -> String {
-    let SeedAddress { host, port } = seed;
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
-/// Returns whether a text is a file for joining: it has `bind` and no `servers`.
-#[must_use]
-pub fn is_join_config(text: &str) -> bool {
-    let Some(root) = raw::try_parse(text) else { return false };
-    let root = JsonNode::root(&root);
-    root.child(BIND).is_some() && root.child("servers").is_none()
-}
-
-/// Turns a file with `join_systems` into a file for joining, if it does not list the server `id`.
-/// `address_towards` returns this host's address on the route to a listed server.
-///
-/// # Errors
-/// One line for the operator, if this host has no route to any of them.
-#[doc(hidden)]
-pub fn join_config_of_unlisted(
-    text: &str,
-    id: &str,
-    address_towards: impl Fn(&SeedAddress) -> Option<IpAddr>,
-) -> Result<Option<String>, String> {
-    // Most files need not be parsed for this.
-    if !text.contains(JOIN_SYSTEMS) {
-        return Ok(None);
-    }
-    // `Ok(None)` means that the file is used as it is. The normal loader then reports any errors.
-    let Some(Value::Object(mut root)) = super::to_json(text) else { return Ok(None) };
-    let Some(systems) = root.remove(JOIN_SYSTEMS) else { return Ok(None) };
-    let Some(Value::Object(servers)) = root.remove("servers") else { return Ok(None) };
-    if servers.contains_key(id) {
-        return Ok(None);
-    }
-
-    let seeds: Vec<_> = servers.values().filter_map(seed_of_server).collect();
-    let Some(bind) = seeds.iter().find_map(address_towards) else {
-        return Err(format!(
-            "{id} is not in `servers`, and cannot join: it has no route to them; connect this host to their \
-             network, or correct their `ip`"
-        ));
-    };
-
-    // Only the keys for this one server are kept, because the cluster provides the others. `reload`
-    // is dropped too, because a file for joining has nothing to merge into the cluster's config.
-    root.retain(|key, _| key != "reload" && super::LOCAL_KEYS.contains(&key.as_str()));
-    root.insert("id".into(), id.into());
-    root.insert(BIND.into(), json!(bind));
-    root.insert("systems".into(), systems);
-    root.entry("join").or_insert_with(|| seeds.iter().map(format_seed).collect());
-    Ok(Some(format!("{:#}", Value::Object(root))))
-}
-
-fn seed_of_server(server: &Value) -> Option<SeedAddress> {
-    let ip = &server["ip"];
-    // `ip` is one address, or an array with one address for each network.
-    let host = ip.get(0).unwrap_or(ip).as_str()?.to_owned();
-    let port = server["port"].as_u64().and_then(|port| port.try_into().ok());
-    Some(SeedAddress { host, port: port.unwrap_or(DEFAULT_PORT) })
-}
-
-pub(super) fn read_systems(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
-    super::constraints::read_names(node, "the name of a system", problems)
-}
-
 /// Reads a file for joining.
 ///
 /// # Errors
@@ -210,8 +107,8 @@ fn load(
     overrides: &ConfigOverrides,
     key_origin: ClusterKeyOrigin<'_>,
 ) -> Result<JoinConfig, Vec<ConfigProblem>> {
-    let (mut joining, warnings) = read_source(source, bounds::FILE_BYTES, BIND, |root, problems| {
-        read(root, overrides, key_origin, problems)
+    let (mut joining, warnings) = read_file(source, FileKind::Join, |root, problems| {
+        read_join_file(root, overrides, key_origin, problems)
     })?;
 
     joining.warnings = warnings.into_iter().filter(|warning| !concerns_other_servers(warning)).collect();
@@ -224,7 +121,7 @@ fn concerns_other_servers(warning: &ConfigProblem) -> bool {
     warning.path == "servers" || (warning.is_dangling_reference && warning.path.starts_with("cluster"))
 }
 
-fn read(
+fn read_join_file(
     root: &JsonNode,
     overrides: &ConfigOverrides,
     key_origin: ClusterKeyOrigin<'_>,
@@ -237,7 +134,7 @@ fn read(
     let fields = root.fields("an object with the keys `id` and `bind`", sections, problems)?;
 
     let id = read_own_id(root, &fields, overrides, problems)?;
-    parsed::check_name(&id, "the id of a server", problems);
+    check_name(&id, "the id of a server", problems);
     let (keys, _) = JoinKeys::parse(&fields, problems);
     let entry = server_entry(&keys, &fields)?;
 
@@ -248,15 +145,7 @@ fn read(
 
     if is_bootstrap {
         read_bootstrap_cluster(&mut parsed, &fields, overrides, problems)?;
-        if let Some(node) = fields.get(VOTES)
-            && keys.votes == Some(false)
-        {
-            problems.error(
-                &node.at,
-                "a server that bootstraps the cluster always votes",
-                "remove `votes`, or `bootstrap_expect`",
-            );
-        }
+        reject_non_voting_seed(keys.votes, &fields, problems);
     } else {
         // The file does not define the systems that it names, so `resolve` must not look for them.
         // `entry` still lists them, and the cluster checks whether they exist.
@@ -281,13 +170,13 @@ fn read_own_id(
     // The key is read first, so that an invalid value is reported even with `--id`.
     let in_file = fields.get("id").and_then(|node| node.text("the id of this server", problems));
     if let Some(id) = overrides.id {
-        return Some(root.spanned(id.to_owned()));
+        return Some(root.located(id.to_owned()));
     }
     if in_file.is_some() {
         return in_file;
     }
     if let Some(host) = overrides.host_name {
-        return Some(root.spanned(resolve::first_label(host).to_owned()));
+        return Some(root.located(resolve::first_label(host).to_owned()));
     }
 
     let message = "cannot identify this server: neither `id` nor --id is set, and the host name is unknown";
@@ -335,33 +224,41 @@ fn read_bootstrap_cluster(
     first::apply_default_isolation(parsed);
 
     if let Some(node) = fields.get("interface") {
-        let key = node.spanned("interface".into());
-        let value = node.spanned(node.json(problems)?);
+        let key = node.located("interface".into());
+        let value = node.located(node.json(problems)?);
         parsed.servers[0].config.push(parsed::ParsedSetting { key, value });
     }
     Some(())
 }
 
-pub(super) fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddress>> {
-    let elements = match node.value {
-        jsonc_parser::ast::Value::StringLit(_) => vec![node.clone()],
-        _ => node.elements("a list of members, such as [\"10.0.0.1\"]", problems)?,
-    };
-
-    let mut members = Vec::new();
-    for element in elements {
-        let Some(text) = element.text("a member address (HOST or HOST:PORT)", problems) else { continue };
-        match text.value.parse() {
-            Ok(member) => members.push(member),
-            Err(why) => problems.plain_error(&text.at, &why),
-        }
+fn reject_non_voting_seed(votes: Option<bool>, fields: &Fields, problems: &mut Problems) {
+    if let Some(node) = fields.get(VOTES)
+        && votes == Some(false)
+    {
+        let message = "a server that bootstraps the cluster always votes";
+        problems.error(&node.at, message, "remove `votes`, or `bootstrap_expect`");
     }
-    Some(members)
+}
+
+/// Returns whether a text is a file for joining: it has `bind` and no `servers`.
+#[must_use]
+pub fn is_join_config(text: &str) -> bool {
+    let Some(root) = raw::try_parse(text) else { return false };
+    let root = JsonNode::root(&root);
+    root.child(BIND).is_some() && root.child("servers").is_none()
+}
+
+pub(super) fn read_join_systems(
+    node: &JsonNode,
+    problems: &mut Problems,
+) -> Option<Vec<LocatedValue<String>>> {
+    super::constraints::read_names(node, "the name of a system", problems)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::DEFAULT_PORT;
 
     fn text(text: &str) -> Result<JoinConfig, Vec<ConfigProblem>> {
         load_join_config(&ConfigSource { file: "join.json", text }, &ConfigOverrides::default())

@@ -10,18 +10,19 @@
 //! A script is either the plain body of one hook, or returns a table of functions such as `alive`,
 //! `down` and `check`. `rows.rs` explains the syntax of `settings!`.
 
-use jsonc_parser::ast::Value;
+mod scan;
 
+pub(crate) use self::scan::script_names_in;
+pub use self::scan::{ScriptNames, script_names};
+pub(super) use self::scan::{ScriptUse, find_uses};
 use super::bounds;
 use super::forms::{Custom, Optional, Text, TrueOrFalse, ValueForm, WholeNumber, WithLocation};
-use super::handlers::is_native;
 use super::parsed::ParsedSystem;
 use super::problem::Problems;
-use super::programs::is_program;
 use super::raw::{self, JsonNode, read_texts};
 use super::reference::Values;
 use super::rows::settings;
-use super::source::{ConfigSource, LocatedValue};
+use super::source::LocatedValue;
 
 /// The default of `lua_memory`, in MiB.
 pub const DEFAULT_LUA_MEMORY_MIB: u32 = 64;
@@ -66,63 +67,6 @@ pub enum ScriptFileStatus<'a> {
     Wrong(&'a str),
 }
 
-/// Everything that a caller needs to look for scripts before [`super::load`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ScriptNames {
-    /// The value of `scripts_dir`, relative to the config's own folder. The default is `scripts`.
-    pub dir: Option<String>,
-    /// Names that are not native handlers, in the order of the file.
-    pub names: Vec<String>,
-}
-
-/// Returns the scripts that a config names. Invalid parts are left out here and reported by
-/// [`super::load`].
-#[must_use]
-pub fn script_names(source: &ConfigSource) -> ScriptNames {
-    if source.text.len() > bounds::FILE_BYTES {
-        return ScriptNames::default();
-    }
-    script_names_in(source.text)
-}
-
-/// Like [`script_names`], for a text of any length.
-pub(crate) fn script_names_in(text: &str) -> ScriptNames {
-    let Some(root) = raw::try_parse(text) else { return ScriptNames::default() };
-    let root = JsonNode::root(&root);
-
-    let mut mentioned = Vec::new();
-    let systems = root.descendant(&["cluster", "system"]);
-    if let Some(Value::Object(systems)) = systems.map(|node| node.value) {
-        for property in &systems.properties {
-            let name = property.name.as_str();
-            let system = JsonNode::root(&property.value);
-            mentioned.push(handler_name(&system, "alive").unwrap_or_else(|| format!("{name}_up")));
-            mentioned.push(handler_name(&system, "down").unwrap_or_else(|| format!("{name}_down")));
-        }
-    }
-    mentioned.extend(find_uses(&root).into_iter().map(|used| used.name.value));
-    mentioned.extend(array_under(&root, "plugins").filter_map(text_of));
-
-    let mut names = Vec::new();
-    for name in mentioned {
-        if !is_native(&name) && !is_program(&name) && !names.contains(&name) {
-            names.push(name);
-        }
-    }
-    ScriptNames { dir: root.child("scripts_dir").and_then(text_of), names }
-}
-
-/// Returns the handler under `alive` or `down` of a system.
-fn handler_name(system: &JsonNode, key: &str) -> Option<String> {
-    let node = system.child(key)?;
-    // An array has a program and its arguments.
-    text_of(node.child("0").unwrap_or(node))
-}
-
-fn text_of(node: JsonNode) -> Option<String> {
-    Some(node.value.as_string_lit()?.value.clone().into_owned())
-}
-
 settings! {
     /// The top-level keys for scripts.
     pub(super) struct ParsedLua {
@@ -162,7 +106,7 @@ impl ValueForm<u32> for MemoryForm {
 
 fn read_plugins(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
     let names = node.elements("an array of script names", problems)?;
-    node.at_most(names.len(), bounds::PLUGINS, "plugins", problems)?;
+    node.require_at_most(names.len(), bounds::PLUGINS, "plugins", problems)?;
     Some(read_texts(&names, "the name of a script", problems))
 }
 
@@ -178,60 +122,10 @@ impl ParsedLua {
     }
 }
 
-/// A reference to a script other than `alive` and `down`: `post`, `via`, a pool or a check.
-#[derive(Debug)]
-pub(super) struct ScriptUse {
-    name: LocatedValue<String>,
-    /// The function that it must have, if it returns functions.
-    function: &'static str,
-}
-
-/// Returns the scripts under `post`, `via` and `pool`, and in checks of type `lua`.
-pub(super) fn find_uses(root: &JsonNode) -> Vec<ScriptUse> {
-    let mut uses = Vec::new();
-    let Some(systems) = root.descendant(&["cluster", "system"]) else { return uses };
-    let Value::Object(object) = systems.value else { return uses };
-
-    for property in &object.properties {
-        let Some(system) = systems.child(property.name.as_str()) else { continue };
-        push_use(&mut uses, system.child("post"), "post");
-        // A `via` script runs after an address was added, through its function `alive`.
-        push_use(&mut uses, system.child("via"), "alive");
-        push_use(&mut uses, system.descendant(&["pool", "script"]), "items");
-        push_checks(&mut uses, &system);
-        for item in array_under(&system, "data") {
-            push_checks(&mut uses, &item);
-        }
-    }
-    uses
-}
-
-/// Returns the elements of the array under a key; none if the value is missing or not an array.
-fn array_under<'t>(node: &JsonNode<'t>, key: &str) -> impl Iterator<Item = JsonNode<'t>> {
-    let array = node.child(key).filter(|child| matches!(child.value, Value::Array(_)));
-    (0_usize..).map_while(move |at| array.as_ref()?.child(&at.to_string()))
-}
-
-fn push_checks(uses: &mut Vec<ScriptUse>, of: &JsonNode) {
-    for check in array_under(of, "checks") {
-        let kind = check.child("type").and_then(|node| node.value.as_string_lit());
-        if kind.is_some_and(|kind| kind.value == "lua") {
-            push_use(uses, check.child("script"), "check");
-        }
-    }
-}
-
-fn push_use(uses: &mut Vec<ScriptUse>, node: Option<JsonNode>, function: &'static str) {
-    let Some(node) = node else { return };
-    if let Some(text) = node.value.as_string_lit() {
-        uses.push(ScriptUse { name: node.spanned(text.value.clone().into_owned()), function });
-    }
-}
-
 /// Checks that every script exists and has the function for its job.
 pub(super) fn check_uses(uses: &[ScriptUse], scripts: &[NamedScript], problems: &mut Problems) {
     for ScriptUse { name, function } in uses {
-        match find(&name.value, scripts) {
+        match file_status(&name.value, scripts) {
             Some(ScriptFileStatus::Body) => {}
             Some(ScriptFileStatus::Functions(functions))
                 if functions.iter().any(|given| given == function) => {}
@@ -239,7 +133,7 @@ pub(super) fn check_uses(uses: &[ScriptUse], scripts: &[NamedScript], problems: 
                 let names = raw::format_names(functions.iter().map(String::as_str));
                 let message =
                     format!("script \"{name}\" returns {names}, but no function named `{function}`");
-                problems.plain_error(&name.at, message);
+                problems.error_without_help(&name.at, message);
             }
             other => reject_script(name, other, problems),
         }
@@ -253,23 +147,27 @@ fn reject_script(name: &LocatedValue<String>, found: Option<ScriptFileStatus>, p
         Some(ScriptFileStatus::Missing(path)) => format!("{expected}; {path} does not exist"),
         Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_)) | None => expected,
     };
-    problems.plain_error(&name.at, message);
+    problems.error_without_help(&name.at, message);
 }
 
 /// Returns the file that was found under a name.
-pub(super) fn find<'s>(name: &str, scripts: &[NamedScript<'s>]) -> Option<ScriptFileStatus<'s>> {
+pub(super) fn file_status<'s>(name: &str, scripts: &[NamedScript<'s>]) -> Option<ScriptFileStatus<'s>> {
     scripts.iter().find(|script| script.name == name).map(|script| script.found)
 }
 
 /// Returns whether a script exists, and returns a function of this name.
 pub(super) fn has_function(script: &str, function: &str, scripts: &[NamedScript]) -> bool {
-    let Some(ScriptFileStatus::Functions(functions)) = find(script, scripts) else { return false };
+    let Some(ScriptFileStatus::Functions(functions)) = file_status(script, scripts) else { return false };
     functions.iter().any(|name| name == function)
 }
 
 /// Warns of an `observe_interval` without a function to call.
-pub(super) fn check_observe(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
-    let Some(at) = system.given_keys.at("observe_interval") else { return };
+pub(super) fn warn_unused_observe_interval(
+    system: &ParsedSystem,
+    scripts: &[NamedScript],
+    problems: &mut Problems,
+) {
+    let Some(at) = system.given_keys.location_of("observe_interval") else { return };
     let name = system.hooks.via.clone().unwrap_or_else(|| super::handlers::alive_name(system));
     if !has_function(&name, "observe", scripts) {
         let message = format!("`observe_interval` has no effect: `{name}` has no function `observe`");
@@ -290,7 +188,7 @@ pub(super) fn check_lua(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut
             problems.error(&name.at, message, "remove the duplicate");
             continue;
         }
-        match find(&name.value, scripts) {
+        match file_status(&name.value, scripts) {
             Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_)) => {}
             other => reject_script(name, other, problems),
         }

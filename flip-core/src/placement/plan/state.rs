@@ -1,0 +1,185 @@
+//! The input of a plan: a copy of what one node knows about servers and items (resources that fail
+//! over). A plan changes this copy to simulate events, and evaluates the rules of placement on it
+//! through `HypotheticalCluster`.
+//!
+//! A server's *hold-down* is the time after its start or recovery in which it gets no items, and a
+//! *mature* server is past it. Servers are given by their positions in the config.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::base::fitness::Fitness;
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::time::Time;
+use crate::config::{Config, Item};
+use crate::placement::HolderList;
+use crate::placement::eligible::EligibilitySource;
+
+/// All that placement depends on.
+#[derive(Clone, Debug)]
+pub struct ClusterState {
+    /// The servers and items.
+    pub present: ClusterSnapshot,
+    /// The current time.
+    pub now: Time,
+    /// The end of each server's hold-down. It has precedence over [`ServerCondition::mature`].
+    pub mature: Vec<Time>,
+    /// False while a server runs a release without sticky placement, which reassigns all items with
+    /// each change.
+    pub steady: bool,
+}
+
+impl From<&ClusterSnapshot> for ClusterState {
+    fn from(present: &ClusterSnapshot) -> Self {
+        let now = Time::ZERO;
+        let never = now + Duration::MAX / 2;
+        let mature = present.servers.iter().map(|server| if server.mature { now } else { never }).collect();
+        Self { now, mature, steady: true, present: present.clone() }
+    }
+}
+
+/// A node's knowledge of the cluster, as far as placement depends on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterSnapshot {
+    /// The servers, in listed order.
+    pub servers: Vec<ServerCondition>,
+    /// Items that some server holds, or that are not equally fit on all servers.
+    pub items: BTreeMap<ItemId, ItemCondition>,
+}
+
+impl ClusterSnapshot {
+    /// Returns whether a server is live. One that the snapshot lacks counts as live.
+    pub(super) fn is_live(&self, server: usize) -> bool {
+        self.servers.get(server).is_none_or(|condition| condition.live)
+    }
+
+    /// Returns the live servers that hold an item, or are about to.
+    pub(super) fn live_holders(&self, item: &Item) -> impl Iterator<Item = usize> {
+        let holders = self.items.get(&item.id).into_iter().flat_map(|condition| &condition.holds);
+        holders.copied().filter(|holder| self.is_live(*holder))
+    }
+
+    /// Marks a server as down.
+    pub(super) fn set_down(&mut self, server: usize) {
+        self.servers[server].live = false;
+        self.clear_reports_of(server);
+    }
+
+    /// Removes everything that a server reported about items, because that is valid for one run of
+    /// its daemon only.
+    pub(super) fn clear_reports_of(&mut self, server: usize) {
+        for condition in self.items.values_mut() {
+            condition.unfit.remove(&server);
+            condition.failing.remove(&server);
+            condition.holds.remove(&server);
+        }
+    }
+
+    pub(super) fn fitness(&self, server: usize, item: &Item) -> Fitness {
+        self.items
+            .get(&item.id)
+            .and_then(|condition| condition.unfit.get(&server))
+            .copied()
+            .unwrap_or_default()
+    }
+}
+
+/// The condition of a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServerCondition {
+    /// True if it is up, or not known to be down.
+    pub live: bool,
+    /// True if an operator keeps items away from it.
+    pub drained: bool,
+    /// True if it reports that it is unfit for items.
+    pub inactive: bool,
+    /// True if it is shutting down.
+    pub leaving: bool,
+    /// True if it has been up for long enough to get items.
+    pub mature: bool,
+}
+
+impl ServerCondition {
+    /// The condition of a server without any restrictions.
+    pub const WELL: Self = Self { live: true, drained: false, inactive: false, leaving: false, mature: true };
+
+    const fn is_ready(self) -> bool {
+        self.live && !self.drained && !self.inactive && !self.leaving
+    }
+}
+
+/// The condition of an item. Servers are given by their positions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ItemCondition {
+    /// Servers whose checks of it, or whose link for it, are not all healthy.
+    pub unfit: BTreeMap<usize, Fitness>,
+    /// Servers on which its hooks failed too often.
+    pub failing: BTreeSet<usize>,
+    /// Servers that hold it, or are about to.
+    pub holds: BTreeSet<usize>,
+    /// True if it may still be on a server that should have released it. Then no server takes it.
+    pub unclean: bool,
+}
+
+/// A cluster state, perhaps without one of its servers.
+pub(super) struct HypotheticalCluster<'a> {
+    pub config: &'a Config,
+    pub state: &'a ClusterState,
+    /// A server that gets no items, whatever `state` says of it.
+    pub failed_server: Option<usize>,
+}
+
+impl HypotheticalCluster<'_> {
+    fn item_condition(&self, at: ItemRef) -> Option<&ItemCondition> {
+        self.state.present.items.get(&self.config.item_at(at).id)
+    }
+}
+
+impl EligibilitySource for HypotheticalCluster<'_> {
+    fn now(&self) -> Time {
+        self.state.now
+    }
+
+    fn hold_down_end(&self, server: usize) -> Option<Time> {
+        let condition = self.state.present.servers.get(server).copied().unwrap_or(ServerCondition::WELL);
+        let mature = self.state.mature.get(server).copied().unwrap_or(self.state.now);
+        (condition.is_ready() && self.failed_server != Some(server)).then_some(mature)
+    }
+
+    fn is_only_drained(&self, server: usize) -> bool {
+        let Some(&condition) = self.state.present.servers.get(server) else { return false };
+        let undrained = ServerCondition { drained: false, ..condition };
+        condition.drained && undrained.is_ready() && self.failed_server != Some(server)
+    }
+
+    fn is_any_unfit(&self) -> bool {
+        self.state.present.items.values().any(|condition| !condition.unfit.is_empty())
+    }
+
+    fn fitness(&self, server: usize, at: ItemRef) -> Fitness {
+        self.state.present.fitness(server, self.config.item_at(at))
+    }
+
+    fn check_results(&self, server: usize, _: ItemRef, ids: &[ItemId]) -> Vec<bool> {
+        let items = &self.state.present.items;
+        ids.iter()
+            .map(|id| items.get(id).is_none_or(|condition| !condition.unfit.contains_key(&server)))
+            .collect()
+    }
+
+    fn is_failing(&self, server: usize, at: ItemRef) -> bool {
+        self.item_condition(at).is_some_and(|condition| condition.failing.contains(&server))
+    }
+
+    fn holds(&self, server: usize, at: ItemRef) -> bool {
+        self.item_condition(at).is_some_and(|condition| condition.holds.contains(&server))
+    }
+
+    fn holders(&self, at: ItemRef) -> HolderList {
+        self.item_condition(at).into_iter().flat_map(|condition| &condition.holds).copied().collect()
+    }
+
+    fn is_barred(&self, _: usize, at: ItemRef) -> bool {
+        self.item_condition(at).is_some_and(|condition| condition.unclean)
+    }
+}

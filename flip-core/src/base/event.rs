@@ -1,6 +1,13 @@
 //! Events: everything that happens on a node, as one closed enum. The log, the counters, the status
 //! and the event streams are made from it. `docs/events.md` is generated from the first paragraph
 //! of each variant's doc comment.
+//!
+//! - An *item* is a resource that fails over, such as a floating IP. Its *home* is the server that
+//!   holds it when all is well, and a *hook* is a call that brings it up or takes it down.
+//! - A *member* is a server in one *generation*, a number that grows at each start of its daemon.
+//! - A *case* is the suspicion that a member is down, a *ballot* is one vote for that, and a
+//!   *verdict* is a quorum of ballots.
+//! - The *catalog* is the cluster's replicated config.
 
 use std::net::SocketAddr;
 use std::time::Duration;

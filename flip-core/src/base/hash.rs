@@ -1,4 +1,5 @@
-//! Short forms of hashes.
+//! Helpers for BLAKE3 hashes that all servers must compute alike: the ids of servers and items, and
+//! a pseudo-random order of names.
 
 use std::sync::OnceLock;
 

@@ -1,13 +1,14 @@
-//! All limits of the core. A limit that is reached causes an event or a counted refusal, never
-//! silence.
+//! All limits and fixed times of the core, by subject. A limit that is reached causes an event or a
+//! counted refusal, never silence.
 //!
-//! The glossary in `docs/internals/protocol.md` explains the terms, such as case, facts and
-//! catalog.
+//! An *item* is a resource that fails over, such as a floating IP, and a *system* is a list of
+//! items. Each section defines its other terms.
 
 use std::time::Duration;
 
-/// Minimum interval between two pings to the witness while no other server is in contact.
-pub const MIN_WITNESS_PING_INTERVAL: Duration = Duration::from_millis(100);
+// Datagrams, sessions and keys. A *session* is one run of a sender, which a receiver accepts after
+// a challenge and its response. The *ring* has the keys that the cluster accepts.
+
 /// Largest datagram that is sent or accepted, in bytes. It fits every path with an MTU of 1280 or
 /// more.
 pub const MAX_DATAGRAM_LEN: usize = 1200;
@@ -32,13 +33,6 @@ pub const DECRYPT_RATE: u32 = 2_000;
 pub const DECRYPT_BURST: u32 = 4_000;
 /// Minimum interval between two events about refusals for the same reason.
 pub const MIN_REFUSAL_EVENT_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after its last message for which a server counts as running if another daemon claims its
-/// id.
-pub const DUPLICATE_ID_WINDOW: Duration = Duration::from_secs(10);
-/// Time for which a hint is shown after its cause is gone.
-pub const HINT_TTL: Duration = Duration::from_secs(60);
-/// Quiet time after which an item's drift count (changes by other programs) is reset.
-pub const DRIFT_WINDOW: Duration = Duration::from_secs(60);
 /// Number of keys in the ring.
 pub const MAX_RING_KEYS: usize = 3;
 /// Longest time that members have to confirm a change of the keys.
@@ -48,57 +42,10 @@ pub const KEY_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which a removed key still decrypts messages from servers that do not know of its
 /// removal yet.
 pub const KEY_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Number of voters in a cluster of more than [`MAX_ALL_VOTING_SERVERS`] servers: those with the
-/// lowest rendezvous hashes.
-pub const LARGE_CLUSTER_VOTERS: usize = 31;
-/// Largest cluster in which all servers vote.
-pub const MAX_ALL_VOTING_SERVERS: usize = 63;
-/// Largest number of pings in the window of one case, however many are lost.
-pub const MAX_CASE_PINGS: u32 = 96;
-/// Items in one datagram with facts. A longer list is sent by TCP.
-pub const FACTS_PER_DATAGRAM: usize = 64;
-/// Items in one claim, grant or release.
-pub const CLAIMS_PER_DATAGRAM: usize = 64;
-/// Flags in one datagram.
-pub const FLAGS_PER_DATAGRAM: usize = 32;
-/// Facts that the scripts of one node may publish.
-pub const MAX_SCRIPT_FACTS: usize = 32;
-/// Reasons for which one node may be inactive.
-pub const MAX_INACTIVE_REASONS: usize = 16;
-/// Length of the name of a fact or a reason, in bytes.
-pub const MAX_SCRIPT_FACT_NAME_LEN: usize = 48;
-/// Total length of a node's script facts and reasons, in bytes. They fit into one datagram.
-pub const MAX_SCRIPT_FACTS_LEN: usize = 900;
-/// Length of a user message between systems of two nodes ([`Input::Say`](crate::io::Input::Say)),
-/// in bytes. It fits into one datagram.
-pub const MAX_USER_MESSAGE_LEN: usize = 1_000;
-/// Rate limit for user messages, per second and sender.
-pub const USER_MESSAGE_RATE: u32 = 200;
-/// Burst size of that rate limit.
-pub const USER_MESSAGE_BURST: u32 = 1_000;
-/// Number of servers in one list of script fact versions.
-pub const MAX_SCRIPT_FACT_VERSIONS: usize = 64;
-/// Number of items that are processed in one turn. Meanwhile the loop does not read from the
-/// network for some milliseconds.
-pub const MAX_ITEMS_PER_TURN: usize = 4096;
-/// Number of items of one system that are announced again at once. Ten thousand would block the
-/// event loop for so long that other servers declare this one down.
-pub const REANNOUNCE_BATCH_SIZE: usize = 256;
-/// Interval between retransmissions of a broadcast.
-pub const BROADCAST_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of addresses that get a new lifetime in one call of the driver. It takes some
-/// milliseconds.
-pub const REFRESH_BATCH_SIZE: usize = 64;
-/// Longest lease that a voter grants.
-pub const MAX_LEASE_TTL: Duration = Duration::from_secs(60);
-/// Number of verdicts on one server that are remembered to damp its flapping.
-pub const FLAP_HISTORY_LEN: usize = 8;
-/// Time for which a verdict counts for flap damping.
-pub const FLAP_WINDOW: Duration = Duration::from_secs(600);
-/// Longest hold-down, during which a flapping server gets no items.
-pub const MAX_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(300);
-/// Longest time that a leaving node waits for other servers to take its items.
-pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+// Long messages, which go over TCP (a *stream*) or in fragments, and the network paths between
+// servers.
+
 /// Largest fragment of a message that exceeds one datagram, in bytes.
 pub const MAX_FRAGMENT_LEN: usize = 1_000;
 /// Fragment size if larger datagrams seem to get lost.
@@ -121,40 +68,116 @@ pub const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 pub const STREAM_FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// Additional time for each item.
 pub const PER_ITEM_STREAM_FALLBACK_DELAY: Duration = Duration::from_micros(20);
-/// Time after a stall for which silence and failures of the network may be this node's own fault.
-/// By then, TCP exchanges from before the stall have timed out, and failed paths were retried.
-pub const STALL_RECOVERY_PERIOD: Duration = Duration::from_secs(15);
 /// Delay before a failed network path is retried: the first time, and later.
 pub const PATH_RETRY_BACKOFF: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
 /// Number of silent servers to which TCP is tried in one turn.
 pub const MAX_PATH_PROBES_PER_TURN: usize = 8;
-/// Time for which the list of items from a live server may be outdated. After that, nothing is
-/// taken that it may hold.
-pub const STALE_FACTS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Items that one member may report.
-pub const MAX_FACTS_PER_MEMBER: usize = 100_000;
-/// Validity of a voter's response on whether this server is in the cluster.
-pub const MEMBERSHIP_RESPONSE_TTL: Duration = Duration::from_secs(10);
+/// Number of host names that are resolved at the same time.
+pub const MAX_CONCURRENT_LOOKUPS: usize = 8;
+/// Maximum interval between two lookups of the host name of a server that does not answer.
+pub const MAX_LOOKUP_BACKOFF: Duration = Duration::from_secs(60);
+
+// Failure detection. A *case* is the suspicion of one server, during which it is pinged. A
+// *verdict* is the agreement of a quorum that it is down. A *stall* is a pause of this node's own
+// event loop. The *witness* is an outside address that shows whether this node has a network.
+
+/// Minimum interval between two pings to the witness while no other server is in contact.
+pub const MIN_WITNESS_PING_INTERVAL: Duration = Duration::from_millis(100);
+/// Time after its last message for which a server counts as running if another daemon claims its
+/// id.
+pub const DUPLICATE_ID_WINDOW: Duration = Duration::from_secs(10);
+/// Largest number of pings in the window of one case, however many are lost.
+pub const MAX_CASE_PINGS: u32 = 96;
+/// Interval between retransmissions of a broadcast.
+pub const BROADCAST_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of verdicts on one server that are remembered to damp its flapping.
+pub const FLAP_HISTORY_LEN: usize = 8;
+/// Time for which a verdict counts for flap damping.
+pub const FLAP_WINDOW: Duration = Duration::from_secs(600);
+/// Longest hold-down, during which a flapping server gets no items.
+pub const MAX_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(300);
+/// Time after a stall for which silence and failures of the network may be this node's own fault.
+/// By then, TCP exchanges from before the stall have timed out, and failed paths were retried.
+pub const STALL_RECOVERY_PERIOD: Duration = Duration::from_secs(15);
 /// Number of times that a verdict or a leave message is sent to a member that does not acknowledge
 /// it.
 pub const MAX_RETRANSMITS: u32 = 12;
 /// Number of random members to which each member passes on a rumour that is new to it.
 pub const RUMOUR_FANOUT: usize = 8;
-/// Number of host names that are resolved at the same time.
-pub const MAX_CONCURRENT_LOOKUPS: usize = 8;
-/// Maximum interval between two lookups of the host name of a server that does not answer.
-pub const MAX_LOOKUP_BACKOFF: Duration = Duration::from_secs(60);
 /// Maximum interval between two greetings to a server that does not answer.
 pub const MAX_GREETING_BACKOFF: Duration = Duration::from_secs(2);
 /// Maximum backoff before a node that stalls repeatedly probes the voters again.
 pub const MAX_STALL_PROBE_BACKOFF: Duration = Duration::from_secs(2);
-/// Failures of a hook in a row after which an item is `Failing` on this node.
-pub const HOOK_FALL: u32 = 3;
-/// Number of hooks of one system that run at once, unless the config says otherwise (`parallel`).
-pub const DEFAULT_PARALLEL_HOOKS: usize = 16;
-/// Time for which a holder keeps an item after its successor confirmed that it has it, for packets
-/// that are still in flight.
-pub const HANDOVER_LINGER_PERIOD: Duration = Duration::from_millis(100);
+/// Ping loss rate from which operators are warned.
+pub const HIGH_LOSS_THRESHOLD: f64 = 0.1;
+/// Time for which a gracefully stopped server counts as planned maintenance.
+pub const PLANNED_STOP_PERIOD: Duration = Duration::from_secs(15 * 60);
+
+// Voters, leases and joining. A *lease* is the permission of a majority of the voters to hold an
+// item for a limited time. A *seed* is an address at which a server looks for its cluster.
+
+/// Number of voters in a cluster of more than [`MAX_ALL_VOTING_SERVERS`] servers: those with the
+/// lowest rendezvous hashes.
+pub const LARGE_CLUSTER_VOTERS: usize = 31;
+/// Largest cluster in which all servers vote.
+pub const MAX_ALL_VOTING_SERVERS: usize = 63;
+/// Items in one claim, grant or release.
+pub const CLAIMS_PER_DATAGRAM: usize = 64;
+/// Number of addresses that get a new lifetime in one call of the driver. It takes some
+/// milliseconds.
+pub const REFRESH_BATCH_SIZE: usize = 64;
+/// Longest lease that a voter grants.
+pub const MAX_LEASE_TTL: Duration = Duration::from_secs(60);
+/// Validity of a voter's response on whether this server is in the cluster.
+pub const MEMBERSHIP_RESPONSE_TTL: Duration = Duration::from_secs(10);
+/// Number of previous voter sets that are remembered, because their verdicts still count.
+pub const VOTER_SET_HISTORY_LEN: usize = 16;
+/// Servers that join are promoted to voters until there are this many: three tolerate one failure.
+pub const AUTO_VOTER_TARGET: usize = 3;
+/// A cluster of the library has this many voters if it has enough members: five tolerate two
+/// failures.
+pub(crate) const MAX_AUTO_VOTERS: usize = 5;
+/// Time for which a voter that accepted a voter set change accepts no other one.
+pub const PROPOSAL_TTL: Duration = Duration::from_secs(10);
+/// Length of a join request, in bytes: the server's catalog entry and some headroom.
+pub const MAX_JOIN_REQUEST_LEN: usize = 2 * MAX_CATALOG_ENTRY_LEN;
+/// Number of servers that one member admits at once.
+pub const MAX_CONCURRENT_JOINS: usize = 64;
+/// Λ: the maximum delay with which the kernel removes an expired address (assumption A2, measured).
+pub const MAX_KERNEL_EXPIRY_DELAY: Duration = Duration::from_millis(1250);
+/// Interval between two beacons of a member to a seed that is not up.
+pub(crate) const SEED_BEACON_INTERVAL: Duration = Duration::from_millis(250);
+
+// Gossip. A member's *facts* are its report of the items that it holds or is unfit for. *Script
+// facts* are values that scripts publish. *Flags* mark drained servers and items whose release is
+// not confirmed.
+
+/// Items in one datagram with facts. A longer list is sent by TCP.
+pub const FACTS_PER_DATAGRAM: usize = 64;
+/// Flags in one datagram.
+pub const FLAGS_PER_DATAGRAM: usize = 32;
+/// Facts that the scripts of one node may publish.
+pub const MAX_SCRIPT_FACTS: usize = 32;
+/// Reasons for which one node may be inactive.
+pub const MAX_INACTIVE_REASONS: usize = 16;
+/// Length of the name of a fact or a reason, in bytes.
+pub const MAX_SCRIPT_FACT_NAME_LEN: usize = 48;
+/// Total length of a node's script facts and reasons, in bytes. They fit into one datagram.
+pub const MAX_SCRIPT_FACTS_LEN: usize = 900;
+/// Length of a user message between systems of two nodes ([`Input::Say`](crate::io::Input::Say)),
+/// in bytes. It fits into one datagram.
+pub const MAX_USER_MESSAGE_LEN: usize = 1_000;
+/// Rate limit for user messages, per second and sender.
+pub const USER_MESSAGE_RATE: u32 = 200;
+/// Burst size of that rate limit.
+pub const USER_MESSAGE_BURST: u32 = 1_000;
+/// Number of servers in one list of script fact versions.
+pub const MAX_SCRIPT_FACT_VERSIONS: usize = 64;
+/// Time for which the list of items from a live server may be outdated. After that, nothing is
+/// taken that it may hold.
+pub const STALE_FACTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Items that one member may report.
+pub const MAX_FACTS_PER_MEMBER: usize = 100_000;
 /// Minimum interval between two messages with facts that do not fit into a datagram.
 pub const MIN_LONG_FACTS_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval between two such messages is at least this times the number of items.
@@ -166,19 +189,9 @@ pub(crate) const PER_SERVER_FACTS_INTERVAL: Duration = Duration::from_micros(250
 pub(crate) const PER_SERVER_OVERLOAD_FACTS_INTERVAL: Duration = Duration::from_millis(20);
 /// Upper bound for the interval that follows from the number of servers.
 pub(crate) const MAX_FACTS_INTERVAL: Duration = Duration::from_secs(3);
-/// The pause per item between two passes over all of them, if there are more than
-/// [`MAX_SMALL_CONFIG_ITEMS`]. It is many times what a pass takes, so that passes cannot saturate a
-/// node.
-pub(crate) const PER_ITEM_SWEEP_INTERVAL: Duration = Duration::from_micros(5);
-/// Initial backoff before a failed hook is retried. It doubles up to [`MAX_HOOK_BACKOFF`].
-pub const INITIAL_HOOK_BACKOFF: Duration = Duration::from_millis(250);
-/// Initial backoff before a server retries a failed item that no other server may hold. It doubles
-/// up to `cool_down`.
-pub const SOLE_CANDIDATE_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum backoff before a failed hook is retried.
-pub const MAX_HOOK_BACKOFF: Duration = Duration::from_secs(60);
-/// Time for which an item stays `Failing` before this node may get it again.
-pub const FAILING_COOL_DOWN_PERIOD: Duration = Duration::from_secs(30);
+
+// Health checks.
+
 /// Number of health checks that run at once.
 pub const MAX_CONCURRENT_CHECKS: usize = 64;
 /// Time between the first runs of two checks, so that they do not all begin at once.
@@ -194,17 +207,47 @@ pub const MAX_ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after the start of a daemon for which other servers wait for its checks before they take
 /// items that belong there.
 pub const CHECK_WARM_UP_PERIOD: Duration = Duration::from_secs(1);
-/// Number of moves that a node remembers, to explain them later.
-pub const MOVE_HISTORY_LEN: usize = 8192;
-/// Number of these that it shows for one item.
-pub const MAX_MOVES_SHOWN: usize = 16;
-/// Number of refused leases that a node remembers, to explain them later.
-pub const LEASE_REFUSAL_HISTORY_LEN: usize = 4096;
+
+// Items and their *hooks*, the calls that bring an item up or take it down. A *turn* is one pass of
+// the event loop.
+
+/// Quiet time after which an item's drift count (changes by other programs) is reset.
+pub const DRIFT_WINDOW: Duration = Duration::from_secs(60);
+/// Number of items that are processed in one turn. Meanwhile the loop does not read from the
+/// network for some milliseconds.
+pub const MAX_ITEMS_PER_TURN: usize = 4096;
+/// Number of items of one system that are announced again at once. Ten thousand would block the
+/// event loop for so long that other servers declare this one down.
+pub const REANNOUNCE_BATCH_SIZE: usize = 256;
+/// Longest time that a leaving node waits for other servers to take its items.
+pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Failures of a hook in a row after which an item is `Failing` on this node.
+pub const HOOK_FALL: u32 = 3;
+/// Number of hooks of one system that run at once, unless the config says otherwise (`parallel`).
+pub const DEFAULT_PARALLEL_HOOKS: usize = 16;
+/// Time for which a holder keeps an item after its successor confirmed that it has it, for packets
+/// that are still in flight.
+pub const HANDOVER_LINGER_PERIOD: Duration = Duration::from_millis(100);
+/// The pause per item between two passes over all of them, if there are more than
+/// [`MAX_SMALL_CONFIG_ITEMS`]. It is many times what a pass takes, so that passes cannot saturate a
+/// node.
+pub(crate) const PER_ITEM_SWEEP_INTERVAL: Duration = Duration::from_micros(5);
+/// Initial backoff before a failed hook is retried. It doubles up to [`MAX_HOOK_BACKOFF`].
+pub const INITIAL_HOOK_BACKOFF: Duration = Duration::from_millis(250);
+/// Initial backoff before a server retries a failed item that no other server may hold. It doubles
+/// up to `cool_down`.
+pub const SOLE_CANDIDATE_BACKOFF: Duration = Duration::from_secs(1);
+/// Maximum backoff before a failed hook is retried.
+pub const MAX_HOOK_BACKOFF: Duration = Duration::from_secs(60);
+/// Time for which an item stays `Failing` before this node may get it again.
+pub const FAILING_COOL_DOWN_PERIOD: Duration = Duration::from_secs(30);
+
+// Changes of the config. The *catalog* is the config as the cluster stores and replicates it: a
+// file and all later edits. An *adoption* is the switch of a node to a new config.
+
 /// Time, or a multiple of it, for which servers with different configs wait before they settle
 /// which of them keeps an item.
 pub const CONFIG_SKEW_DELAY: Duration = Duration::from_secs(1);
-/// Number of previous voter sets that are remembered, because their verdicts still count.
-pub const VOTER_SET_HISTORY_LEN: usize = 16;
 /// Number of items up to which leftovers of an earlier config are dropped as soon as they are not
 /// needed.
 pub const MAX_SMALL_CONFIG_ITEMS: usize = 64;
@@ -233,31 +276,23 @@ pub const MAX_CATALOG_PAGE_LEN: usize = 1 << 20;
 pub const MAX_CATALOG_RESPONSE_LEN: usize = 3 << 20;
 /// Length of the entries in one datagram, in bytes.
 pub const MAX_CATALOG_DATAGRAM_LEN: usize = 900;
-/// Ping loss rate from which operators are warned.
-pub const HIGH_LOSS_THRESHOLD: f64 = 0.1;
-/// Time for which a gracefully stopped server counts as planned maintenance.
-pub const PLANNED_STOP_PERIOD: Duration = Duration::from_secs(15 * 60);
-/// Servers that join are promoted to voters until there are this many: three tolerate one failure.
-pub const AUTO_VOTER_TARGET: usize = 3;
-/// A cluster of the library has this many voters if it has enough members: five tolerate two
-/// failures.
-pub(crate) const MAX_AUTO_VOTERS: usize = 5;
-/// Time for which a voter that accepted a voter set change accepts no other one.
-pub const PROPOSAL_TTL: Duration = Duration::from_secs(10);
 /// Number of edits in one command.
 pub const MAX_EDITS_PER_COMMAND: usize = 20_000;
 /// Number of edits that wait for a disk or for other servers.
 pub const MAX_PENDING_EDITS: usize = 10_000;
+
+// Explanations for the operator. A *plan* predicts the moves after hypothetical events.
+
+/// Time for which a hint is shown after its cause is gone.
+pub const HINT_TTL: Duration = Duration::from_secs(60);
+/// Number of moves that a node remembers, to explain them later.
+pub const MOVE_HISTORY_LEN: usize = 8192;
+/// Number of these that it shows for one item.
+pub const MAX_MOVES_SHOWN: usize = 16;
+/// Number of refused leases that a node remembers, to explain them later.
+pub const LEASE_REFUSAL_HISTORY_LEN: usize = 4096;
 /// Largest number of events in one plan.
 pub(crate) const MAX_PLAN_EVENTS: usize = 256;
 /// Largest cost of a plan with several events, in visits of an item. The node does nothing else
 /// meanwhile.
 pub(crate) const MAX_PLAN_COST: usize = 1_000_000;
-/// Length of a join request, in bytes: the server's catalog entry and some headroom.
-pub const MAX_JOIN_REQUEST_LEN: usize = 2 * MAX_CATALOG_ENTRY_LEN;
-/// Number of servers that one member admits at once.
-pub const MAX_CONCURRENT_JOINS: usize = 64;
-/// Λ: the maximum delay with which the kernel removes an expired address (assumption A2, measured).
-pub const MAX_KERNEL_EXPIRY_DELAY: Duration = Duration::from_millis(1250);
-/// Interval between two beacons of a member to a seed that is not up.
-pub(crate) const SEED_BEACON_INTERVAL: Duration = Duration::from_millis(250);

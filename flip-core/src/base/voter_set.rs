@@ -1,12 +1,17 @@
-//! The voter set: the servers that grant leases and choose the next set (rule V1 in
-//! [`crate::rules::voters`]).
+//! The voter set: the servers that grant leases and choose the next set. A *lease* is a majority's
+//! permission for one server to hold a resource for a limited time. V1, V3 and so on are the rules
+//! in [`crate::rules::voters`].
 //!
-//! A voter is a name together with a disk. A server that has lost its state has forgotten its
-//! promises, so it is not the voter of its name until a later set names its new disk (V3).
+//! A voter is a server's name together with its disk. A server that has lost its disk has forgotten
+//! the leases that it granted, so it does not count until a later set names its new disk (V3).
 //!
 //! Sets are numbered, and descend from a *founding*: a bootstrap of the cluster, whose initial
-//! voters are the *founders*. A *promise* is a voter's side of a lease. A new set is *settled* when
-//! the promises under the former set are over.
+//! voters are the *founders*. A change of the voters has two phases:
+//!
+//! ```text
+//! set 4: a b c  ->  set 5: a b d, former: a b c  ->  set 5: a b d
+//! settled           needs majorities of both         settled: the grants of set 4 are over
+//! ```
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,7 +30,7 @@ pub(crate) struct Voter {
     pub(crate) name: String,
     /// The voter's address, for servers whose config does not name this voter.
     pub(crate) addr: SocketAddr,
-    /// None for a founder that was absent.
+    /// None for a founder that was absent at the founding, so that its disk is not known yet.
     pub(crate) disk: Option<DiskId>,
 }
 
@@ -104,19 +109,20 @@ impl VoterSet {
     }
 
     /// Returns whether `next` only adds the disks of founders that were absent, to a set that has a
-    /// majority without them. Each majority of this set then meets each one of `next` (V4).
+    /// majority without them. Each majority of this set then shares a voter with each majority of
+    /// `next` (V4).
     pub(crate) fn is_completed_by(&self, next: &[Voter]) -> bool {
         if next == self.voters || next.len() != self.voters.len() {
             return false;
         }
 
-        let keeps_all_seats = self
+        let only_fills_in_disks = self
             .voters
             .iter()
             .zip(next)
             .all(|(old, new)| old == new || (old.name == new.name && old.disk.is_none()));
-        let seated = self.voters.iter().filter(|voter| voter.disk.is_some()).count();
-        keeps_all_seats && seated >= majority(next.len())
+        let voters_with_disk = self.voters.iter().filter(|voter| voter.disk.is_some()).count();
+        only_fills_in_disks && voters_with_disk >= majority(next.len())
     }
 
     /// Returns the voters, then the former ones. A name may occur twice.

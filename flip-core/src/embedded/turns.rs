@@ -9,7 +9,7 @@
 //!    wait (`ItemTurn::is_due`).
 //!
 //! If the first member does not write, later members step in. They do so in groups that double in
-//! size (`group_of`), so that few write at once, and none waits for long.
+//! size (`turn_number`), so that few write at once, and none waits for long.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ use super::Declaration;
 use crate::config::Config;
 
 /// All members may write at once while `missing items * members` is at most this.
-const MAX_UNORDERED_CREATION: usize = 4_096;
+const MAX_WRITES_WITHOUT_TURNS: usize = 4_096;
 
 /// How long a group of members has to write the system.
-const SYSTEM_TURN: Duration = Duration::from_millis(250);
-/// How long a group has to write the items: `ITEM_TURN + PER_ITEM_TURN * items`.
-const ITEM_TURN: Duration = Duration::from_secs(3);
-const PER_ITEM_TURN: Duration = Duration::from_micros(500);
+const SYSTEM_WRITE_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a group has to write the items: `ITEMS_WRITE_TIMEOUT + PER_ITEM_WRITE_TIMEOUT * items`.
+const ITEMS_WRITE_TIMEOUT: Duration = Duration::from_secs(3);
+const PER_ITEM_WRITE_TIMEOUT: Duration = Duration::from_micros(500);
 
 /// No more members are expected after this long without a new one. It is longer than the delay
 /// after which a server that could not join tries again.
@@ -35,16 +35,20 @@ impl Declaration<'_> {
     /// Returns whether the cluster lacks so many items that members take turns.
     #[must_use]
     pub fn needs_turns(&self, config: &Config) -> bool {
-        let present = self.system(config).map_or(0, |system| system.items.len());
+        let present = self.existing_system(config).map_or(0, |system| system.items.len());
         let missing = self.items.len().saturating_sub(present);
-        missing * config.servers.len() > MAX_UNORDERED_CREATION
+        missing * config.servers.len() > MAX_WRITES_WITHOUT_TURNS
     }
 
     /// Returns how long this member waits for another member to write the system, before it writes
     /// the system itself.
     #[must_use]
     pub fn system_delay(&self, config: &Config) -> Duration {
-        if self.system(config).is_some() { Duration::ZERO } else { SYSTEM_TURN * group_of(config.me) }
+        if self.existing_system(config).is_some() {
+            Duration::ZERO
+        } else {
+            SYSTEM_WRITE_TIMEOUT * turn_number(config.me)
+        }
     }
 }
 
@@ -55,7 +59,7 @@ pub struct ItemTurn {
     /// The number of servers that have declared the system.
     declared_count: usize,
     /// How long this member had waited when one of these numbers last changed.
-    changed_after: Duration,
+    last_change_at: Duration,
 }
 
 impl ItemTurn {
@@ -78,22 +82,23 @@ impl ItemTurn {
         if server_count != self.server_count || declared_count != self.declared_count {
             self.server_count = server_count;
             self.declared_count = declared_count;
-            self.changed_after = waited.min(MAX_GATHERING_TIME);
+            self.last_change_at = waited.min(MAX_GATHERING_TIME);
         }
 
         // Only earlier members that are up and have declared the system can be expected to write.
-        let ahead = (0..config.me).filter(has_declared).filter(|server| is_up(&config.servers[*server].id));
-        let turn = ITEM_TURN + PER_ITEM_TURN * declaration.items.len() as u32;
-        let due = self.changed_after + QUIET_PERIOD + turn * group_of(ahead.count());
+        let earlier_writers =
+            (0..config.me).filter(has_declared).filter(|server| is_up(&config.servers[*server].id));
+        let turn_length = ITEMS_WRITE_TIMEOUT + PER_ITEM_WRITE_TIMEOUT * declaration.items.len() as u32;
+        let due = self.last_change_at + QUIET_PERIOD + turn_length * turn_number(earlier_writers.count());
 
         waited >= due || !declaration.needs_turns(config)
     }
 }
 
-/// Returns the group of a member by the number of members before it: 0, 1, 2, 2, 3, 3, 3, 3, 4 and
-/// so on.
-const fn group_of(rank: usize) -> u32 {
-    usize::BITS - rank.leading_zeros()
+/// Returns how many turns a member waits, by the number of members before it: 0, 1, 2, 2, 3, 3, 3,
+/// 3, 4 and so on.
+const fn turn_number(members_before: usize) -> u32 {
+    usize::BITS - members_before.leading_zeros()
 }
 
 #[cfg(test)]

@@ -1,0 +1,278 @@
+//! Turns a program's request for a *system* into edits of the cluster's replicated config. A system
+//! is a named set of items, such as shards, that the *members* (the processes that embed
+//! flip-cluster) share out. The entry is `Declaration::edits`, which writes up to three things:
+//!
+//! 1. The system.
+//! 2. Its items.
+//! 3. The system's name in this member's entry of `servers`, which lets the member hold items.
+//!
+//! Every member declares the same system, so the edits usually add only what the config lacks.
+//!
+//! A system can *replace* another system, for example to change the number of shards. The systems
+//! of such a chain are *versions* of each other, and only one version has holders at a time.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde_json::{Map, json};
+
+use super::{is_shard_of, item_names, stored_shard_count};
+use crate::catalog::Edit;
+use crate::config::{Config, EMBEDDED, REPLACES, RUN_HANDLERS, SHARD_COUNT, System};
+
+/// A system as a program declares it.
+pub struct Declaration<'a> {
+    pub name: &'a str,
+    pub kind: DeclarationKind,
+    pub items: &'a [String],
+    /// The name of the system that it replaces.
+    pub replaces: Option<&'a str>,
+}
+
+/// How a system was declared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeclarationKind {
+    /// One item, which one member holds.
+    Singleton,
+    /// A fixed number of items, named by the numbers from 0.
+    Shards,
+    /// Named items, which can be added and removed later.
+    Spread,
+}
+
+/// Which entries a declaration writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EditScope {
+    /// Only the entries that this member's config lacks.
+    Missing,
+    /// The missing entries, and all declared items. An item in this member's config proves nothing:
+    /// that config may be outdated, or have an earlier attempt that no majority has stored.
+    Items,
+    /// The missing entries, and this member's own entry in the list of servers.
+    OwnEntry,
+    /// The system, all its items, and this member's own entry.
+    All,
+}
+
+impl EditScope {
+    /// Returns the scope for a retry of edits that may not have reached a majority. `Missing` would
+    /// not do, because this member's config may have them already. Most members only add the system
+    /// to their own entry, and must not rewrite all items of a cluster that is slow to answer.
+    #[must_use]
+    pub fn to_repeat(edits: &[Edit]) -> Self {
+        let only_own_entry = edits.iter().all(|edit| matches!(edit, Edit::ChangeServer { .. }));
+        if only_own_entry { Self::OwnEntry } else { Self::All }
+    }
+}
+
+impl Declaration<'_> {
+    /// How long edits are repeated while the cluster refuses or overwrites them.
+    pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+    /// The pause before such a repetition.
+    pub const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+    /// Returns the edits after which the cluster has this system with these items, and this member
+    /// may hold them.
+    ///
+    /// # Errors
+    /// If the declaration contradicts the cluster.
+    pub fn edits(&self, config: &Config, scope: EditScope) -> Result<Vec<Edit>, DeclarationConflict> {
+        self.check(config)?;
+
+        let mut edits = Vec::from_iter(self.system_edit(config, scope));
+        edits.extend(self.item_edits(config, scope));
+        if let Some(edit) = self.own_entry_edit(config, scope) {
+            edits.push(edit);
+        }
+        Ok(edits)
+    }
+
+    /// Like [`Self::edits`], for members that [take turns](Self::needs_turns) to write the items.
+    ///
+    /// # Errors
+    /// If the declaration contradicts the cluster.
+    pub fn edits_without_items(
+        &self,
+        config: &Config,
+        scope: EditScope,
+    ) -> Result<Vec<Edit>, DeclarationConflict> {
+        self.check(config)?;
+
+        let edits = [self.system_edit(config, scope), self.own_entry_edit(config, scope)];
+        Ok(edits.into_iter().flatten().collect())
+    }
+
+    /// Compares the declaration with the cluster's system.
+    ///
+    /// # Errors
+    /// If the two contradict each other.
+    pub fn check(&self, config: &Config) -> Result<(), DeclarationConflict> {
+        if let (Some(replaced), Some(system)) = (self.replaces, self.existing_system(config))
+            && system.replaced_system() != Some(replaced)
+        {
+            return Err(DeclarationConflict::Replaces {
+                system: self.name.into(),
+                replaced: replaced.into(),
+            });
+        }
+
+        match self.conflicting_item_count(config) {
+            Some(present_items) => {
+                Err(DeclarationConflict::Items { system: self.name.into(), present_items })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the cluster's number of items, if they are fixed and are not the declared ones.
+    fn conflicting_item_count(&self, config: &Config) -> Option<usize> {
+        // The items of such a system may change, so no list contradicts it.
+        if self.kind == DeclarationKind::Spread {
+            return None;
+        }
+
+        // The stored number of shards is preferred to the list of items, which may not be written
+        // yet.
+        let stored_count = self.existing_system(config).and_then(stored_shard_count);
+        if self.kind == DeclarationKind::Shards
+            && let Some(count) = stored_count
+        {
+            return (count != self.items.len()).then_some(count);
+        }
+
+        let existing_items = item_names(config, self.name);
+        let is_same = existing_items.len() == self.items.len()
+            && self.items.iter().all(|item| existing_items.contains(item.as_str()));
+        if existing_items.is_empty() || is_same {
+            return None;
+        }
+        Some(stored_count.unwrap_or(existing_items.len()))
+    }
+
+    pub(super) fn existing_system<'c>(&self, config: &'c Config) -> Option<&'c System> {
+        config.systems.iter().find(|system| system.name == self.name)
+    }
+
+    /// Returns the edit that creates the system if the config lacks it, or else rewrites it if
+    /// `scope` says so.
+    fn system_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
+        if self.existing_system(config).is_none() {
+            return Some(self.creation_edit());
+        }
+        // An empty change writes the entry again as it is, so that a majority has to store it.
+        (scope == EditScope::All).then(|| Edit::ChangeSystem { name: self.name.into(), change: Map::new() })
+    }
+
+    fn creation_edit(&self) -> Edit {
+        // With `never`, a singleton is not interrupted only to move it back to its first holder.
+        let failback = if self.kind == DeclarationKind::Singleton { "never" } else { "auto" };
+        let mut config = json!({EMBEDDED: true});
+        if self.kind == DeclarationKind::Shards {
+            config[SHARD_COUNT] = self.items.len().into();
+        }
+        if let Some(replaced) = self.replaces {
+            config[REPLACES] = replaced.into();
+        }
+
+        let settings = [
+            ("alive", json!(RUN_HANDLERS.0)),
+            ("down", json!(RUN_HANDLERS.1)),
+            ("failback", json!(failback)),
+            ("config", config),
+        ];
+        let value = settings.into_iter().map(|(key, value)| (key.into(), value)).collect();
+        Edit::SetSystem { name: self.name.into(), value, new: true }
+    }
+
+    /// Returns the edits that add the missing items, and rewrite the others if `scope` says so.
+    fn item_edits(&self, config: &Config, scope: EditScope) -> Vec<Edit> {
+        let Self { name, kind, items, .. } = *self;
+        let rewrites_items = matches!(scope, EditScope::Items | EditScope::All);
+
+        // A fast path: most members find the same items in the same order, and need not build the
+        // set of names below.
+        let has_same_item_list = self.existing_system(config).is_some_and(|system| {
+            system.items.iter().filter(|item| !item.retired).map(|item| &item.name).eq(items)
+        });
+        if has_same_item_list && !rewrites_items {
+            return Vec::new();
+        }
+
+        let existing_items = item_names(config, name);
+        let mut edits = Vec::new();
+        for item in items {
+            if !existing_items.contains(item.as_str()) {
+                edits.push(Edit::SetItem { system: name.into(), value: json!(item), new: true });
+            } else if rewrites_items {
+                // An empty change writes the item again, and keeps the settings that an operator
+                // has given it.
+                edits.push(Edit::ChangeItem { system: name.into(), item: item.clone(), change: Map::new() });
+            }
+        }
+
+        if kind == DeclarationKind::Shards {
+            // If a concurrent declaration with more shards has lost against this one, its extra
+            // shards are left over, and are removed.
+            let surplus = existing_items.iter().filter(|item| !is_shard_of(item, items.len()));
+            edits.extend(surplus.map(|item| Edit::RemoveItem { system: name.into(), item: (*item).into() }));
+        }
+        edits
+    }
+
+    /// Returns the edit that lists the system in this member's entry of `servers`, which lets the
+    /// member hold its items; none if no edit is needed.
+    fn own_entry_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
+        let me = config.my();
+        let mut own_systems: Vec<_> =
+            me.systems.iter().map(|system| &*config.systems[*system].name).collect();
+
+        // An earlier process with this member's id may have declared other versions of the system.
+        // They are removed from the entry, because they would keep the new version waiting.
+        let other_versions = self.other_versions(config);
+        own_systems.retain(|system| !other_versions.contains(system));
+
+        let lists_system = own_systems.contains(&self.name);
+        let is_unchanged = lists_system && own_systems.len() == me.systems.len();
+        if is_unchanged && !matches!(scope, EditScope::OwnEntry | EditScope::All) {
+            return None;
+        }
+        if !lists_system {
+            own_systems.push(self.name);
+        }
+
+        let change = Map::from_iter([("systems".into(), json!(own_systems))]);
+        Some(Edit::ChangeServer { id: me.id.clone(), change })
+    }
+
+    /// Returns the names of the other versions of the system that the cluster has.
+    #[must_use]
+    pub fn other_versions<'c>(&self, config: &'c Config) -> Vec<&'c str> {
+        let versions = config.versions_of(self.replaces.unwrap_or(self.name));
+        let names = versions.into_iter().map(|system| config.systems[system].name.as_str());
+        names.filter(|name| *name != self.name).collect()
+    }
+}
+
+/// How a declaration contradicts the cluster's system of that name.
+#[derive(Debug)]
+pub enum DeclarationConflict {
+    /// The cluster's system has a fixed set of items, which differs from the declared set.
+    Items { system: String, present_items: usize },
+    /// The declaration replaces the system `replaced`, but the cluster's system does not.
+    Replaces { system: String, replaced: String },
+}
+
+impl fmt::Display for DeclarationConflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Items { system, present_items } => write!(
+                f,
+                "the cluster has {system} with other items ({present_items} of them); use a new name, with \
+                 `replaces({system:?})`"
+            ),
+            Self::Replaces { system, replaced } => {
+                write!(f, "the cluster has {system}, which does not replace {replaced}; use a new name")
+            }
+        }
+    }
+}

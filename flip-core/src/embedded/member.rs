@@ -1,0 +1,105 @@
+//! The config with which a *member* starts: a process that embeds the library flip-cluster. A
+//! member has no config file, so its settings are turned into the text of one, and that text is
+//! loaded as usual. The *seeds* are the addresses at which a member looks for its cluster.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::catalog::{LibrarySettings, LocalSettings};
+
+/// The settings of a member that its cluster gets to see.
+pub struct MemberSettings<'a> {
+    pub id: &'a str,
+    /// The name of the cluster.
+    pub cluster: &'a str,
+    pub addr: SocketAddr,
+    pub seeds: &'a [String],
+    /// How many seeds must meet to bootstrap a cluster.
+    pub expect: usize,
+    pub timing: MemberTiming,
+}
+
+impl MemberSettings<'_> {
+    /// The default of [`Self::expect`], unless fewer seeds are listed.
+    pub const DEFAULT_EXPECT: usize = 3;
+
+    /// Returns the config of a member that joins a cluster through its seeds. No file is read for
+    /// its `key_file`: the caller passes the cluster's secret as the content of that file.
+    #[must_use]
+    pub fn config_text(&self) -> String {
+        let MemberTiming { profile, lease, forget_after } = self.timing;
+        let config = json!({
+            "id": self.id,
+            "cluster_id": self.cluster,
+            "key_file": "secret",
+            "bind": self.addr.ip(),
+            "port": self.addr.port(),
+            "join": self.seeds,
+            "bootstrap_expect": self.expect,
+            "profile": profile,
+            "lease": lease.as_millis() as u64,
+            "forget_after": forget_after.as_millis() as u64,
+        });
+        config.to_string()
+    }
+
+    /// Marks `local` as the settings of a member of the library, not of a daemon. With
+    /// `recover_after`, the member gives up on voters that are absent from DNS for that long.
+    pub const fn mark_as_library(local: &mut LocalSettings, recover_after: Option<Duration>) {
+        local.library = Some(LibrarySettings { recover_after, is_standalone: false });
+        if let Some(bootstrap) = &mut local.bootstrap {
+            bootstrap.is_library = true;
+        }
+    }
+
+    /// Returns the config of a member that is a cluster by itself, and has no seeds.
+    #[must_use]
+    pub fn standalone_config_text(&self) -> String {
+        let MemberTiming { profile, lease, .. } = self.timing;
+        let config = json!({
+            "id": self.id,
+            "cluster_id": self.cluster,
+            "key_file": "secret",
+            "profile": profile,
+            "lease": lease.as_millis() as u64,
+            "servers": {self.id: {"ip": self.addr.ip(), "port": self.addr.port()}},
+        });
+        config.to_string()
+    }
+
+    /// Marks `local` as the settings of a member that is a cluster by itself. Such a member must
+    /// have no socket and no state dir.
+    pub const fn mark_as_standalone(local: &mut LocalSettings) {
+        local.library = Some(LibrarySettings { recover_after: None, is_standalone: true });
+    }
+
+    /// Returns the id of a member that was given none.
+    #[must_use]
+    pub fn default_id(addr: SocketAddr) -> String {
+        // An id must not contain the colons of an IPv6 address.
+        format!("{}-{}", addr.ip(), addr.port()).replace(':', ".")
+    }
+}
+
+/// The timings of a cluster of the library.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberTiming {
+    /// The name of the profile.
+    pub profile: &'static str,
+    pub lease: Duration,
+    /// How long a member may be away before it is removed from the cluster.
+    pub forget_after: Duration,
+}
+
+impl MemberTiming {
+    pub const DEFAULT: Self =
+        Self { profile: "balanced", lease: Duration::from_secs(2), forget_after: Duration::from_secs(30) };
+}
+
+impl Default for MemberTiming {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}

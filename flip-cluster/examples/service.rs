@@ -72,7 +72,7 @@ impl OpenShards {
     }
 
     /// Answers a request if this process holds the shard.
-    fn answer(&self, shard: Shard, key: &str, request: &Parts, body: &str) -> Option<Response> {
+    fn answer_if_held(&self, shard: Shard, key: &str, request: &Parts, body: &str) -> Option<Response> {
         let mut shards = self.0.lock().unwrap();
         let OpenShard { lease, carts } = shards.get_mut(&shard)?;
         if !lease.is_held() {
@@ -129,7 +129,7 @@ impl Shop {
     async fn route(&self, key: &str, request: &Parts, body: &str) -> Response {
         let shard = self.shards.shard_of(key);
         loop {
-            if let Some(response) = self.open.answer(shard, key, request, body) {
+            if let Some(response) = self.open.answer_if_held(shard, key, request, body) {
                 return response;
             }
             if is_forwarded(request) {
@@ -137,7 +137,7 @@ impl Shop {
                 return StatusCode::MISDIRECTED_REQUEST.into_response();
             }
 
-            if let Ok(response) = self.ask_owner(shard, request, body).await
+            if let Ok(response) = self.forward_to_owner(shard, request, body).await
                 && response.status() != StatusCode::MISDIRECTED_REQUEST
             {
                 return response;
@@ -146,7 +146,7 @@ impl Shop {
         }
     }
 
-    async fn ask_owner(&self, shard: Shard, request: &Parts, body: &str) -> Result<Response, Error> {
+    async fn forward_to_owner(&self, shard: Shard, request: &Parts, body: &str) -> Result<Response, Error> {
         let owner = self.shards.wait_for_owner(&shard).await?;
         timeout(FORWARD_TIMEOUT, forward(&owner, request, body)).await?
     }

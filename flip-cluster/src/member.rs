@@ -168,6 +168,7 @@ impl Membership {
 pub struct Changes {
     pub(crate) current: Arc<ArcSwap<Membership>>,
     pub(crate) wakeups: mpsc::Receiver<()>,
+    /// The snapshot that the reader knows once it has read all of `queued`.
     pub(crate) known: Arc<Membership>,
     pub(crate) queued: VecDeque<Change>,
 }

@@ -1,4 +1,5 @@
-//! The stream of a system's owners.
+//! The stream of a system's owners. flip's own thread publishes snapshots of them, and wakes the
+//! stream after each. The stream compares the newest snapshot with the last one that it has read.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -23,6 +24,7 @@ use crate::member::Member;
 pub struct Owners<T> {
     view: Arc<SystemView>,
     wakeups: mpsc::Receiver<()>,
+    /// The snapshot that the reader knows once it has read all of `queued`.
     known: Arc<OwnerSnapshot>,
     queued: VecDeque<(Box<str>, Option<Member>)>,
     item: PhantomData<fn() -> T>,

@@ -149,7 +149,7 @@ impl<T: Item> System<T> {
         let items = item_names(&self.name, [item])?;
         let declaration = Declaration { name: &self.name, kind: self.kind, items: &items, replaces: None };
 
-        self.change(|config| {
+        self.edit_items(|config| {
             // The item is written even if this member's config has it, because that config may be
             // outdated, or have an earlier attempt that no majority has stored.
             let mut edits = declaration.edits(config, EditScope::Items).map_err(Error::of_conflict)?;
@@ -177,14 +177,16 @@ impl<T: Item> System<T> {
         let set = Edit::SetItem { system: system.clone(), value: json!(item), new: false };
         let edits = vec![set, Edit::RemoveItem { system, item }];
 
-        self.change(|config| {
+        self.edit_items(|config| {
             let may_exist = is_valid && config.systems.iter().any(|system| *system.name == *self.name);
             Ok(if may_exist { edits.clone() } else { Vec::new() })
         })
         .await
     }
 
-    async fn change(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
+    /// Makes the edits that `plan` returns for the current config, if the items of this system may
+    /// change.
+    async fn edit_items(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
         if self.kind != DeclarationKind::Spread {
             return Err(Error::invalid(format!("the items of {} are fixed; use `spread`", self.name)));
         }

@@ -56,7 +56,13 @@ impl RunningHandlers {
     }
 
     /// Returns the lease for a new handler.
-    pub(super) fn grant(&self, node: &Node, item: ItemId, token: u64, env: Arc<dyn Environment>) -> Grant {
+    pub(super) fn new_grant(
+        &self,
+        node: &Node,
+        item: ItemId,
+        token: u64,
+        env: Arc<dyn Environment>,
+    ) -> Grant {
         Grant::new(item, token, lease_expiry(node, item), Arc::clone(&self.shared), env)
     }
 

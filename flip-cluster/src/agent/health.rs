@@ -24,14 +24,14 @@ impl Agent {
 
         if is_isolated != self.is_isolated {
             self.is_isolated = is_isolated;
-            self.snapshot.outdate();
+            self.snapshot.invalidate();
         }
     }
 
     pub(super) fn publish_health(&self, node: &Node, voters: VoterCount) {
         let may_serve = !node.is_leaving() && !self.is_runtime_blocked();
         let health = Health {
-            is_ready: voters.has_quorum && may_serve && self.has_had_all_shares(),
+            is_ready: voters.has_quorum && may_serve && self.has_reached_all_shares(),
             has_quorum: voters.has_quorum,
             voters: voters.all,
             voters_up: voters.up,
@@ -44,16 +44,16 @@ impl Agent {
         }
     }
 
-    fn has_had_all_shares(&self) -> bool {
-        self.systems.values().all(|declared| declared.has_had_share || declared.handler.is_none())
+    fn has_reached_all_shares(&self) -> bool {
+        self.systems.values().all(|declared| declared.has_reached_share || declared.handler.is_none())
     }
 
     /// Records the systems of which this member serves its share now.
     pub(super) fn note_shares(&mut self, node: &Node) {
         for (name, declared) in &mut self.systems {
-            if !declared.has_had_share && declared.handler.is_some() {
+            if !declared.has_reached_share && declared.handler.is_some() {
                 let share = fair_share(node, name);
-                declared.has_had_share = share.is_some_and(|share| declared.view.served_count() >= share);
+                declared.has_reached_share = share.is_some_and(|share| declared.view.served_count() >= share);
             }
         }
     }

@@ -29,6 +29,13 @@ use crate::lease::{HandlerEvent, HandlerReport};
 /// How many releases, and how many reports of handlers, are taken in one turn.
 const MAX_RESULTS_PER_TURN: usize = 256;
 
+/// The state of a hook right after the node has called it.
+pub(super) enum HookProgress {
+    Done(Result<(), String>),
+    /// The result comes later, when the handler is ready or has ended.
+    Pending,
+}
+
 /// The news that the revoked handler of an item has ended, which completes the `down` hook `hook`.
 pub(crate) struct Release {
     item: ItemId,
@@ -36,52 +43,9 @@ pub(crate) struct Release {
     result: Result<(), HandlerError>,
 }
 
-/// A summary of the revoked handlers that have failed, or were dropped before they returned.
-#[derive(Default)]
-pub(super) struct Unfinished {
-    count: usize,
-    /// Names the first one, and says why.
-    example: Option<String>,
-}
-
-impl Unfinished {
-    fn add(&mut self, item: &str, error: &HandlerError) {
-        self.count += 1;
-        self.example.get_or_insert_with(|| format!("the handler of {item} {error}"));
-    }
-
-    pub(super) fn into_error(self) -> Option<Error> {
-        let text = match (self.example?, self.count) {
-            (example, 1) => example,
-            (example, count) => format!("{count} handlers have not finished; {example}"),
-        };
-        Some(Error::new(ErrorKind::Unfinished, text))
-    }
-}
-
-pub(super) const fn hook_done(hook: u64, result: Result<(), String>) -> NodeInput<'static> {
-    NodeInput::HookDone { hook, result, delay: None }
-}
-
-pub(super) fn item_id(config: &Config, at: ItemRef) -> ItemId {
-    config.systems[at.system].items[at.item].id
-}
-
-/// Returns the name of an item with that of its system.
-fn full_name(node: &Node, item: ItemId) -> String {
-    let Some(at) = node.item_ref(item) else { return "a removed item".to_owned() };
-    let system = &node.config().systems[at.system];
-    format!("{}/{}", system.name, system.items[at.item].name)
-}
-
 impl Agent {
-    /// Starts or revokes a handler. Returns the result of the hook, unless that comes later.
-    pub(super) fn run_hook(
-        &mut self,
-        node: &Node,
-        config: &Config,
-        call: &HookCall,
-    ) -> Option<Result<(), String>> {
+    /// Starts or revokes a handler.
+    pub(super) fn run_hook(&mut self, node: &Node, config: &Config, call: &HookCall) -> HookProgress {
         let item = item_id(config, call.item);
         match call.action {
             HookAction::Alive => {
@@ -90,12 +54,12 @@ impl Agent {
                 if self.handlers.get_mut(item).is_none()
                     && let Err(why) = self.start_handler(node, config, call.item)
                 {
-                    return Some(Err(why));
+                    return HookProgress::Done(Err(why));
                 }
                 self.warm_ups.attach_hook(item, call.id)
             }
             HookAction::Down => self.revoke_handler(config, call, item),
-            HookAction::Announce => Some(Ok(())),
+            HookAction::Announce => HookProgress::Done(Ok(())),
         }
     }
 
@@ -107,14 +71,14 @@ impl Agent {
         let declared = self.systems.get(&system.name).ok_or("this process has not declared the system")?;
         let handler = declared.handler.clone().ok_or("this process only observes the system")?;
         let token = node.fencing_token(item).ok_or("this process has no fencing token for it")?;
-        if let Some(conflict) = declared.conflict(system) {
+        if let Some(conflict) = declared.shard_count_conflict(system) {
             return Err(conflict);
         }
         if declared.shard_count.is_some_and(|count| !is_shard_of(name, count)) {
             return Err("it is left from a declaration with more shards".into());
         }
 
-        let mut grant = self.handlers.grant(node, item, token, Arc::clone(&self.env));
+        let mut grant = self.handlers.new_grant(node, item, token, Arc::clone(&self.env));
         if let Some(limit) = declared.limits.warm_up {
             grant.require_warm_up();
             self.warm_ups.insert(item, WarmUp::new(limit, self.env.now()));
@@ -126,17 +90,12 @@ impl Agent {
     }
 
     /// Revokes the lease of a handler. The `down` hook ends when the handler has.
-    fn revoke_handler(
-        &mut self,
-        config: &Config,
-        call: &HookCall,
-        item: ItemId,
-    ) -> Option<Result<(), String>> {
+    fn revoke_handler(&mut self, config: &Config, call: &HookCall, item: ItemId) -> HookProgress {
         self.warm_ups.finish(item);
         // The handler gets its grace period unless the lease is over, or the runtime is blocked and
         // could not run the handler anyway.
         let may_finish = call.reason != Reason::LeaseLost && !self.is_runtime_blocked();
-        let Some(task) = self.handlers.get_mut(item) else { return Some(Ok(())) };
+        let Some(task) = self.handlers.get_mut(item) else { return HookProgress::Done(Ok(())) };
 
         let declared = self.systems.get(&config.systems[call.item.system].name);
         let grace = declared.and_then(|declared| declared.limits.grace).unwrap_or(call.timeout);
@@ -144,16 +103,16 @@ impl Agent {
 
         let hook = call.id;
         self.releases.spawn(async move { Release { item, hook, result: ended.await } });
-        None
+        HookProgress::Pending
     }
 
-    /// Reports a release, and others that have ended too. A turn for each would keep a node with
-    /// many items busy.
+    /// Completes the `down` hook of a handler that has ended, and those of others that have ended
+    /// too. A turn of the event loop for each would keep a node with many items busy.
     pub(super) fn finish_releases(&mut self, driver: &mut Driver, first: Release) {
         let others = std::iter::from_fn(|| self.releases.try_join_next()).flatten();
         let releases: Vec<_> = std::iter::once(first).chain(others).take(MAX_RESULTS_PER_TURN).collect();
 
-        let mut unfinished = Unfinished::default();
+        let mut unfinished = UnfinishedHandlers::default();
         for Release { item, hook, result } in releases {
             if let Err(error) = result {
                 let name = full_name(&driver.node, item);
@@ -253,4 +212,42 @@ impl Agent {
             }
         }
     }
+}
+
+/// A summary of the revoked handlers that have failed, or were dropped before they returned.
+#[derive(Default)]
+pub(super) struct UnfinishedHandlers {
+    count: usize,
+    /// Names the first one, and says why.
+    example: Option<String>,
+}
+
+impl UnfinishedHandlers {
+    fn add(&mut self, item: &str, error: &HandlerError) {
+        self.count += 1;
+        self.example.get_or_insert_with(|| format!("the handler of {item} {error}"));
+    }
+
+    pub(super) fn into_error(self) -> Option<Error> {
+        let text = match (self.example?, self.count) {
+            (example, 1) => example,
+            (example, count) => format!("{count} handlers have not finished; {example}"),
+        };
+        Some(Error::new(ErrorKind::Unfinished, text))
+    }
+}
+
+pub(super) const fn hook_done(hook: u64, result: Result<(), String>) -> NodeInput<'static> {
+    NodeInput::HookDone { hook, result, delay: None }
+}
+
+pub(super) fn item_id(config: &Config, at: ItemRef) -> ItemId {
+    config.systems[at.system].items[at.item].id
+}
+
+/// Returns the name of an item with that of its system.
+fn full_name(node: &Node, item: ItemId) -> String {
+    let Some(at) = node.item_ref(item) else { return "a removed item".to_owned() };
+    let system = &node.config().systems[at.system];
+    format!("{}/{}", system.name, system.items[at.item].name)
 }

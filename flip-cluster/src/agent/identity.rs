@@ -15,46 +15,46 @@ use super::Settings;
 
 /// Returns the id for a member that listens at `addr`.
 pub(super) fn default_id(settings: &Settings, addr: SocketAddr) -> String {
-    let own = MemberSettings::default_id(addr);
-    let Some(dir) = &settings.state_dir else { return own };
-    if dir.join(&own).exists() {
-        return own;
+    let new_id = MemberSettings::default_id(addr);
+    let Some(dir) = &settings.state_dir else { return new_id };
+    if dir.join(&new_id).exists() {
+        return new_id;
     }
 
     // If this host still has a folder's address, another member may come back to that folder. The
     // addresses of a test's virtual network say nothing about this host.
-    let mut former = former_ids(dir, addr.port());
-    former.retain(|(_, ip)| settings.network.is_some() || !is_local(*ip));
-    let abandoned_count = former.len();
+    let mut abandoned = ids_with_a_folder(dir, addr.port());
+    abandoned.retain(|(_, ip)| settings.network.is_some() || !is_address_of_this_host(*ip));
+    let abandoned_count = abandoned.len();
 
     // The folder of a running member is locked.
-    former.retain(|(id, _)| StateDir::open(&dir.join(id)).is_ok());
+    abandoned.retain(|(id, _)| StateDir::open(&dir.join(id)).is_ok());
 
-    match &former[..] {
+    match &abandoned[..] {
         // With several such folders, locked or not, it is unknown which one was this member's.
         [(id, _)] if abandoned_count == 1 => {
             tracing::info!("continuing as {id}, whose state is in {}", dir.display());
             id.clone()
         }
-        [] => own,
+        [] => new_id,
         _ => {
-            let ids: Vec<_> = former.iter().map(|(id, _)| id.as_str()).collect();
+            let ids: Vec<_> = abandoned.iter().map(|(id, _)| id.as_str()).collect();
             tracing::warn!(
-                "starting as {own} without state, although {} has that of {}; to use one of them, set `id`",
+                "starting as {new_id} without state, although {} has that of {}; to use one of them, set `id`",
                 dir.display(),
                 ids.join(", ")
             );
-            own
+            new_id
         }
     }
 }
 
-fn is_local(ip: IpAddr) -> bool {
+fn is_address_of_this_host(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// Returns the default ids with this port that have a folder, each with its IP address.
-fn former_ids(dir: &Path, port: u16) -> Vec<(String, IpAddr)> {
+fn ids_with_a_folder(dir: &Path, port: u16) -> Vec<(String, IpAddr)> {
     let suffix = format!("-{port}");
     let mut ids = Vec::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {

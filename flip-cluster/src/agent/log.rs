@@ -31,7 +31,7 @@ impl Agent {
         }
 
         let mut record = Record::new(event, config, 0, 0);
-        if let Some((level, text)) = reword(event) {
+        if let Some((level, text)) = library_wording(event) {
             record.level = level;
             record.text = text.into();
         }
@@ -43,10 +43,10 @@ impl Agent {
         for (position, system) in node.config().systems.iter().enumerate() {
             let Some(declared) = self.systems.get_mut(&system.name) else { continue };
             let is_waiting = declared.handler.is_some() && node.waits_for_other_version(position);
-            if is_waiting == declared.is_waiting {
+            if is_waiting == declared.waits_for_other_version {
                 continue;
             }
-            declared.is_waiting = is_waiting;
+            declared.waits_for_other_version = is_waiting;
 
             let name = &system.name;
             if is_waiting {
@@ -58,7 +58,9 @@ impl Agent {
     }
 }
 
-fn reword(event: &Event) -> Option<(EventLevel, &'static str)> {
+/// Returns the level and the text for an event whose text in the daemon would mislead a program's
+/// operator.
+fn library_wording(event: &Event) -> Option<(EventLevel, &'static str)> {
     use EventLevel::{Debug, Error, Warning};
 
     Some(match event {

@@ -30,6 +30,7 @@ mod snapshot;
 mod standalone;
 mod systems;
 mod task;
+mod unserved;
 mod warm_ups;
 mod watchdog;
 
@@ -38,9 +39,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use flip_core::config::{Config, System};
+use flip_core::config::Config;
 use flip_core::event::Event;
-use flip_core::id::{ItemId, ItemRef};
+use flip_core::id::ItemId;
 use flip_core::internal::{Effect, NodeInput, StateWrite};
 use flip_core::{Command, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
@@ -53,7 +54,7 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::handle::AgentHandle;
 use self::handlers::RunningHandlers;
-use self::hooks::{Release, Unfinished, hook_done};
+use self::hooks::{HookProgress, Release, UnfinishedHandlers, hook_done};
 use self::metrics::Metrics;
 pub(crate) use self::owners::OwnerSnapshot;
 pub(crate) use self::settings::Settings;
@@ -68,7 +69,8 @@ use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
 use crate::test::Instrumentation;
 
-/// An event that ends the agent's wait.
+/// An event that ends the wait of the event loop. Most are requests of the program, and the last
+/// four come from `Agent::wait` itself.
 pub(crate) enum Request {
     /// Asks for the config. The answer comes at the end of the turn, after the snapshots.
     Config(oneshot::Sender<Arc<Config>>),
@@ -105,7 +107,8 @@ struct Agent {
     runtime: tokio::runtime::Handle,
     env: Arc<dyn Environment>,
     log: EventLogger,
-    /// The config to which the positions of the next output refer.
+    /// The config to which the node's next output refers. Outputs name servers and items by their
+    /// positions in it, and the node itself may have a newer config by then.
     config: Option<Arc<Config>>,
     tags: BTreeMap<String, String>,
     systems: BTreeMap<String, DeclaredSystem>,
@@ -120,13 +123,13 @@ struct Agent {
     /// The items that were given up here because their handlers kept failing.
     failing: BTreeSet<ItemId>,
     /// The handlers that have not finished since this member began to leave.
-    unfinished: Unfinished,
+    unfinished: UnfinishedHandlers,
     watchdog: Option<Watchdog>,
     membership: Arc<ArcSwap<Membership>>,
     snapshot: SnapshotState,
     member_watchers: Vec<mpsc::Sender<()>>,
     message_watchers: Vec<mpsc::Sender<Message>>,
-    /// The callers that wait for the end of this turn.
+    /// The senders of `Request::Config`, which wait for the end of this turn.
     config_readers: Vec<oneshot::Sender<Arc<Config>>>,
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
@@ -157,7 +160,7 @@ impl Agent {
             releases: JoinSet::new(),
             resigned: BTreeSet::new(),
             failing: BTreeSet::new(),
-            unfinished: Unfinished::default(),
+            unfinished: UnfinishedHandlers::default(),
             watchdog: settings.watchdog.map(Watchdog::new),
             membership: Arc::default(),
             snapshot: SnapshotState::default(),
@@ -176,7 +179,7 @@ impl Agent {
     fn attach(&mut self, driver: &mut Driver) {
         self.env = Arc::clone(&driver.env);
         self.config = Some(Arc::new(driver.node.config().clone()));
-        self.report_missing_handlers(driver);
+        self.report_unserved_systems(driver);
 
         for (key, value) in self.tags.clone() {
             // The tags were checked before, so nobody waits for the result.
@@ -200,7 +203,7 @@ impl Agent {
         self.health.store(Arc::new(Health::OUTSIDE));
         for system in self.systems.values_mut() {
             system.publish(OwnerSnapshot::default());
-            system.has_had_share = false;
+            system.has_reached_share = false;
         }
 
         if let Some(me) = &self.membership.load().me {
@@ -221,61 +224,6 @@ impl Agent {
             self.systems_changed = true;
         }
         Some(next)
-    }
-
-    /// Tells the node which items this process cannot serve, so that it keeps them away.
-    ///
-    /// These are the items of a system that this member served in an earlier run and has not
-    /// declared yet, or has declared with another number of shards. While the runtime is blocked,
-    /// they are all items.
-    fn report_missing_handlers(&mut self, driver: &mut Driver) {
-        let Some(config) = self.config.clone() else { return };
-
-        for &position in &config.my().systems {
-            let system = &config.systems[position];
-            let trouble = self.why_unserved(system);
-
-            // A problem is reported each time, because the system may have new items. That all is
-            // well is reported only once, after a problem.
-            if trouble.is_some() {
-                self.note_unserved(system);
-            } else {
-                let was_unserved = self.unserved.remove(&system.name);
-                if !was_unserved {
-                    continue;
-                }
-            }
-
-            for index in 0..system.items.len() {
-                let item = ItemRef { system: position, item: index };
-                driver.deliver(self, NodeInput::Usable { item, trouble: trouble.clone() });
-            }
-        }
-    }
-
-    /// Returns why this process cannot serve a system; none if it can.
-    fn why_unserved(&self, system: &System) -> Option<String> {
-        let Some(declared) = self.systems.get(&system.name).filter(|declared| declared.handler.is_some())
-        else {
-            return Some("this process has no handler for the system".to_owned());
-        };
-        if self.is_runtime_blocked() {
-            return Some("the runtime of this process is blocked".to_owned());
-        }
-        declared.conflict(system)
-    }
-
-    /// Records that a system is not served. The first time, it logs a conflict with the cluster.
-    fn note_unserved(&mut self, system: &System) {
-        let is_new = self.unserved.insert(system.name.clone());
-        if is_new
-            && let Some(declared) = self.systems.get(&system.name)
-            && let Some(conflict) = declared.conflict(system)
-        {
-            tracing::error!(
-                "{conflict}, so it serves none of them; use the same count, or a new name with `replaces`"
-            );
-        }
     }
 
     fn pass_on_broadcast(&mut self, sender_id: &str, data: &[u8]) {
@@ -313,7 +261,7 @@ impl EffectHandler for Agent {
             Request::Declare(name, system) => {
                 self.systems.insert(name, system);
                 self.systems_changed = true;
-                self.snapshot.outdate();
+                self.snapshot.invalidate();
             }
             Request::Broadcast(data) => {
                 driver.deliver(self, NodeInput::SendMessage { to: None, topic: BROADCAST_TOPIC, data })
@@ -353,21 +301,22 @@ impl EffectHandler for Agent {
                 self.config = Some(new_config);
                 self.handlers.unshare_all();
                 self.systems_changed = true;
-                self.snapshot.outdate();
+                self.snapshot.invalidate();
             }
             Effect::Event(event) => {
                 // Events about this node's items need no new snapshot. The owners come from the
                 // facts, also for this member, and a change of those is noticed by its revision.
                 if !matches!(event, Event::Item { .. } | Event::Lease { .. }) {
-                    self.snapshot.outdate();
+                    self.snapshot.invalidate();
                 }
                 self.metrics.count_event(&event);
                 self.log_event(node, &config, &event);
                 self.note_failing(&config, &event);
             }
             Effect::Hook(call) => {
-                let result = self.run_hook(node, &config, &call)?;
-                return Some(hook_done(call.id, result));
+                if let HookProgress::Done(result) = self.run_hook(node, &config, &call) {
+                    return Some(hook_done(call.id, result));
+                }
             }
             // A program has no `post` hook and no addresses with a lifetime, so these two effects
             // succeed at once.
@@ -407,7 +356,7 @@ impl EffectHandler for Agent {
         let next_probe = self.poll_watchdog(now);
         let next_expiry = self.expire_warm_ups(driver, now);
         if std::mem::take(&mut self.systems_changed) {
-            self.report_missing_handlers(driver);
+            self.report_unserved_systems(driver);
         }
 
         let node = &driver.node;

@@ -7,7 +7,8 @@
 //!
 //! Servers and items are known by their *position* in the config, which a new config may change.
 
-use std::collections::{HashMap, VecDeque};
+mod snapshot;
+
 use std::sync::Arc;
 
 use flip_core::config::{Config, System};
@@ -15,89 +16,9 @@ use flip_core::id::ItemId;
 use flip_core::internal::item_owner;
 use flip_core::{Node, Time};
 
+use self::snapshot::ItemNames;
+pub(crate) use self::snapshot::{MembersByPosition, OwnerSnapshot};
 use crate::member::Member;
-
-/// The members that are up, by their position in the config.
-pub(super) type MembersByPosition = Arc<[Option<Member>]>;
-
-/// A snapshot of the owners of one system's items.
-#[derive(Default)]
-pub(crate) struct OwnerSnapshot {
-    names: Arc<ItemNames>,
-    /// For each item, the position of its owner.
-    servers: Vec<Option<u32>>,
-    members: MembersByPosition,
-}
-
-impl OwnerSnapshot {
-    pub(crate) fn of_name(&self, name: &str) -> Option<Member> {
-        self.at(*self.names.by_name.get(name)?)
-    }
-
-    /// Returns the owner of the item whose name is this number.
-    pub(crate) fn of_number(&self, number: u32) -> Option<Member> {
-        let position = (*self.names.by_number.get(number as usize)?)?;
-        self.at(position)
-    }
-
-    /// Returns the items whose owners are not those of `known`, in the order of the system.
-    pub(crate) fn changes_since(&self, known: &Self) -> VecDeque<(Box<str>, Option<Member>)> {
-        let mut changes = Vec::new();
-        for (name, position) in &self.names.by_name {
-            let owner = self.at(*position);
-            if owner != known.of_name(name) {
-                changes.push((*position, name.clone(), owner));
-            }
-        }
-
-        // An item that was removed has lost its owner too.
-        if !Arc::ptr_eq(&self.names, &known.names) {
-            for (name, position) in &known.names.by_name {
-                if !self.names.by_name.contains_key(name) && known.at(*position).is_some() {
-                    changes.push((*position, name.clone(), None));
-                }
-            }
-        }
-
-        changes.sort_unstable_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
-        changes.into_iter().map(|(_, name, owner)| (name, owner)).collect()
-    }
-
-    fn at(&self, item: u32) -> Option<Member> {
-        let server = self.servers[item as usize]?;
-        self.members[server as usize].clone()
-    }
-}
-
-/// The positions of a system's items. Snapshots share them.
-#[derive(Default)]
-struct ItemNames {
-    ids: Vec<ItemId>,
-    by_name: HashMap<Box<str>, u32>,
-    /// The positions of the items whose name is a number below the count of items, as for shards.
-    by_number: Vec<Option<u32>>,
-}
-
-impl ItemNames {
-    fn new(system: &System) -> Self {
-        let mut names = Self { by_number: vec![None; system.items.len()], ..Self::default() };
-        for (position, item) in (0..).zip(&system.items) {
-            names.ids.push(item.id);
-            names.by_name.insert(item.name.as_str().into(), position);
-
-            if let Ok(number) = item.name.parse::<usize>()
-                && let Some(slot) = names.by_number.get_mut(number)
-            {
-                *slot = Some(position);
-            }
-        }
-        names
-    }
-
-    fn matches(&self, system: &System) -> bool {
-        self.ids.iter().eq(system.items.iter().map(|item| &item.id))
-    }
-}
 
 /// The owners of all items, as of the last update.
 #[derive(Default)]
@@ -112,12 +33,13 @@ pub(super) struct OwnerTable {
 
 struct SystemOwners {
     names: Arc<ItemNames>,
-    servers: Vec<Option<u32>>,
+    /// For each item, the position of its owner.
+    owner_positions: Vec<Option<u32>>,
 }
 
 impl SystemOwners {
     fn new(system: &System) -> Self {
-        Self { names: Arc::new(ItemNames::new(system)), servers: Vec::new() }
+        Self { names: Arc::new(ItemNames::new(system)), owner_positions: Vec::new() }
     }
 }
 
@@ -143,7 +65,7 @@ impl OwnerTable {
     /// each position, which is `None` unless that server is a member that is up.
     pub(super) fn update(&mut self, node: &Node, config: &Arc<Config>, members: &[Option<Member>]) {
         if self.config.as_ref().is_none_or(|known| !Arc::ptr_eq(known, config)) {
-            self.follow_config(config);
+            self.switch_config(config);
         }
 
         // Without a quorum nobody is declared dead, so the reports of others may be of any age, and
@@ -169,19 +91,23 @@ impl OwnerTable {
             for item in previous.difference(report).chain(report.difference(&previous)) {
                 let Some(at) = node.item_ref(item) else { continue };
                 let owner = item_owner(node, item, is_member);
-                self.systems[at.system].servers[at.item] = owner.map(|server| server as u32);
+                self.systems[at.system].owner_positions[at.item] = owner.map(|server| server as u32);
             }
         }
     }
 
     pub(super) fn snapshot(&self, system: usize, members: &MembersByPosition) -> OwnerSnapshot {
-        let SystemOwners { names, servers } = &self.systems[system];
-        OwnerSnapshot { names: Arc::clone(names), servers: servers.clone(), members: Arc::clone(members) }
+        let SystemOwners { names, owner_positions } = &self.systems[system];
+        OwnerSnapshot {
+            names: Arc::clone(names),
+            owner_positions: owner_positions.clone(),
+            members: Arc::clone(members),
+        }
     }
 
     /// Switches to a new config. The owners stay valid only if it has the same items, and all known
     /// servers keep their positions.
-    fn follow_config(&mut self, config: &Arc<Config>) {
+    fn switch_config(&mut self, config: &Arc<Config>) {
         let has_same_items = self.systems.len() == config.systems.len()
             && self.systems.iter().zip(&config.systems).all(|(known, system)| known.names.matches(system));
         let keeps_servers =
@@ -200,7 +126,7 @@ impl OwnerTable {
     fn forget_owners(&mut self) {
         self.reports.clear();
         for system in &mut self.systems {
-            system.servers = vec![None; system.names.ids.len()];
+            system.owner_positions = vec![None; system.names.ids.len()];
         }
     }
 }

@@ -4,14 +4,14 @@
 //! loop. Both kinds are made from *facts*, which each member publishes about itself: the items that
 //! it holds, and its tags, which the node calls *script facts*. The node has a *revision* number
 //! for the facts, so comparing that shows whether a new snapshot is needed. For any other change,
-//! such as a new config, the agent calls `outdate`.
+//! such as a new config, the agent calls `invalidate`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flip_core::internal::MEMBER_FACT;
-use flip_core::internal::view::Liveness;
+use flip_core::internal::view::{Liveness, ViewEntry};
 use flip_core::{Node, Time};
 
 use super::owners::{MembersByPosition, OwnerSnapshot, OwnerTable};
@@ -32,12 +32,12 @@ pub(super) struct SnapshotState {
     members_revision: Option<(u64, u64)>,
     members: MembersByPosition,
     owners: OwnerTable,
-    next: Time,
+    earliest_next: Time,
 }
 
 impl SnapshotState {
     /// Forces new snapshots, even if no revision of the node has changed.
-    pub(super) const fn outdate(&mut self) {
+    pub(super) const fn invalidate(&mut self) {
         self.owners_revision = None;
         self.members_revision = None;
     }
@@ -50,11 +50,11 @@ impl Agent {
             return None;
         }
         // A caller that waits for the config expects current snapshots, so it ends the delay.
-        if now < self.snapshot.next && self.config_readers.is_empty() {
-            return Some(self.snapshot.next);
+        if now < self.snapshot.earliest_next && self.config_readers.is_empty() {
+            return Some(self.snapshot.earliest_next);
         }
 
-        self.snapshot.next = now + PER_MEMBER_SNAPSHOT_DELAY * node.config().servers.len() as u32;
+        self.snapshot.earliest_next = now + PER_MEMBER_SNAPSHOT_DELAY * node.config().servers.len() as u32;
         self.publish(node);
         None
     }
@@ -76,7 +76,7 @@ impl Agent {
             let Some(declared) = self.systems.get_mut(&system.name) else { continue };
             // With another number of shards than the cluster, this process would route keys to the
             // wrong owners. So it sees none.
-            let snapshot = match declared.conflict(system) {
+            let snapshot = match declared.shard_count_conflict(system) {
                 Some(_) => OwnerSnapshot::default(),
                 None => owners.snapshot(position, members),
             };
@@ -89,15 +89,15 @@ impl Agent {
 
     fn publish_members(&mut self, node: &Node) {
         let config = node.config();
-        let known = self.membership.load_full();
+        let previous = self.membership.load_full();
         let by_position: MembersByPosition =
-            (0..config.servers.len()).map(|position| member_at(node, position, &known)).collect();
+            (0..config.servers.len()).map(|position| member_at(node, position, &previous)).collect();
         let by_id = by_position.iter().flatten().map(|member| (member.0.id.clone(), member.clone()));
 
         self.set_membership(Membership {
             members: by_id.collect(),
             // `Cluster::me` has to work also after this member has left.
-            me: by_position[config.me].clone().or_else(|| known.me.clone()),
+            me: by_position[config.me].clone().or_else(|| previous.me.clone()),
             has_quorum: node.has_quorum(),
             is_isolated: self.is_isolated,
         });
@@ -110,25 +110,17 @@ impl Agent {
     }
 }
 
-/// Returns the server at this position if it is a member that is up. An unchanged member is reused
-/// from the previous snapshot `known`.
-///
-/// If the member in `known` has been declared down, or has restarted and so has a new generation,
-/// this sets its `has_died`. The stream of changes then reports `Died` instead of `Left`.
-fn member_at(node: &Node, position: usize, known: &Membership) -> Option<Member> {
+/// Returns the server at this position in the config, if it is a member that is up. An unchanged
+/// member is reused from the `previous` snapshot.
+fn member_at(node: &Node, position: usize, previous: &Membership) -> Option<Member> {
     let server = &node.config().servers[position];
     let record = node.view().get(position);
 
-    let mut same_generation = None;
-    if let Some(member) = known.members.get(&*server.id) {
-        let has_restarted = member.0.generation != record.generation;
-        if has_restarted || record.life == Liveness::Down {
-            member.0.has_died.store(true, Ordering::Relaxed);
-        }
-        if !has_restarted {
-            same_generation = Some(member);
-        }
+    let previous_member = previous.members.get(&*server.id);
+    if let Some(member) = previous_member {
+        mark_if_died(member, record);
     }
+    let same_generation = previous_member.filter(|member| member.0.generation == record.generation);
 
     // Every member of the library publishes `MEMBER_FACT` with its tags. A server without it is a
     // daemon that only watches the cluster, or its tags have not arrived yet.
@@ -150,4 +142,14 @@ fn member_at(node: &Node, position: usize, known: &Membership) -> Option<Member>
         facts: facts.clone(),
         has_died: same_generation.map(|member| Arc::clone(&member.0.has_died)).unwrap_or_default(),
     })))
+}
+
+/// Marks a member of an earlier snapshot as dead if the node has declared it down since, or if it
+/// has restarted, and so has a new generation. The stream of changes then reports `Died` instead of
+/// `Left`.
+fn mark_if_died(member: &Member, record: &ViewEntry) {
+    let has_restarted = member.0.generation != record.generation;
+    if has_restarted || record.life == Liveness::Down {
+        member.0.has_died.store(true, Ordering::Relaxed);
+    }
 }

@@ -51,6 +51,7 @@ pub(crate) struct HandlerLimits {
     pub(crate) warm_up: Option<Duration>,
 }
 
+/// The agent's state of one system.
 pub(crate) struct DeclaredSystem {
     /// None if this process only observes the system.
     pub(super) handler: Option<Handler>,
@@ -60,10 +61,10 @@ pub(crate) struct DeclaredSystem {
     pub(super) shard_count: Option<usize>,
     /// True once this member has served as many items as an even spread gives it. It is not ready
     /// before that.
-    pub(super) has_had_share: bool,
+    pub(super) has_reached_share: bool,
     /// True while the system gets no owners, because members still run another version of it
     /// (`SystemBuilder::replaces`).
-    pub(super) is_waiting: bool,
+    pub(super) waits_for_other_version: bool,
     /// Wakes the callers that wait for an owner.
     owners_changed: watch::Sender<()>,
     /// Wakes the streams of owners.
@@ -73,8 +74,8 @@ pub(crate) struct DeclaredSystem {
 impl DeclaredSystem {
     pub(crate) fn new(handler: Option<Handler>, limits: HandlerLimits, shard_count: Option<usize>) -> Self {
         Self {
-            has_had_share: false,
-            is_waiting: false,
+            has_reached_share: false,
+            waits_for_other_version: false,
             handler,
             limits,
             view: Arc::default(),
@@ -98,7 +99,7 @@ impl DeclaredSystem {
     /// Returns a message if this process has declared another number of shards than the cluster's
     /// `system` has. It then serves none, because it would map keys to other shards than the rest
     /// of the cluster.
-    pub(super) fn conflict(&self, system: &System) -> Option<String> {
+    pub(super) fn shard_count_conflict(&self, system: &System) -> Option<String> {
         let own = self.shard_count?;
         let theirs = shard_count(system);
         if own == theirs {

@@ -56,7 +56,7 @@ impl HandlerTask {
         let grant = Arc::new(grant);
         view.insert_grant(&item, Arc::clone(&grant));
 
-        let task = runtime.spawn(supervise(handler, item.clone(), Arc::clone(&grant)));
+        let task = runtime.spawn(run_until_revoked(handler, item.clone(), Arc::clone(&grant)));
         Self { view: Arc::clone(view), item, grant, abort: task.abort_handle(), task: Some(task) }
     }
 
@@ -101,14 +101,15 @@ impl Drop for HandlerTask {
     fn drop(&mut self) {
         self.grant.revoke();
         // An expiry in the past ends the lease for all its clones, and aborts the task.
-        self.renew(Time::ZERO, false);
+        let is_shared = false;
+        self.renew(Time::ZERO, is_shared);
         self.view.remove_grant(&self.item);
     }
 }
 
 /// Runs a handler, again and again, until its lease is revoked. Returns the result of the run that
 /// was under way at that moment.
-async fn supervise(handler: Handler, item: String, grant: Arc<Grant>) -> Result<(), HandlerError> {
+async fn run_until_revoked(handler: Handler, item: String, grant: Arc<Grant>) -> Result<(), HandlerError> {
     while !grant.is_revoked() {
         let result = run_once(&handler, &item, &grant).await;
         if grant.is_revoked() {

@@ -1,8 +1,10 @@
-//! Keeps the *warm-ups*: the handlers that have started, and have not called `Lease::ready` yet.
+//! Keeps the *warm-ups*: the handlers (the program's tasks, one for each item) that have started,
+//! and have not called `Lease::ready` yet.
 //!
-//! The node's `alive` hook for such an item stays open, *attached* to the warm-up, until the
-//! handler is ready. If the handler fails meanwhile, the hook is detached and fails, and the node
-//! later attaches a new one. The warm-up and its deadline go on through all such attempts.
+//! The node brings an item up by calling the hook `alive`, and waits for its result. That hook
+//! stays open, *attached* to the warm-up, until the handler is ready. If the handler fails
+//! meanwhile, the hook is detached and fails, and the node later attaches a new one. The warm-up
+//! and its deadline go on through all such attempts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,6 +12,7 @@ use std::time::Duration;
 use flip_core::Time;
 use flip_core::id::ItemId;
 
+use super::hooks::HookProgress;
 use crate::error::HandlerError;
 
 pub(super) struct WarmUp {
@@ -31,6 +34,7 @@ pub(super) struct WarmUps {
     /// The deadlines that have not passed. An expired warm-up leaves this set, but stays in
     /// `by_item` until its handler is ready or revoked.
     deadlines: BTreeSet<(Time, ItemId)>,
+    /// The items by the ids of their attached hooks.
     by_hook: BTreeMap<u64, ItemId>,
 }
 
@@ -48,21 +52,23 @@ impl WarmUps {
         self.by_item.keys().copied().collect()
     }
 
-    /// Makes an `alive` hook wait for the item's handler, and returns `None`. If there is nothing
-    /// to wait for, it returns the hook's result: success without a warm-up, failure if it has
-    /// expired.
-    pub(super) fn attach_hook(&mut self, item: ItemId, hook: u64) -> Option<Result<(), String>> {
-        let Some(warm_up) = self.by_item.get_mut(&item) else { return Some(Ok(())) };
+    /// Makes an `alive` hook wait for the item's handler. The hook succeeds at once if there is no
+    /// warm-up, and fails at once if the warm-up has expired.
+    pub(super) fn attach_hook(&mut self, item: ItemId, hook: u64) -> HookProgress {
+        let Some(warm_up) = self.by_item.get_mut(&item) else { return HookProgress::Done(Ok(())) };
 
         // The limit covers all attempts under one lease.
         let has_expired = !self.deadlines.contains(&(warm_up.deadline, item));
         if has_expired {
-            return Some(Err(format!("the handler {}", HandlerError::WarmUpExceeded(warm_up.limit))));
+            return HookProgress::Done(Err(format!(
+                "the handler {}",
+                HandlerError::WarmUpExceeded(warm_up.limit)
+            )));
         }
 
         warm_up.hook = Some(hook);
         self.by_hook.insert(hook, item);
-        None
+        HookProgress::Pending
     }
 
     /// Returns the hook that waits for an item, which the caller ends. The warm-up goes on.

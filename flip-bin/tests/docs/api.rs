@@ -16,6 +16,37 @@ const TAGS: [(&str, &str); 7] = [
     ("link", "LINK's endpoints"),
 ];
 
+/// The meanings of the values of enums, for which the OpenAPI document has no place.
+const LEGENDS: &[(&str, &str)] = &[
+    (
+        "Because",
+        "`home`: the item's home may have it. `fewest`: its home may not, and of the servers that \
+         may, this one has the fewest items. `replicated`: every server that may have the item holds \
+         it. `nobody`: no server may have it. `in_reach`: there is no quorum, and a `take` item goes \
+         to a reachable server.",
+    ),
+    ("CheckHealth", "`unproven` means that too few runs have completed since the daemon started."),
+    (
+        "ExposedBy",
+        "`trouble`: a server that should be able to take the item has a fault. `operator`: all such \
+         servers were drained or stopped, or fail a check that only one server has passed at a time; \
+         or the checks are paused. `config`: the config allows no other server.",
+    ),
+    ("ItemState", "[Events](events.md#states-of-an-item) explains each state."),
+    ("LinkState", "[Coming from LINK](coming-from.md#link) explains each state."),
+    (
+        "MemberState",
+        "`unknown`: never seen since this node started. `suspect`: it does not answer, but no quorum \
+         has declared it down yet. `left`: it has shut down gracefully.",
+    ),
+    (
+        "What",
+        "`came`: the item became active on the server. `went`: it was released there. `died`: the \
+         server was declared down while it held the item. `failed`: the item could not be held there. \
+         `stuck`: it could not be released there.",
+    ),
+];
+
 fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()
 }
@@ -109,8 +140,12 @@ fn the_page_of_the_api_is_current() {
     let document = One::start(json!({}), json!({})).ask("GET", "/openapi.json", None).json();
     let mut page = Page::new("The HTTP API", "`GET /openapi.json`");
     page.add(
-        "Commands talk to the daemon through this API, and `GET /openapi.json` describes it for programs.\n\
-         [Monitoring](monitoring.md#access) explains access over TCP with `admin`, tokens and readers.\n\n\
+        "Each flip daemon serves this API, by which a program can read the state of the cluster and change \
+         it.\n\
+         The `flip` commands use it too, and `GET /openapi.json` returns its OpenAPI description.\n\n\
+         The API is always on a Unix socket, here that of the server web1. \
+         [Monitoring](monitoring.md#access) explains\n\
+         how to serve it over TCP, with tokens.\n\n\
          ```sh\ncurl --unix-socket /var/lib/flip/web1/flip.sock http://localhost/v1/status\n```",
     );
     page.add(text(&document["info"]["description"]));
@@ -118,6 +153,11 @@ fn the_page_of_the_api_is_current() {
         "Errors have a status of 400 or more and an [ErrorBody](#type-errorbody) with a \
          [code](#type-errordetail).",
     );
+    page.terms(
+        "node item system home placement hook announce voter case isolated lease unclean drained \
+         hold-down generation catalog trial site reader LINK",
+    );
+    page.add("## All paths");
 
     let mut operations = Vec::new();
     for (path, methods) in entries(&document["paths"]) {
@@ -141,12 +181,23 @@ fn the_page_of_the_api_is_current() {
         }
     }
 
-    page.add("## Types\n\nA field with ↳ belongs to the last row without one.");
+    page.add(
+        "## Types\n\n\
+         These are the JSON bodies of requests and responses, in alphabetical order. In their tables:\n\n\
+         - A field with ↳ belongs to the last row without one.\n\
+         - A row that begins with … stands for all fields of another type.\n\
+         - A table with the heading \"one of\" lists alternatives, of which a value has exactly one.\n\
+         - The *answering node* is the server to which you sent the request, and \"none\" means null \
+         or absent.",
+    );
     for (name, schema) in entries(&document["components"]["schemas"]) {
         page.add(format!("### Type {name}"));
         page.add(description(schema));
         if schema["enum"].is_array() {
             page.add(format!("One of {}.", code_list(elements(&schema["enum"]).map(text))));
+        }
+        if let Some((_, legend)) = LEGENDS.iter().find(|(of, _)| *of == name.as_str()) {
+            page.add(*legend);
         }
         let head = if schema["oneOf"].is_array() { "one of" } else { "field" };
         page.table([head, "type", "meaning"], field_rows(schema, ""));

@@ -146,11 +146,25 @@ fn add_roff(page: &mut Page, roff: &str) {
 fn the_page_of_commands_is_current() {
     let mut page = Page::new("Commands", "`flip --help` and `flip man`");
     page.add(
-        "This page has the text of `flip COMMAND --help` for every command. `flip man | man -l -` shows \
-         it in \
-         a terminal. [The daemon](#the-daemon), [exit status](#exit-status), [signals](#signals) and \
-         [files](#files) are at the end.",
+        "The program `flip` is both the daemon and the tool that controls it. Without a command, it \
+         runs\n\
+         [the daemon](#the-daemon). Most commands talk to the daemon on the same host, and those that \
+         change something\n\
+         need root:\n\n\
+         ```sh\n\
+         flip status                 # is all well, and which server holds what\n\
+         flip move 10.0.0.50 web2    # move an address to the server web2\n\
+         ```\n\n\
+         This page has the text of `flip COMMAND --help` for every command, and `flip man | man -l -` \
+         shows it in a\n\
+         terminal. [Exit status](#exit-status), [signals](#signals) and [files](#files) are at the \
+         end.",
     );
+    page.terms(
+        "node item system home placement standby hook announce voter isolated lease fence unclean \
+         drained generation edition trial site",
+    );
+    page.add("## All commands");
     let top = Help::of("");
     // The options of the daemon come before the groups of commands.
     let (_, groups) = top.lists.split_first().unwrap();
@@ -176,7 +190,7 @@ fn the_page_of_commands_is_current() {
         "## Which daemon answers\n\nCommands ask the daemon on this host, unless an option selects another.",
     );
     page.table(["option", "meaning"], rows(connection));
-    page.add("## Options of changes");
+    page.add("## Options of changes\n\nCommands that change the cluster's config accept these options.");
     page.table(["option", "meaning"], rows(change));
     page.add("## The daemon");
     top.add_to(&mut page);

@@ -19,6 +19,29 @@ const CONSTRUCTORS: &str = "flip-core/src/report/record/describe.rs";
 /// The fields that the table of kinds does not list.
 const COMMON_FIELDS: [&str; 5] = ["seq", "wall_ms", "kind", "level", "text"];
 
+/// Each kind that has the field `on`, with the meanings of true and of false.
+const MEANINGS_OF_ON: [[&str; 3]; 15] = [
+    ["asked", "the request succeeded", "the request failed"],
+    ["conflict", "flip gives the address up", "flip keeps the address, and announces it again"],
+    ["drained", "the server was drained", "the server was undrained"],
+    [
+        "drift",
+        "the item is on this host, but should not be",
+        "the item should be on this host, but is missing",
+    ],
+    ["health", "the check became healthy", "the check became unhealthy"],
+    ["inactive", "the server is unfit for items", "the server has withdrawn this `reason`"],
+    ["lease", "this node got the lease", "the lease ended"],
+    ["reloaded", "the reload succeeded", "the reload failed"],
+    ["same_mac", "another host uses the MAC address", "that conflict is over"],
+    ["site", "the site is up", "the site is down"],
+    ["standby", "some items have no server that could take over", "all items can fail over again"],
+    ["still_answered", "flip has stopped waiting, and takes the address", "flip waits"],
+    ["transport", "UDP or TCP is blocked", "it passes again"],
+    ["unclean", "the item may still be on that server", "the item is confirmed as released"],
+    ["usable", "this server can hold the item again", "this server cannot hold the item"],
+];
+
 /// Users rely on these kinds, so this list may only grow.
 const KINDS: [&str; 49] = [
     "abstained",
@@ -234,12 +257,35 @@ fn the_page_of_events_is_current() {
 
     let mut page = Page::new("Events", "flip-core's `Event` and `Record`");
     page.add(
-        "The log, [`flip events`](commands.md#flip-events) and the [API](api.md#get-v1events) show the \
-         same events.\n\
-         Programs should go by `kind`, which stays the same between releases, and not by `text`.\n\
-         A node or a member is a server, and a case is the suspicion that a server is down.",
+        "An event records one thing that a server's daemon did or noticed, such as a failed health \
+         check or an address\n\
+         that has moved. This page lists all kinds of events and their fields, for those who read the \
+         log or process it\n\
+         with a program. The log, [`flip events`](commands.md#flip-events) and the \
+         [API](api.md#get-v1events) show the\n\
+         same events.\n\n\
+         `flip events --json` prints one event on each line. In this one, web1 and web3 have agreed \
+         that web2 is down:",
     );
-    page.add("## Kinds");
+    let (_, example) = samples.iter().find(|(_, record)| record.kind == "member_down").unwrap();
+    page.add(format!("```json\n{}\n```", serde_json::to_string(example).unwrap()));
+    page.add(
+        "Programs should go by `kind`, which stays the same between releases, and not by `text`. Some \
+         kinds have two\n\
+         outcomes, such as a check that became healthy or unhealthy. [The field `on`](#the-field-on) \
+         tells them apart.",
+    );
+    page.terms(
+        "node item system home hook announce voter case isolated lease unclean drained hold-down \
+         generation catalog site",
+    );
+    page.add(
+        "## Kinds\n\n\
+         The third column has one line for each form of the event: its `level` in italics, the value \
+         of `on` if the kind\n\
+         has that field, and its `text`. The last column lists the [fields](#fields) that it has \
+         besides the common ones.",
+    );
     page.table(["kind", "what happened", "level and example of `text`", "fields"], kinds.into_values());
     page.add(format!(
         "## Fields\n\nEvery event has {}. Other fields are left out if they have no value.",
@@ -247,13 +293,37 @@ fn the_page_of_events_is_current() {
     ));
     let fields = documented_members(RECORD, "pub struct Record");
     page.table(["field", "meaning"], fields.into_iter().map(|(name, about)| [code(&name), about]));
-    page.add("## States of an item\n\nThese are the values of `from` and `to`.");
+    page.add(
+        "### The field `on`\n\n`on` is true or false, and its meaning depends on the kind of the event.",
+    );
+    let meanings = MEANINGS_OF_ON.map(|[kind, yes, no]| [code(kind), yes.to_owned(), no.to_owned()]);
+    page.table(["kind", "`on` is true", "`on` is false"], meanings);
+    for (_, record) in &samples {
+        let is_explained = MEANINGS_OF_ON.iter().any(|row| record.kind == row[0]);
+        assert_eq!(record.on.is_some(), is_explained, "the meaning of `on` in {}", record.kind);
+    }
+    page.add("## States of an item\n\nThese are the values of `from` and `to` in an `item` event.");
     add_words(&mut page, "ItemState", ["state", "on this server"]);
     page.add(
-        "## Reasons\n\nThese are the values of `reason` and `cause` in an `item` event, and of \
-         `flip.reason` in scripts, where\n[three have other names](lua.md).",
+        "## Reasons\n\n\
+         The first table has the values of `reason` and `cause` in an `item` event. \"It\" is the \
+         item there.\n\n\
+         A move makes two `item` events on a server. The first one, when the hook starts, has the \
+         reason for the move,\n\
+         such as `failover`. The second one, when the hook has finished, has `hook_done` as its \
+         `reason`, and the reason\n\
+         for the move as its `cause`.\n\n\
+         [Scripts](lua.md) get the same values as `flip.reason`, with three exceptions: `start` \
+         stands for `home`,\n\
+         `member_down` for `failover`, and `member_left` for `leave`.",
     );
     add_words(&mut page, "Reason", ["reason", "why the item comes or goes"]);
+    page.add(
+        "The next tables have the `reason` of three other kinds. The *window* of a case is the \
+         time in which\n\
+         this node pings the suspect. The *witness* is an outside address that it pings to\n\
+         [test its own network](failover.md#two-servers).",
+    );
     add_words(&mut page, "CaseCause", ["`reason` of `case_opened`", "why the server is suspected"]);
     add_words(&mut page, "AbstainReason", ["`reason` of `abstained`", "why this server does not vote"]);
     add_words(&mut page, "Refusal", ["`reason` of `refused`", "why the datagram is refused"]);

@@ -40,12 +40,29 @@ fn the_page_of_metrics_is_current() {
 
     let mut page = Page::new("Metrics", "the help texts in `flip metrics`");
     page.add(
-        "`flip metrics` prints these metrics, and `GET /metrics` of the [API](api.md) serves them to \
-         Prometheus.\n\
-         [Monitoring](monitoring.md#alerts) says which of them to alert on. Each daemon reports its own \
-         view, and its\n\
-         counters begin at 0 when it starts. No metric has a label for an item; `flip items` names those.\n\
-         [Events](events.md#reasons) explains the values of `cause` and `reason`.",
+        "This page lists the Prometheus metrics of flip's daemon. `flip metrics` prints them, and \
+         `GET /metrics` of the\n\
+         [HTTP API](api.md) serves them. [Monitoring](monitoring.md#alerts) says which of them to \
+         alert on.\n\n\
+         Each daemon reports its own view of the cluster, so scrape all servers. Counters begin at 0 \
+         when the daemon\n\
+         starts. In this example, the daemon sees that web2 is down, and that web1 holds two items, \
+         such as addresses:\n\n\
+         ```text\n\
+         flip_member_up{server=\"web2\"} 0\n\
+         flip_items{state=\"active\",server=\"web1\"} 2\n\
+         ```\n\n\
+         Metrics only count items, and no label has an item's name. Run `flip items` to see which \
+         ones are meant.",
+    );
+    page.terms("node item system standby hook voter case isolated lease unclean drained catalog pool site");
+    page.add(
+        "## All metrics\n\n\
+         Words in parentheses are the values of a label. The page on events explains further values: \
+         those of\n\
+         [`cause` and `reason`](events.md#reasons), an item's [`state`](events.md#states-of-an-item), \
+         and an event's\n\
+         [`kind`](events.md#kinds).",
     );
     page.table(["metric", "type", "labels", "meaning"], rows);
     page.assert_current("docs/metrics.md");

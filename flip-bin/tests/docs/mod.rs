@@ -7,6 +7,7 @@ mod events;
 mod metrics;
 mod schema;
 mod scripts;
+mod terms;
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};

@@ -35,51 +35,55 @@ const MODULES: &str = include_str!("modules.d.luau");
 
 /// The name below `flip`, the type and the meaning of each part of the API.
 const API: &[(&str, &str, &str)] = &[
-    ("item", "string", "The name of the item, always as a string."),
-    ("system", "string", "The name of the system."),
+    ("item", "string", "The name of the item for which the hook runs, always as a string."),
+    ("system", "string", "The name of the item's system."),
     ("node", "string", "The id of this server."),
-    ("action", "string", "The name of the hook."),
+    ("action", "string", "The name of the hook that runs, such as `alive`."),
     (
         "reason",
         "string",
-        "Why the hook runs: a reason of events, but `start` for `home`, `member_down` for `failover` and `member_left` for `leave`. `observe` has `adopted` at the start, and `drift` later.",
+        "Why the hook runs, such as `drain` or `health_check`. The values are the [reasons of events](events.md#reasons), except that `start` stands for `home`, `member_down` for `failover`, and `member_left` for `leave`. The hook `observe` gets `adopted` when the daemon starts, and `drift` later.",
     ),
     ("timeout", "number", "How long the hook may take, in milliseconds."),
-    ("token", "string?", "The fencing token of the item's lease."),
+    (
+        "token",
+        "string?",
+        "The item's [fencing token](run.md#fencing-tokens), a number that grows from one holder of the item to the next. Only items with `\"isolated\": \"drop\"` have one.",
+    ),
     (
         "later",
         "(ms: number, reason: string?) -> never",
-        "Ends the call. flip makes it again after this time, unless the item has left; that is no failure before the system's `timeout` is over.",
+        "Ends the hook. flip calls it again after `ms`, unless the item has left this server. Such waiting counts as a failure only when the system's `timeout` is over.",
     ),
     (
         "cached",
         "<T>(name: string, seconds: number, make: (() -> T)?) -> T",
-        "Returns this daemon's value of that name if it is younger than `seconds`, else keeps the result of `make`, which runs once for all callers. Nil is not kept. Above 32 MiB, the oldest value is evicted.",
+        "Returns the value that this daemon has cached under `name`, if it is younger than `seconds`. Otherwise calls `make`, once for all callers, and caches and returns its result. Nil is not cached. Above 32 MiB, the oldest value is evicted.",
     ),
     (
         "http",
         "(request: Request) -> Response",
-        "Sends one request, and follows no redirect. No answer is an error; a bad status is not. `lines` returns after so many lines of the body. Header names are in lower case.",
+        "Sends one request, and follows no redirect. Raises an error if there is no response, but not for a status such as 500. With `lines` in the request, it returns after that many lines of the body. Header names are in lower case.",
     ),
     (
         "try_http",
         "(request: Request) -> (Response?, string?, HttpErrorKind?)",
-        "Like `http`, but returns nil, the error and its kind. Only errors of the kinds `connection` and `timeout` are worth a retry.",
+        "Like `http`, but instead of raising an error, it returns nil, the message and the kind of the error. Only errors of the kinds `connection` and `timeout` are worth a retry.",
     ),
     (
         "http_any",
         "(requests: { Request }) -> (number, Response?, string?, HttpErrorKind?)",
-        "Sends up to 16 requests at once. Returns the position of the first one to end, and what `try_http` would. The others are cancelled.",
+        "Sends up to 16 requests at once. Returns the position of the first one to end, followed by the results of `try_http` for it. The others are cancelled.",
     ),
     (
         "exec",
         "(program: string, args: { string }?, options: ExecOptions?) -> (number, string, string)",
-        "Runs a program without a shell, and returns its exit code, standard output and standard error. A signal gives 128 plus its number; a timeout is an error.",
+        "Runs a program without a shell, and returns its exit code, standard output and standard error. If a signal ends the program, the code is 128 plus the signal's number. A timeout raises an error.",
     ),
     (
         "read",
         "(path: string) -> string",
-        "Returns the content of a file. A relative path begins at the config, as in `exec` and `http`.",
+        "Returns the content of a file. A relative path begins at the directory of the config file, as in `exec` and `http`.",
     ),
     ("env", "(name: string) -> string?", "Returns a variable of the daemon's environment."),
     ("sleep", "(ms: number) -> ()", "Waits."),
@@ -95,17 +99,17 @@ const API: &[(&str, &str, &str)] = &[
     (
         "set_fact",
         "(name: string, value: any) -> ()",
-        "Tells all servers a value, which all their users can read; nil withdraws it. A server may have 32 facts of 900 bytes together.",
+        "Publishes a *fact*: a named value that all servers get, and that all their users can read. Nil withdraws it. A server may have up to 32 facts, with 900 bytes in total.",
     ),
     (
         "get_facts",
         "(server: string?) -> { [string]: any }",
-        "Returns the facts of one server, or those of all by server.",
+        "Returns the facts of one server. Without `server`, returns a table with the facts of each server.",
     ),
     (
         "active",
         "(active: boolean, reason: string) -> ()",
-        "Says whether this server is fit for items. While any reason says no, it counts as drained.",
+        "Says whether this server is fit for items. After a call with false, it is kept free of items, as by `flip drain`, until a call with true and the same `reason`.",
     ),
     (
         "every",
@@ -115,17 +119,17 @@ const API: &[(&str, &str, &str)] = &[
     (
         "on",
         "(event: \"up\" | \"down\" | \"view\" | \"stop\", callback: (any) -> ()) -> ()",
-        "In a plugin: calls a function at an event.",
+        "In a plugin: calls a function at each [event](scripts.md#plugins) of this kind.",
     ),
     (
         "state.get",
         "(name: string) -> any",
-        "Returns a value that all scripts of this daemon share, until it ends.",
+        "Returns a value that all scripts of this daemon share. Values last until the daemon exits.",
     ),
     (
         "state.set",
         "(name: string, value: any, seconds: number?) -> ()",
-        "Stores a value, for so long if that is given; nil removes it. All state together may have 32 MiB.",
+        "Stores a value, which expires after `seconds` if that is given. Nil removes it. All state together may have 32 MiB.",
     ),
     (
         "state.add",
@@ -135,12 +139,12 @@ const API: &[(&str, &str, &str)] = &[
     (
         "state.incr",
         "(name: string, step: number, seconds: number?) -> number",
-        "Adds to a number, and returns the sum. `seconds` counts only if there was none.",
+        "Adds to a number, and returns the sum. `seconds` sets the expiry only if the number did not exist yet.",
     ),
     (
         "item_state.get",
         "(name: string) -> any",
-        "Like `state`, for this item alone; under `via`, for this address. It is cleared after `down`.",
+        "Like `state.get`, but each item has its own values, which are cleared after its `down` hook. In a script under [`via`](scripts.md#addresses-with-a-script-via), each address has its own.",
     ),
     ("item_state.set", "(name: string, value: any, seconds: number?) -> ()", "Like `state.set`."),
     ("item_state.add", "(name: string, value: any, seconds: number?) -> boolean", "Like `state.add`."),
@@ -155,15 +159,23 @@ const API: &[(&str, &str, &str)] = &[
         "Returns JSON. An empty table is an object. Whole numbers are exact up to 2^53.",
     ),
     ("json.decode", "(text: string) -> any", "Parses JSON."),
-    ("json.array", "<T>(list: { T }) -> { T }", "Marks a table as an array."),
+    (
+        "json.array",
+        "<T>(list: { T }) -> { T }",
+        "Marks a table as an array, so that it is encoded as `[]` if it is empty.",
+    ),
     ("json.null", "any", "The `null` of JSON. It counts as true in a condition, so compare with it."),
     (
         "ip.add",
         "(address: string, interface: string) -> ()",
-        "Adds an address. Nothing removes it if the daemon dies, so prefer `via`.",
+        "Adds an address. Nothing removes it if the daemon dies, so rather let flip add the address, and name your script under [`via`](scripts.md#addresses-with-a-script-via).",
     ),
     ("ip.del", "(address: string, interface: string) -> ()", "Removes an address."),
-    ("ip.announce", "(address: string, interface: string) -> ()", "Announces an address to the neighbours."),
+    (
+        "ip.announce",
+        "(address: string, interface: string) -> ()",
+        "Tells the other hosts of the network that the address is here, as by gratuitous ARP.",
+    ),
 ];
 
 /// Native functions that only the prelude calls.
@@ -187,16 +199,73 @@ fn definitions() -> String {
     format!("{text}}}\n\n{MODULES}")
 }
 
+/// The page up to the first row of its table.
+const INTRODUCTION: &str = r#"<!-- generated by flip-systems/tests/lua/definitions.rs -->
+# Lua API
+
+This page lists the values and functions that a Lua script finds in the global table `flip`.
+[Scripts](scripts.md) shows how to write and test one.
+
+A script starts and stops *items*: services, DNS names or anything else that flip keeps on one server. A
+*system* is a list of such items in the config. flip calls the script's functions, its *hooks*: `alive` when an
+item comes to this server, and `down` when it leaves. A [*plugin*](scripts.md#plugins) is a script that instead
+runs as long as the daemon. This script treats each item as a systemd unit:
+
+~~~lua
+local function systemctl(verb)
+  local code, _, stderr = flip.exec("/usr/bin/systemctl", { verb, flip.item })
+  return code == 0, stderr
+end
+
+return {
+  alive = function() return systemctl("start") end,
+  down = function() return systemctl("stop") end,
+}
+~~~
+
+- Times are in milliseconds, unless the parameter is called `seconds`.
+- `flip.exec` and `flip.http` have a `timeout` of 10 s by default.
+- A file, a program's output, an HTTP body or a JSON text may have up to 1 MiB.
+- Functions that wait, such as `flip.sleep`, cannot run in a coroutine of your own.
+- Types are written as in [Luau](https://luau.org): `T?` may be nil, `{ T }` is a list, and `-> ()` returns nothing.
+
+| name | type | meaning |
+| --- | --- | --- |
+"#;
+
+/// The text above the types.
+const ABOUT_TYPES: &str = "
+The table above uses these types. `Script` is the table of hooks that a script returns. In an `Item`, `wanted`
+lists the servers that should hold the item, and `holders` maps the id of each server that has it to its
+[state](events.md#states-of-an-item) there. In a `Member`, `arbiter` is true if the server only votes,
+`inactive` has the reasons given to `flip.active`, and `generation` grows with each start of its daemon.
+";
+
+/// The text above the types of the modules.
+const ABOUT_MODULES: &str = r#"
+## Modules
+
+A script loads a built-in module by its name, as in `local api = require("api")`.
+[Scripts](scripts.md#modules) explains how `api` handles failures.
+
+| module | is for |
+| --- | --- |
+| `api` | requests to a web service, with retries; required settings and secrets |
+| `encode` | Base64, percent-encoding and form bodies |
+| `ip_range` | IP addresses, and ranges of them such as `10.0.0.10-10.0.0.20` or `10.0.0.0/24` |
+| `xml` | finding an element in XML, and escaping text |
+| `aws_api` | signed requests to AWS, and the metadata of the instance |
+| `kube_api` | requests to the Kubernetes API, with lists and watches |
+
+These are their signatures:
+"#;
+
 fn page() -> String {
-    let mut text = "<!-- generated by flip-systems/tests/lua/definitions.rs -->\n# Lua API\n\n\
-        This page lists the values and functions that [scripts](scripts.md) find in the table `flip`. \
-        Times are milliseconds. `exec` and `http` have a \
-        `timeout` of 10 s by default; files, output, bodies and JSON may have 1 MiB. Functions that wait cannot run \
-        in a coroutine of your own.\n\n| name | type | meaning |\n| --- | --- | --- |\n".to_owned();
+    let mut text = INTRODUCTION.to_owned();
     for (name, kind, meaning) in API {
         writeln!(text, "| `flip.{name}` | `{}` | {meaning} |", kind.replace('|', "\\|")).unwrap();
     }
-    format!("{text}\n~~~lua\n{TYPES}~~~\n\n## Modules\n\n~~~lua\n{MODULES}~~~\n")
+    format!("{text}{ABOUT_TYPES}\n~~~lua\n{TYPES}~~~\n{ABOUT_MODULES}\n~~~lua\n{MODULES}~~~\n")
 }
 
 #[test]

@@ -4,8 +4,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-/// Reads an address with or without a prefix or mask. None if no host can have it.
-pub fn parse(word: &str) -> Option<(IpAddr, Option<u8>)> {
+/// Parses an address, and its prefix length if it has a prefix or a netmask. Returns `None` if no
+/// host can have that address.
+pub fn parse_address(word: &str) -> Option<(IpAddr, Option<u8>)> {
     let (ip, mask) = word.split_once('/').map_or((word, None), |(ip, mask)| (ip, Some(mask)));
     let ip: IpAddr = ip.parse().ok()?;
     if ip.is_unspecified() || ip.is_multicast() {
@@ -55,9 +56,10 @@ pub fn duration_to_millis(text: &str, min: u64, max: u64) -> Option<u64> {
     (sum.is_finite() && !text.trim().is_empty()).then(|| (sum.round() as u64).clamp(min, max))
 }
 
-/// Parses a host or a network to notify. None if it has more than 4096 addresses.
+/// Parses a host or a network that gets ARP announcements (`notify` of an address). Returns `None`
+/// if it has more than 4096 addresses.
 pub fn parse_notify_target(word: &str) -> Option<String> {
-    let (ip, prefix) = parse(word)?;
+    let (ip, prefix) = parse_address(word)?;
     let net = IpNet::new(ip, prefix.unwrap_or(if ip.is_ipv4() { 32 } else { 128 })).ok()?;
     let host_bits = net.max_prefix_len() - net.prefix_len();
     match host_bits {
@@ -85,7 +87,7 @@ mod tests {
 
     #[test]
     fn masks_become_prefixes() {
-        let read = |text| parse(text).map(format_address);
+        let read = |text| parse_address(text).map(format_address);
         assert_eq!(read("10.0.0.9/255.255.255.0").as_deref(), Some("10.0.0.9/24"));
         assert_eq!(read("FD00::9/64").as_deref(), Some("fd00::9/64"));
         for wrong in ["10.0.0.9/33", "10.0.0.09", "0.0.0.0", "10.0.0.9/", "VIP", "10.0.0.1-9"] {

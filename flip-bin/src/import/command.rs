@@ -1,4 +1,5 @@
-//! The command line of `flip import`.
+//! The command `flip import`: converts the files of another failover tool, writes the config to
+//! standard output or to a new file, and prints errors and notes to standard error.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,7 +13,8 @@ use crate::cli::ImportArgs;
 use crate::shared::lint;
 use crate::shared::outcome::{Failure, Outcome};
 
-/// Exit code: 0 all is there, 1 an address is lost, 2 nothing can be read.
+/// Exits with 0 if the config has all addresses, with 1 if an address is lost, and with 2 if the
+/// files cannot be converted or the config cannot be written.
 pub fn run(args: &ImportArgs) -> Outcome {
     let files: anyhow::Result<Vec<_>> = args.files.iter().map(|file| SourceFile::read(file)).collect();
     let imported = files.and_then(|files| convert(&files, args.from, args.trial));
@@ -21,10 +23,13 @@ pub fn run(args: &ImportArgs) -> Outcome {
 
     match &args.out {
         None => io::stdout().write_all(text.as_bytes())?,
-        Some(path) => write(path, &text).map_err(|error| Failure { code: 2, error })?,
+        Some(path) => write_new_file(path, &text).map_err(|error| Failure { code: 2, error })?,
     }
 
-    let warnings = programs.iter().flat_map(|(run, is_check)| lint::replaced_tool_warnings(run, *is_check));
+    // An imported script may still refer to the tool that flip replaces.
+    let warnings = programs
+        .iter()
+        .flat_map(|program| lint::replaced_tool_warnings(&program.executable, program.is_check));
     for warning in warnings {
         notes.push_unique(format!("{}; {}", warning.message, warning.help));
     }
@@ -39,7 +44,7 @@ pub fn run(args: &ImportArgs) -> Outcome {
     Ok(ExitCode::from(u8::from(!lost.is_empty())))
 }
 
-fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+fn write_new_file(path: &Path, text: &str) -> anyhow::Result<()> {
     let name = path.display();
     let file = File::options().write(true).create_new(true).open(path);
     let mut file = file.with_context(|| format!("cannot create {name} (the file must not already exist)"))?;

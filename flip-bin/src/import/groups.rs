@@ -24,21 +24,9 @@ pub struct GroupAddress {
 #[derive(Clone, Debug, Default)]
 pub struct AddressGroup {
     pub comments: Vec<String>,
+    /// The ids of the servers that should hold the group when they are up.
     pub prefer: Vec<String>,
     pub addresses: Vec<GroupAddress>,
-}
-
-/// Returns the most frequent name; on a tie, the first.
-pub fn most_frequent<'n>(names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
-    let mut counts: Vec<(&str, usize)> = Vec::new();
-    for name in names {
-        match counts.iter_mut().find(|(known, _)| *known == name) {
-            Some((_, count)) => *count += 1,
-            None => counts.push((name, 1)),
-        }
-    }
-    // Unlike `max_by_key`, this returns the first on a tie.
-    counts.into_iter().min_by_key(|(_, count)| Reverse(*count)).map(|(name, _)| name)
 }
 
 /// Returns the system of these groups. The most frequent interface becomes the default.
@@ -49,6 +37,7 @@ pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> I
     let default_interface = default_interface.unwrap_or("auto").to_owned();
     system.config.push(ConfigSetting::new("interface", default_interface.clone()));
 
+    // Each address without its prefix, with its interface unless that is the default.
     let mut seen: Vec<(String, Option<String>)> = Vec::new();
     for AddressGroup { mut comments, prefer, addresses } in groups {
         let mut values = Vec::new();
@@ -82,6 +71,19 @@ pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> I
         }
     }
     system
+}
+
+/// Returns the most frequent name; on a tie, the first.
+pub fn most_frequent<'n>(names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
+    let mut counts: Vec<(&str, usize)> = Vec::new();
+    for name in names {
+        match counts.iter_mut().find(|(known, _)| *known == name) {
+            Some((_, count)) => *count += 1,
+            None => counts.push((name, 1)),
+        }
+    }
+    // Unlike `max_by_key`, this returns the first on a tie.
+    counts.into_iter().min_by_key(|(_, count)| Reverse(*count)).map(|(name, _)| name)
 }
 
 /// Returns the config of an item with these addresses and preferred servers.

@@ -2,11 +2,11 @@
 //! of `KEY=value`. LINK keeps its addresses in etcd, so the result has no items, only comments that
 //! tell the operator how to add them.
 
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 
 use super::ImportMessages;
 use super::address::duration_to_millis;
-use super::model::{ConfigSetting, ImportedCluster, ImportedServer, ImportedSystem};
+use super::model::{ConfigSetting, IgnoredSetting, ImportedCluster, ImportedServer, ImportedSystem};
 use super::source::{SourceFile, sanitize_id};
 use super::write::{comment_ignored_settings, failback_never};
 use crate::cli::ImportSource;
@@ -30,14 +30,14 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         system.comments.push(format!("LINK keeps the addresses of {server} in etcd. To list them:"));
         system.comments.push(format!("\t{list}"));
 
-        interfaces.push(get("INTERFACE").unwrap_or("auto"));
+        let interface = get("INTERFACE").unwrap_or("auto");
+        interfaces.push(interface);
         // The settings that all servers share come from the first file.
         if cluster.servers.is_empty() {
             convert_settings(&settings, &mut cluster, &mut system);
         }
         // A server gets its own `interface` only if that differs from the first server's.
-        let own = interfaces.last().filter(|interface| **interface != interfaces[0]);
-        let interface = own.map(|&interface| interface.to_owned());
+        let interface = (interface != interfaces[0]).then(|| interface.to_owned());
         cluster.servers.push(ImportedServer { id: server, interface, ..ImportedServer::default() });
     }
 
@@ -59,6 +59,8 @@ fn parse(text: &str) -> Vec<(&str, &str)> {
     pairs.map(|(key, value)| (key.trim(), value.trim().trim_matches(['"', '\'']))).collect()
 }
 
+/// Converts the settings that all servers share. An arm of the `match` either converts its setting
+/// and continues, or yields the reason why flip ignores it.
 fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, system: &mut ImportedSystem) {
     let mut ignored = Vec::new();
     let mut announce = Map::new();
@@ -78,15 +80,16 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
                 }
                 continue;
             }
-            "HEALTH_CHECK_INTERVAL" | "HEALTH_CHECK_TIMEOUT" | "FAIL_COUNT_BEFORE_FAILOVER" => {
-                let (key, value) = match *key {
-                    "HEALTH_CHECK_INTERVAL" => ("interval", duration_to_millis(value, 50, 3_600_000)),
-                    "HEALTH_CHECK_TIMEOUT" => ("timeout", duration_to_millis(value, 10, 600_000)),
-                    _ => ("fall", value.parse::<u64>().ok().map(|fall| fall.clamp(1, 1000))),
-                };
-                if let Some(value) = value {
-                    check[key] = value.into();
-                }
+            "HEALTH_CHECK_INTERVAL" => {
+                set_if_valid(&mut check, "interval", duration_to_millis(value, 50, 3_600_000));
+                continue;
+            }
+            "HEALTH_CHECK_TIMEOUT" => {
+                set_if_valid(&mut check, "timeout", duration_to_millis(value, 10, 600_000));
+                continue;
+            }
+            "FAIL_COUNT_BEFORE_FAILOVER" => {
+                set_if_valid(&mut check, "fall", value.parse::<u64>().ok().map(|fall| fall.clamp(1, 1000)));
                 continue;
             }
             "KEEPALIVE_INTERVAL" | "KEEPALIVE_RETRY" => super::USE_PROFILE,
@@ -95,7 +98,7 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
             key if key.starts_with("WEBHOOK_") => "use a `notify` program to call a webhook",
             _ => super::UNKNOWN_SETTING,
         };
-        ignored.push(((*key).to_owned(), reason));
+        ignored.push(IgnoredSetting { text: (*key).to_owned(), reason });
     }
 
     if !announce.is_empty() {
@@ -105,4 +108,10 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
         "For each address that has a health check in LINK, add the following key and adjust the port:";
     system.comments.extend([advice.to_owned(), format!("\t\"checks\": [{check}]")]);
     comment_ignored_settings(&mut cluster.server_comments, &ignored);
+}
+
+fn set_if_valid(check: &mut Value, key: &str, value: Option<u64>) {
+    if let Some(value) = value {
+        check[key] = value.into();
+    }
 }

@@ -28,11 +28,10 @@ mod yaim;
 use std::collections::HashSet;
 
 use anyhow::Result;
-use flip_core::config::Executable;
 
 pub use command::run;
 pub use direct::{YaimServer, read_config_text, sole_local_address, source_address};
-use model::ConfigSetting;
+use model::{ConfigSetting, ImportedProgram};
 pub use source::SourceFile;
 
 use crate::cli::ImportSource;
@@ -50,8 +49,45 @@ pub struct ImportedConfig {
     pub lost: Vec<String>,
     /// Things to fill in or to decide.
     pub notes: Vec<String>,
-    /// The programs that the config runs, and whether each is a check.
-    pub programs: Vec<(Executable, bool)>,
+    /// The programs that the config runs.
+    pub programs: Vec<ImportedProgram>,
+}
+
+/// Converts files that belong together: those of one tool, of one server or of several. With
+/// `trial`, the config lets flip only observe, while the tool goes on managing the addresses.
+///
+/// # Errors
+///
+/// The files are of different tools, of none that is known, or cannot be understood at all.
+pub fn convert(files: &[SourceFile], tool: Option<ImportSource>, trial: bool) -> Result<ImportedConfig> {
+    if let Some(empty) = files.iter().find(|file| file.text.trim().is_empty()) {
+        anyhow::bail!("{} is empty", empty.path.display());
+    }
+
+    let tool = match tool {
+        Some(tool) => tool,
+        None => source::detect_common_tool(files)?,
+    };
+    let mut report = ImportMessages::default();
+    let mut cluster = match tool {
+        ImportSource::Keepalived => keepalived::read(files, &mut report)?,
+        ImportSource::Vippy => vippy::read(files, &mut report)?,
+        ImportSource::Yaim => yaim::read(files, &mut report)?,
+        ImportSource::Wackamole => wackamole::read(files, &mut report)?,
+        ImportSource::Link => link::read(files, &mut report)?,
+    };
+
+    if trial {
+        let comment = format!("{tool} continues to manage the addresses until you run `flip trial end`.");
+        let setting = ConfigSetting::new("trial", true).with_comment(comment);
+        for system in &mut cluster.systems {
+            system.settings.push(setting.clone());
+        }
+    }
+
+    let programs = cluster.programs();
+    let text = write::render_config(cluster, tool, files, &mut report);
+    Ok(ImportedConfig { text, lost: report.lost, notes: report.notes, programs })
 }
 
 /// The messages of [`convert`], each once.
@@ -100,41 +136,4 @@ impl<T: PartialEq> PushUnique<T> for Vec<T> {
             self.push(value);
         }
     }
-}
-
-/// Converts files that belong together: those of one tool, of one server or of several. With
-/// `trial`, the tool keeps its addresses at first.
-///
-/// # Errors
-///
-/// The files are of different tools, of none that is known, or cannot be understood at all.
-pub fn convert(files: &[SourceFile], tool: Option<ImportSource>, trial: bool) -> Result<ImportedConfig> {
-    if let Some(empty) = files.iter().find(|file| file.text.trim().is_empty()) {
-        anyhow::bail!("{} is empty", empty.path.display());
-    }
-
-    let tool = match tool {
-        Some(tool) => tool,
-        None => source::detect_common_tool(files)?,
-    };
-    let mut report = ImportMessages::default();
-    let mut cluster = match tool {
-        ImportSource::Keepalived => keepalived::read(files, &mut report)?,
-        ImportSource::Vippy => vippy::read(files, &mut report)?,
-        ImportSource::Yaim => yaim::read(files, &mut report)?,
-        ImportSource::Wackamole => wackamole::read(files, &mut report)?,
-        ImportSource::Link => link::read(files, &mut report)?,
-    };
-
-    if trial {
-        let comment = format!("{tool} continues to manage the addresses until you run `flip trial end`.");
-        let setting = ConfigSetting::new("trial", true).with_comment(comment);
-        for system in &mut cluster.systems {
-            system.settings.push(setting.clone());
-        }
-    }
-
-    let programs = cluster.programs();
-    let text = write::render_config(cluster, tool, files, &mut report);
-    Ok(ImportedConfig { text, lost: report.lost, notes: report.notes, programs })
 }

@@ -1,4 +1,8 @@
-//! The result of every reader: servers, systems and items, with comments beside them.
+//! The config that `flip import` builds from the files of another failover tool. Each tool's reader
+//! returns an `ImportedCluster`, and `write.rs` renders it. Each part carries the comments that are
+//! written above it.
+//!
+//! An *item* is what fails over, such as an address. A *system* is a list of items of one kind.
 
 use std::net::IpAddr;
 
@@ -17,64 +21,16 @@ pub struct ImportedCluster {
     pub systems: Vec<ImportedSystem>,
 }
 
-impl ImportedCluster {
-    /// Returns the programs that the cluster runs, and whether each is a check.
-    pub fn programs(&self) -> Vec<(Executable, bool)> {
-        let mut found = Vec::new();
-        for system in &self.systems {
-            for setting in &system.settings {
-                collect_programs(setting.key, &setting.value, &mut found);
-            }
-            for item in &system.items {
-                collect_programs("", &item.value, &mut found);
-            }
-        }
-        found
-    }
-}
-
-/// Adds the programs in the value of a key to `found`, each with whether it is a check. A check is
-/// an object with a `command`, and a hook is an array of words under `alive`, `down` or `notify`.
-fn collect_programs(key: &str, value: &Value, found: &mut Vec<(Executable, bool)>) {
-    match value {
-        Value::Object(check) if check.contains_key("command") => {
-            let path = check["command"].as_str().unwrap_or_default().to_owned();
-            let args = check.get("args").map(strings_of).unwrap_or_default();
-            found.push((Executable { path, args }, true));
-        }
-        Value::Object(keys) => {
-            for (key, value) in keys {
-                collect_programs(key, value, found);
-            }
-        }
-        Value::Array(checks) if key == "checks" => {
-            for check in checks {
-                collect_programs("", check, found);
-            }
-        }
-        Value::Array(_) if ["alive", "down", "notify"].contains(&key) => {
-            let mut words = strings_of(value);
-            if !words.is_empty() {
-                found.push((Executable { path: words.remove(0), args: words }, false));
-            }
-        }
-        _ => {}
-    }
-}
-
-/// Returns the strings in an array.
-fn strings_of(value: &Value) -> Vec<String> {
-    value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
-}
-
 /// The key that all servers share.
 #[derive(Clone, Debug, Default)]
 pub enum ImportedKey {
     /// A new one, in the usual file.
     #[default]
     New,
-    /// The secret of the other tool; none if it had none.
-    Existing(Option<String>),
+    /// The secret of the other tool.
+    Existing(String),
+    /// No key, because the other tool had no secret.
+    Absent,
 }
 
 /// A key with its value and its comments.
@@ -95,6 +51,14 @@ impl ConfigSetting {
         self.comments.push(comment.into());
         self
     }
+}
+
+/// A setting of the other tool that is not imported.
+#[derive(Clone, Debug)]
+pub struct IgnoredSetting {
+    /// The setting as the comment in the config shows it.
+    pub text: String,
+    pub reason: &'static str,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -147,4 +111,63 @@ pub fn hoist_common_settings(system: &mut ImportedSystem) {
             system.settings.push(ConfigSetting::new(key, value));
         }
     }
+}
+
+/// A program that the imported config runs.
+#[derive(Debug)]
+pub struct ImportedProgram {
+    pub executable: Executable,
+    /// True for a health check, and false for a hook.
+    pub is_check: bool,
+}
+
+impl ImportedCluster {
+    /// Returns the programs that the cluster runs.
+    pub fn programs(&self) -> Vec<ImportedProgram> {
+        let mut found = Vec::new();
+        for system in &self.systems {
+            for setting in &system.settings {
+                collect_programs(setting.key, &setting.value, &mut found);
+            }
+            for item in &system.items {
+                collect_programs("", &item.value, &mut found);
+            }
+        }
+        found
+    }
+}
+
+/// Adds the programs in the value of a key to `found`. A check is an object with a `command`, and a
+/// hook is an array of words under `alive`, `down` or `notify`.
+fn collect_programs(key: &str, value: &Value, found: &mut Vec<ImportedProgram>) {
+    match value {
+        Value::Object(check) if check.contains_key("command") => {
+            let path = check["command"].as_str().unwrap_or_default().to_owned();
+            let args = check.get("args").map(strings_of).unwrap_or_default();
+            found.push(ImportedProgram { executable: Executable { path, args }, is_check: true });
+        }
+        Value::Object(keys) => {
+            for (key, value) in keys {
+                collect_programs(key, value, found);
+            }
+        }
+        Value::Array(checks) if key == "checks" => {
+            for check in checks {
+                collect_programs("", check, found);
+            }
+        }
+        Value::Array(_) if ["alive", "down", "notify"].contains(&key) => {
+            let mut words = strings_of(value);
+            if !words.is_empty() {
+                let executable = Executable { path: words.remove(0), args: words };
+                found.push(ImportedProgram { executable, is_check: false });
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Returns the strings in an array.
+fn strings_of(value: &Value) -> Vec<String> {
+    value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }

@@ -1,49 +1,49 @@
 //! Imports vippy.conf, the config of the failover tool vippy. The file is a JavaScript object, and
 //! that of one host describes the whole cluster: `nodes` lists the servers, and `vips` the groups
-//! of addresses that move together.
+//! of addresses that move together. A `JsNode` is a value of that file with its line number.
 
 use anyhow::bail;
 use serde_json::json;
 
-use super::address::{format_address, parse, parse_notify_target, seconds_to_millis};
+use super::address::{format_address, parse_address, parse_notify_target, seconds_to_millis};
 use super::groups::{self, AddressGroup, GroupAddress};
 use super::js_literal::{self, JsNode, JsValue};
-use super::model::{ConfigSetting, ImportedCluster, ImportedServer};
+use super::model::{ConfigSetting, IgnoredSetting, ImportedCluster, ImportedServer, ImportedSystem};
 use super::source::{SourceFile, sanitize_id};
 use super::write::comment_ignored_settings;
 use super::{ImportMessages, PushUnique};
 
 /// Reads the files of one or more hosts. As in vippy, the file with the highest version wins.
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
-    let mut read = Vec::new();
+    let mut parsed = Vec::new();
     for file in files {
         let node = js_literal::parse(file)?;
         if !matches!(node.value, JsValue::Object(_)) {
             bail!("{}:{}: expected an object with `vips` and `nodes`", file.path.display(), node.line);
         }
-        read.push((file, node));
+        parsed.push((file, node));
     }
 
-    let newest = read.iter().min_by_key(|(_, node)| std::cmp::Reverse(version(node)));
-    let Some((main, node)) = newest else { bail!("expected a file") };
-    let highest = version(node);
+    let newest = parsed.iter().min_by_key(|(_, node)| std::cmp::Reverse(version(node)));
+    let Some((newest_file, node)) = newest else { bail!("expected a file") };
+    let newest_version = version(node);
 
-    for (other, theirs) in &read {
-        let one = main.path.display();
+    for (other, other_root) in &parsed {
+        let one = newest_file.path.display();
         let two = other.path.display();
         for key in ["vips", "nodes"] {
-            if theirs.get(key) != node.get(key) {
+            if other_root.get(key) != node.get(key) {
                 report.note(format!(
-                    "{one} and {two} set `{key}` differently; using the value from {one} (version {highest})"
+                    "{one} and {two} set `{key}` differently; using the value from {one} (version {newest_version})"
                 ));
             }
         }
     }
 
-    let mut cluster = read_cluster(main, node, report);
-    set_server_ips(&read, &mut cluster);
-    if highest > 0 {
-        cluster.settings.insert(0, ConfigSetting::new("version", highest));
+    let mut cluster = read_cluster(newest_file, node, report);
+    set_server_ips(&parsed, &mut cluster);
+    if newest_version > 0 {
+        cluster.settings.insert(0, ConfigSetting::new("version", newest_version));
     }
     Ok(cluster)
 }
@@ -54,11 +54,11 @@ fn version(node: &JsNode) -> u64 {
 
 /// Sets the address of each server from the `chat_interface` in that server's own file. A file is
 /// matched to a server by its path.
-fn set_server_ips(read: &[(&SourceFile, JsNode)], cluster: &mut ImportedCluster) {
-    for (file, node) in read {
-        let own = node.get("chat_interface").and_then(JsNode::text).and_then(parse);
+fn set_server_ips(parsed: &[(&SourceFile, JsNode)], cluster: &mut ImportedCluster) {
+    for (file, node) in parsed {
+        let address = node.get("chat_interface").and_then(JsNode::text).and_then(parse_address);
         let server = cluster.servers.iter_mut().find(|server| server.id == file.guess_server_id());
-        if let (Some((ip, _)), Some(server)) = (own, server) {
+        if let (Some((ip, _)), Some(server)) = (address, server) {
             server.ip = Some(ip);
         }
     }
@@ -85,7 +85,21 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
     let groups = vips.iter().map(|vip| read_group(vip, file, &cluster.servers, report)).collect();
     let mut system = groups::build_system(groups, report);
 
-    let JsValue::Object(parts) = &node.value else { return cluster };
+    convert_settings(file, node, &mut cluster, &mut system, report);
+    cluster.systems.push(system);
+    cluster
+}
+
+/// Converts the keys other than `nodes` and `vips`. An arm of the `match` either converts its
+/// setting and continues, or yields the reason why flip ignores it.
+fn convert_settings(
+    file: &SourceFile,
+    root: &JsNode,
+    cluster: &mut ImportedCluster,
+    system: &mut ImportedSystem,
+    report: &mut ImportMessages,
+) {
+    let JsValue::Object(parts) = &root.value else { return };
     let mut ignored = Vec::new();
     for (key, node) in parts {
         let text = node.text().unwrap_or_default();
@@ -118,12 +132,10 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
         // Show the value only for these two keys, because other values may be secret.
         let setting =
             if matches!(key.as_str(), "interval" | "stale") { format!("{key} {text}") } else { key.clone() };
-        ignored.push((setting, reason));
+        ignored.push(IgnoredSetting { text: setting, reason });
     }
 
     comment_ignored_settings(&mut cluster.server_comments, &ignored);
-    cluster.systems.push(system);
-    cluster
 }
 
 /// Reads a group: a list of addresses. A text in the list that is no address names the server that
@@ -141,20 +153,24 @@ fn read_group(
     };
     for part in parts {
         let location = format!("{}:{}", file.path.display(), part.line);
-        let written_as = part.get("ip").unwrap_or(part).text();
-        let known = written_as.and_then(parse);
-        match (written_as, known) {
+        // An entry is a text, or an object such as `{ip: "10.0.0.9/24", interface: "eth0"}`.
+        let text = part.get("ip").unwrap_or(part).text();
+        match (text, text.and_then(parse_address)) {
             (Some(_), Some(ip)) => {
                 let interface = part.get("interface").and_then(JsNode::text).map(str::to_owned);
                 group.addresses.push(GroupAddress { ip: format_address(ip), interface, location });
             }
-            (Some(home), None) if part.get("ip").is_none() => {
-                let home = sanitize_id(home);
-                if servers.iter().any(|server| server.id == home) {
-                    group.prefer.push(home);
+            (Some(preferred), None) if part.get("ip").is_none() => {
+                let preferred = sanitize_id(preferred);
+                if servers.iter().any(|server| server.id == preferred) {
+                    group.prefer.push(preferred);
                 } else {
-                    report.note(format!("{location}: the preferred server `{home}` is not one of the nodes"));
-                    group.comments.push_unique(format!("Preferred server {home} is not one of the nodes."));
+                    report.note(format!(
+                        "{location}: the preferred server `{preferred}` is not one of the nodes"
+                    ));
+                    group
+                        .comments
+                        .push_unique(format!("Preferred server {preferred} is not one of the nodes."));
                 }
             }
             (text, _) => {
@@ -172,21 +188,22 @@ fn read_group(
     group
 }
 
+/// Reads `notify`: the hosts and networks that get ARP announcements when an address moves.
 fn read_notify(node: &JsNode, report: &mut ImportMessages, file: &SourceFile) -> ConfigSetting {
-    let mut all = Vec::new();
+    let mut targets = Vec::new();
     let mut comments = Vec::new();
     for entry in node.list() {
         let text = entry.get("ip").unwrap_or(entry).text().unwrap_or_default();
         if text == "arp-cache" {
-            all.push(json!(text));
+            targets.push(json!(text));
         } else if let Some(net) = parse_notify_target(text) {
-            all.push(json!(net));
+            targets.push(json!(net));
         } else {
             report.note(format!("{}:{}: flip cannot notify `{text}`", file.path.display(), entry.line));
             comments.push_unique(format!("{text} is omitted: expected a network of up to 4096 hosts."));
         }
     }
     // flip's `notify` takes at most 16 targets.
-    all.truncate(16);
-    ConfigSetting { comments, key: "notify", value: all.into() }
+    targets.truncate(16);
+    ConfigSetting { comments, key: "notify", value: targets.into() }
 }

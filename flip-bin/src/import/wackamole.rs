@@ -1,20 +1,22 @@
-//! Reads wackamole.conf. The file lists no hosts, because wackamole discovers them through the
-//! Spread toolkit. So each imported file becomes one server, named after its path.
+//! Imports wackamole.conf, the config of the failover tool wackamole. Its `VirtualInterfaces` lists
+//! *groups* of addresses that move together.
+//!
+//! The file lists no hosts, because wackamole discovers them through the Spread toolkit. So each
+//! imported file becomes one server, named after its path.
 
-use anyhow::bail;
+mod syntax;
+
 use serde_json::json;
 
-use super::address::{duration_to_millis, format_address, parse, parse_notify_target};
+use self::syntax::{Setting, Token, next_setting, tokenize};
+use super::address::{duration_to_millis, format_address, parse_address, parse_notify_target};
 use super::groups::{self, AddressGroup, GroupAddress};
-use super::model::{ConfigSetting, ImportedCluster, ImportedServer};
+use super::model::{ConfigSetting, IgnoredSetting, ImportedCluster, ImportedServer};
 use super::source::SourceFile;
 use super::write::comment_ignored_settings;
 use super::{ImportMessages, PushUnique};
 
-const NO_CODE: &str = "loadable modules are not supported; use a `notify` program";
-
-/// A word, brace or `=`, and its line.
-type WackamoleToken<'a> = (usize, &'a str);
+const NO_MODULES: &str = "loadable modules are not supported; use a `notify` program";
 
 /// The file of one host.
 #[derive(Clone, Default)]
@@ -22,15 +24,18 @@ struct WackamoleHost {
     groups: Vec<AddressGroup>,
     /// Addresses whose groups this host prefers.
     prefer: Vec<String>,
+    /// Keys for the top level of flip's config.
     settings: Vec<ConfigSetting>,
+    /// Keys for the `config` of the system of addresses.
     config: Vec<ConfigSetting>,
-    ignored_settings: Vec<(String, &'static str)>,
+    ignored_settings: Vec<IgnoredSetting>,
 }
 
 /// Reads one file for each host. The addresses are merged; other settings come from the first file.
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
     let mut cluster = ImportedCluster::default();
-    let mut first: Option<WackamoleHost> = None;
+    // The first host, to which the groups and preferences of the others are added.
+    let mut merged: Option<WackamoleHost> = None;
     for file in files {
         let host = read_host(file, report)?;
 
@@ -39,16 +44,16 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
             id.push_str("-2");
         }
 
-        let first = first.get_or_insert_with(|| host.clone());
-        if !first.groups.iter().flat_map(group_ips).eq(host.groups.iter().flat_map(group_ips)) {
+        let merged = merged.get_or_insert_with(|| host.clone());
+        if !merged.groups.iter().flat_map(group_ips).eq(host.groups.iter().flat_map(group_ips)) {
             let one = files[0].path.display();
             let two = file.path.display();
             report.note(format!("{one} and {two} have different `VirtualInterfaces`; merging both lists"));
-            add_missing_groups(&mut first.groups, host.groups, file);
+            add_missing_groups(&mut merged.groups, host.groups, file);
         }
 
         // A host prefers a group by naming the group's first address.
-        for group in &mut first.groups {
+        for group in &mut merged.groups {
             if group_ips(group).next().is_some_and(|ip| host.prefer.iter().any(|prefer| prefer == ip)) {
                 group.prefer.push(id.clone());
             }
@@ -56,7 +61,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         cluster.servers.push(ImportedServer { id, ..ImportedServer::default() });
     }
 
-    let host = first.unwrap_or_default();
+    let host = merged.unwrap_or_default();
     if files.len() == 1 {
         let note =
             "wackamole discovers its servers through Spread: add the hosts in spread.conf to `servers`";
@@ -73,11 +78,12 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
 }
 
 fn read_host(file: &SourceFile, report: &mut ImportMessages) -> anyhow::Result<WackamoleHost> {
-    let words = tokenize(file)?;
+    let tokens = tokenize(file)?;
     let mut host = WackamoleHost::default();
-    let mut at = 0;
-    while at < words.len() {
-        at = read_setting(&words, at, file, &mut host, report);
+    let mut rest = tokens.as_slice();
+    while let Some(setting) = next_setting(rest) {
+        rest = &rest[setting.tokens.len()..];
+        read_setting(&setting, file, &mut host, report);
     }
     Ok(host)
 }
@@ -103,95 +109,47 @@ fn group_ips(group: &AddressGroup) -> impl Iterator<Item = &str> {
     group.addresses.iter().map(ip_without_prefix)
 }
 
-/// Splits a file. Braces and `=` need no spaces around them; braces and quotes have to match.
-fn tokenize(file: &SourceFile) -> anyhow::Result<Vec<WackamoleToken<'_>>> {
-    let name = file.path.display();
-    let mut words = Vec::new();
-    let mut open = Vec::new();
-    for (line, number) in file.text.lines().zip(1..) {
-        let mut rest = line.split('#').next().unwrap_or_default().trim_start();
-        while let Some(first) = rest.chars().next() {
-            let end = match first {
-                '{' | '}' | '=' => 1,
-                '"' | '\'' => match rest[1..].find(first) {
-                    Some(end) => end + 2,
-                    None => bail!("{name}:{number}: found `{rest}`, expected a closing quote"),
-                },
-                _ => rest.find(|c: char| c.is_whitespace() || "{}=".contains(c)).unwrap_or(rest.len()),
-            };
-            match first {
-                '{' => open.push(number),
-                '}' if open.pop().is_none() => bail!("{name}:{number}: unmatched `}}`"),
-                _ => {}
-            }
-            words.push((number, rest[..end].trim_matches(['"', '\''])));
-            rest = rest[end..].trim_start();
-        }
-    }
-
-    if let Some(number) = open.pop() {
-        bail!("{name}:{number}: this `{{` is never closed");
-    }
-    Ok(words)
-}
-
-/// Reads the setting at token `at`, and returns the index after it.
-fn read_setting(
-    words: &[WackamoleToken],
-    at: usize,
-    file: &SourceFile,
-    host: &mut WackamoleHost,
-    report: &mut ImportMessages,
-) -> usize {
-    let key = words[at].1;
-    let lower = key.to_ascii_lowercase();
-
-    // A setting is `key { block }`, `key = value` or `key value`. `block` has the tokens between
-    // the braces, and is empty without braces. `value` and `next` are indexes of tokens.
-    let open = words.get(at + 1).is_some_and(|(_, word)| *word == "{");
-    let end = if open { closing_brace(words, at + 1) } else { at };
-    let block = &words[(at + 2).min(end)..end];
-    let value = if words.get(at + 1).is_some_and(|(_, word)| *word == "=") { at + 2 } else { at + 1 };
-    let next = if open { end + 1 } else { value + 1 };
+fn read_setting(setting: &Setting, file: &SourceFile, host: &mut WackamoleHost, report: &mut ImportMessages) {
     let file_name = file.path.display();
-    let text = words.get(value).map_or("", |(_, word)| word);
+    let Token { line, text: key } = setting.key;
+    let lower = key.to_ascii_lowercase();
+    let value = setting.value.map_or("", |token| token.text);
 
-    match lower.as_str() {
-        "virtualinterfaces" | "vifs" | "vips" if open => host.groups.extend(read_groups(block, file, report)),
-        "prefer" if open => host.prefer.extend(block.iter().map(|(_, word)| preferred_ip(word))),
-        "prefer" if text.eq_ignore_ascii_case("none") => {}
-        "prefer" => host.prefer.push(preferred_ip(text)),
-        "notify" if open => host.config.push(read_notify(block, report, file)),
-        "notify" => host.config.push(read_notify(words.get(value..next).unwrap_or_default(), report, file)),
-        "mature" => {
-            if let Some(delay) = duration_to_millis(text, 0, 600_000) {
+    match (lower.as_str(), setting.block) {
+        ("virtualinterfaces" | "vifs" | "vips", Some(block)) => {
+            host.groups.extend(read_groups(block, file, report))
+        }
+        ("prefer", Some(block)) => host.prefer.extend(block.iter().map(|token| preferred_ip(token.text))),
+        ("prefer", None) if value.eq_ignore_ascii_case("none") => {}
+        ("prefer", None) => host.prefer.push(preferred_ip(value)),
+        ("notify", block) => {
+            host.config.push(read_notify(block.unwrap_or(setting.value.as_slice()), report, file))
+        }
+        ("mature", _) => {
+            if let Some(delay) = duration_to_millis(value, 0, 600_000) {
                 host.settings.push(ConfigSetting::new("start_delay", delay));
             }
         }
-        "arp-cache" => {
-            if let Some(millis) = duration_to_millis(text, 0, 86_400_000) {
+        ("arp-cache", _) => {
+            if let Some(millis) = duration_to_millis(value, 0, 86_400_000) {
                 host.config.push(ConfigSetting::new("arp_cache", millis / 1000));
             }
         }
-        "rundynamic" => {
-            let line = words[at].0;
-            report.note(format!("{file_name}:{line}: `{text}` is no longer called; use `notify` instead"));
-            host.ignored_settings.push((format!("{key} {text}"), NO_CODE));
-            // Skip the event, which is two words, such as `on up`.
-            return (value + 3).min(words.len());
+        ("rundynamic", _) => {
+            report.note(format!("{file_name}:{line}: `{value}` is no longer called; use `notify` instead"));
+            host.ignored_settings.push(IgnoredSetting { text: format!("{key} {value}"), reason: NO_MODULES });
         }
         _ => {
-            host.ignored_settings.push((key.to_owned(), why_ignored(&lower)));
+            host.ignored_settings.push(IgnoredSetting { text: key.to_owned(), reason: why_ignored(&lower) });
 
-            for (line, word) in &words[at..next.min(words.len())] {
-                if parse(split_interface(word).1).is_some() {
+            for Token { line, text } in setting.tokens {
+                if parse_address(split_interface(text).1).is_some() {
                     let why = "not inside `VirtualInterfaces`";
-                    report.lost_address(format!("{file_name}:{line}: {word} is not imported: {why}"));
+                    report.lost_address(format!("{file_name}:{line}: {text} is not imported: {why}"));
                 }
             }
         }
     }
-    next
 }
 
 /// Returns why flip ignores a setting, whose key is given in lower case.
@@ -202,24 +160,10 @@ fn why_ignored(key: &str) -> &'static str {
         "balance" => {
             "flip distributes items evenly, and rebalances them as soon as a server returns (`failback`)"
         }
-        "moduledir" | "perluse" | "perluselib" => NO_CODE,
+        "moduledir" | "perluse" | "perluselib" => NO_MODULES,
         "logfacility" => "flip logs to standard error, at the level set by `log_level`",
         _ => super::UNKNOWN_SETTING,
     }
-}
-
-/// Returns the index of the brace that closes the one at `open`, or the end.
-fn closing_brace(words: &[WackamoleToken], open: usize) -> usize {
-    let mut depth = 0;
-    for (at, (_, word)) in words.iter().enumerate().skip(open) {
-        match *word {
-            "{" => depth += 1,
-            "}" if depth == 1 => return at,
-            "}" => depth -= 1,
-            _ => {}
-        }
-    }
-    words.len()
 }
 
 /// Splits `eth0:10.0.0.9/24` into interface and address, and drops a network suffix such as `n24`.
@@ -234,15 +178,11 @@ fn preferred_ip(word: &str) -> String {
 
 /// Reads the tokens in `VirtualInterfaces`. Addresses in braces form one group, and every other
 /// address is a group of its own.
-fn read_groups(
-    block: &[WackamoleToken],
-    file: &SourceFile,
-    report: &mut ImportMessages,
-) -> Vec<AddressGroup> {
+fn read_groups(block: &[Token], file: &SourceFile, report: &mut ImportMessages) -> Vec<AddressGroup> {
     let mut groups = Vec::new();
     let mut group: Option<AddressGroup> = None;
-    for (line, word) in block {
-        match *word {
+    for Token { line, text } in block {
+        match *text {
             "{" => group = Some(AddressGroup::default()),
             "}" => {
                 if let Some(group) = group.take() {
@@ -254,7 +194,7 @@ fn read_groups(
                 let (interface, ip) = split_interface(word);
                 let interface = interface.map(str::to_owned);
                 let mut comments = Vec::new();
-                let ip = match parse(ip) {
+                let ip = match parse_address(ip) {
                     Some(address) => format_address(address),
                     None => {
                         report.invalid_address(word, &location, "eth0:10.0.0.9/24", &mut comments);
@@ -280,23 +220,24 @@ fn read_groups(
     groups
 }
 
-fn read_notify(words: &[WackamoleToken], report: &mut ImportMessages, file: &SourceFile) -> ConfigSetting {
-    let mut all = Vec::new();
+/// Reads `notify`: the hosts and networks that get ARP announcements when an address moves.
+fn read_notify(words: &[Token], report: &mut ImportMessages, file: &SourceFile) -> ConfigSetting {
+    let mut targets = Vec::new();
     let mut comments = Vec::new();
     let mut words = words.iter();
-    while let Some((line, word)) = words.next() {
+    while let Some(Token { line, text: word }) = words.next() {
         match word.to_ascii_lowercase().as_str() {
-            "arp-cache" => all.push(json!("arp-cache")),
+            "arp-cache" => targets.push(json!("arp-cache")),
             "none" => {}
             "throttle" => {
-                let rate = words.next().map_or("", |(_, rate)| rate);
+                let rate = words.next().map_or("", |token| token.text);
                 comments
                     .push_unique(format!("throttle {rate}: use the global setting `announce_rate` instead."));
             }
             "ping" => comments
                 .push_unique("ping: announcing addresses with ICMP echo requests is not supported.".into()),
             _ => match parse_notify_target(split_interface(word).1) {
-                Some(net) => all.push(json!(net)),
+                Some(net) => targets.push(json!(net)),
                 None => {
                     report.note(format!("{}:{line}: flip cannot notify `{word}`", file.path.display()));
                     comments
@@ -307,6 +248,6 @@ fn read_notify(words: &[WackamoleToken], report: &mut ImportMessages, file: &Sou
     }
 
     // flip's `notify` takes at most 16 targets.
-    all.truncate(16);
-    ConfigSetting { comments, key: "notify", value: all.into() }
+    targets.truncate(16);
+    ConfigSetting { comments, key: "notify", value: targets.into() }
 }

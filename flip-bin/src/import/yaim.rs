@@ -4,58 +4,18 @@
 //! yaim keeps its addresses in etcd, not in the file. So the imported system has no items but a
 //! `pool`, the setting that makes flip read the addresses from etcd.
 
+mod settings;
+
 use std::collections::BTreeMap;
 
-use anyhow::{anyhow, bail};
-use saphyr_parser::{Event, Parser, ScalarStyle};
 use serde_json::{Value, json};
 
+use self::settings::{YaimSettings, get, parse};
 use super::ImportMessages;
-use super::model::{ConfigSetting, ImportedCluster, ImportedServer, ImportedSystem};
+use super::model::{ConfigSetting, IgnoredSetting, ImportedCluster, ImportedServer, ImportedSystem};
 use super::source::{SourceFile, sanitize_id};
 use super::write::{comment_ignored_settings, failback_never};
 use crate::cli::ImportSource;
-
-/// The plain scalars that mean "no value" in YAML.
-const NULL_SPELLINGS: [&str; 5] = ["", "~", "null", "Null", "NULL"];
-
-/// The settings of a file: a text, or a list of them.
-type YaimSettings = Vec<(String, Vec<String>)>;
-
-/// The settings of a file that concern one server, for a daemon that starts from it.
-pub struct YaimHostSettings {
-    pub name: Option<String>,
-    pub interface: Option<String>,
-    /// The members of etcd, as they are written.
-    pub etcd_endpoints: Vec<String>,
-    pub password: Option<String>,
-    /// The host that the check asks.
-    pub check_host: Option<String>,
-}
-
-impl YaimHostSettings {
-    pub fn read(file: &SourceFile) -> anyhow::Result<Self> {
-        let settings = parse(file)?;
-        let text = |keys: &[&str]| get(&settings, keys).map(str::to_owned);
-        Ok(Self {
-            name: text(&["nodename"]),
-            interface: text(&["interface"]),
-            etcd_endpoints: etcd_endpoints(&settings),
-            password: text(&["etcd-password", "dcs-password"]),
-            check_host: text(&["http-url", "pgbouncer-address"]).map(|url| {
-                let host = authority(&url);
-                let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-                name.trim_matches(['[', ']']).to_owned()
-            }),
-        })
-    }
-}
-
-/// Returns the host of a URL, with its port if there is one.
-pub fn authority(url: &str) -> &str {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.split('/').next().unwrap_or(rest)
-}
 
 /// Reads one file for each host. Shared settings come from the first file.
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
@@ -94,64 +54,6 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
 /// Returns the settings that are not particular to one host.
 fn shared_settings(settings: &YaimSettings) -> BTreeMap<String, Vec<String>> {
     settings.iter().filter(|(key, _)| !["nodename", "interface"].contains(&key.as_str())).cloned().collect()
-}
-
-/// Returns the value of a setting that has any of these names; `None` if it is missing or empty.
-fn get<'a>(settings: &'a YaimSettings, keys: &[&str]) -> Option<&'a str> {
-    // As in yaim, the last of two equal keys counts.
-    let found = settings.iter().rfind(|(key, _)| keys.contains(&key.as_str()));
-    found.and_then(|(_, values)| values.first()).map(String::as_str).filter(|value| !value.is_empty())
-}
-
-/// Reads a mapping whose values are scalars or lists of scalars. Scalars stay as they are written,
-/// so that a password such as `0123` is not taken for a number. Aliases are refused, not expanded.
-fn parse(file: &SourceFile) -> anyhow::Result<YaimSettings> {
-    enum Expect {
-        Mapping,
-        Key,
-        Value,
-        ListEntry,
-    }
-
-    let path = file.path.display();
-    let mut settings = YaimSettings::new();
-    let mut expect = Expect::Mapping;
-    for event in Parser::new_from_str(&file.text) {
-        let (event, span) = event
-            .map_err(|error| anyhow!("{path}:{}: invalid YAML: {}", error.marker().line(), error.info()))?;
-
-        expect = match (event, expect) {
-            (Event::StreamStart | Event::DocumentStart(_), expect) => expect,
-            (Event::MappingEnd | Event::StreamEnd, _) => break,
-            (Event::MappingStart(..), Expect::Mapping) | (Event::SequenceEnd, _) => Expect::Key,
-            (Event::SequenceStart(..), Expect::Value) => Expect::ListEntry,
-            (Event::Scalar(key, ..), Expect::Key) => {
-                // yaim's sample file writes `retry_num` where yaim reads `retry-num`, so accept
-                // both.
-                settings.push((key.replace('_', "-"), Vec::new()));
-                Expect::Value
-            }
-            (Event::Scalar(text, style, ..), expect @ (Expect::Value | Expect::ListEntry)) => {
-                let is_null = style == ScalarStyle::Plain && NULL_SPELLINGS.contains(&&*text);
-                if !is_null && let Some((_, values)) = settings.last_mut() {
-                    values.push(text.into_owned());
-                }
-                if matches!(expect, Expect::Value) { Expect::Key } else { expect }
-            }
-            (Event::Alias(_), _) => bail!("{path}:{}: found an alias, expected its value", span.start.line()),
-            _ => bail!("{path}:{}: expected `key: value`, with a text or a list of texts", span.start.line()),
-        };
-    }
-    Ok(settings)
-}
-
-/// Copies settings that have another name in a check of flip.
-fn copy_settings(settings: &YaimSettings, names: &[(&str, &str)], check: &mut Value) {
-    for (theirs, ours) in names {
-        if let Some(value) = get(settings, &[theirs]) {
-            check[*ours] = value.into();
-        }
-    }
 }
 
 fn convert_settings(
@@ -202,10 +104,11 @@ fn convert_check(settings: &YaimSettings) -> Option<Value> {
 }
 
 /// Returns the settings that are not imported, each with the reason.
-fn ignored_settings(settings: &YaimSettings) -> Vec<(String, &'static str)> {
+fn ignored_settings(settings: &YaimSettings) -> Vec<IgnoredSetting> {
     let mut ignored = Vec::new();
     for (key, values) in settings {
         let reason = match key.as_str() {
+            // These are imported.
             "dcs-endpoints" | "endpoints" | "etcd-endpoints" => continue,
             "dcs-namespace" | "dcs-clustername" | "service" => continue,
             "etcd-user" | "dcs-user" | "etcd-ca-file" | "etcd-cert-file" | "etcd-key-file" => continue,
@@ -230,10 +133,10 @@ fn ignored_settings(settings: &YaimSettings) -> Vec<(String, &'static str)> {
             _ => super::UNKNOWN_SETTING,
         };
 
-        // Passwords are not repeated.
-        let shown = !key.contains("password") && !key.contains("token") && !key.contains("user");
-        let value = if shown && values.len() == 1 { format!(" {}", values[0]) } else { String::new() };
-        ignored.push((format!("{key}{value}"), reason));
+        // The values of credentials must not appear in a comment.
+        let is_public = !key.contains("password") && !key.contains("token") && !key.contains("user");
+        let value = if is_public && values.len() == 1 { format!(" {}", values[0]) } else { String::new() };
+        ignored.push(IgnoredSetting { text: format!("{key}{value}"), reason });
     }
     ignored
 }
@@ -296,4 +199,48 @@ fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &
         comments.push("Store the etcd password in the file named by `password_file`.".to_owned());
     }
     system.settings.push(ConfigSetting { comments, key: "pool", value: pool });
+}
+
+/// Copies settings into a JSON object. Each pair of `names` has yaim's key and then flip's.
+fn copy_settings(settings: &YaimSettings, names: &[(&str, &str)], object: &mut Value) {
+    for (yaim_key, flip_key) in names {
+        if let Some(value) = get(settings, &[yaim_key]) {
+            object[*flip_key] = value.into();
+        }
+    }
+}
+
+/// The settings of a file that concern one server, for a daemon that starts from it.
+pub struct YaimHostSettings {
+    pub name: Option<String>,
+    pub interface: Option<String>,
+    /// The members of etcd, as they are written.
+    pub etcd_endpoints: Vec<String>,
+    pub password: Option<String>,
+    /// The host that the check asks.
+    pub check_host: Option<String>,
+}
+
+impl YaimHostSettings {
+    pub fn read(file: &SourceFile) -> anyhow::Result<Self> {
+        let settings = parse(file)?;
+        let text = |keys: &[&str]| get(&settings, keys).map(str::to_owned);
+        Ok(Self {
+            name: text(&["nodename"]),
+            interface: text(&["interface"]),
+            etcd_endpoints: etcd_endpoints(&settings),
+            password: text(&["etcd-password", "dcs-password"]),
+            check_host: text(&["http-url", "pgbouncer-address"]).map(|url| {
+                let host = authority(&url);
+                let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
+                name.trim_matches(['[', ']']).to_owned()
+            }),
+        })
+    }
+}
+
+/// Returns the host of a URL, with its port if there is one.
+pub fn authority(url: &str) -> &str {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    rest.split('/').next().unwrap_or(rest)
 }

@@ -3,6 +3,7 @@
 //! repaired.
 
 use super::lines::{ConfigLine, LineLocation};
+use super::tokens::{BlockToken, split_line};
 use crate::import::ImportMessages;
 
 /// A line of words, with the lines of its block if it has one.
@@ -20,13 +21,13 @@ impl ConfigBlock {
         self.words.first().map_or("", String::as_str)
     }
 
-    pub fn word(&self, number: usize) -> Option<&str> {
-        self.words.get(number).map(String::as_str)
+    pub fn word(&self, index: usize) -> Option<&str> {
+        self.words.get(index).map(String::as_str)
     }
 
     /// Returns the number with which a word begins. keepalived reads `2s` as 2.
-    pub fn number(&self, word: usize) -> &str {
-        let word = self.word(word).unwrap_or_default();
+    pub fn numeric_prefix(&self, index: usize) -> &str {
+        let word = self.word(index).unwrap_or_default();
         word.split(|c: char| !c.is_ascii_digit() && !"+-.".contains(c)).next().unwrap_or(word)
     }
 
@@ -89,157 +90,86 @@ const LEAF_BLOCKS: [&str; 12] = [
 /// keepalived's own blocks are four deep.
 const MAX_BLOCK_DEPTH: usize = 32;
 
-enum BlockToken {
-    Word(String),
-    Open,
-    Close,
-}
-
-/// Puts lines into blocks. Missing and surplus braces are reported and repaired.
+/// Puts lines into blocks. Missing and surplus braces are repaired, and added to `problems`.
 pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBlock> {
-    let mut done = Vec::new();
-    let mut open: Vec<ConfigBlock> = Vec::new();
+    let mut tree = TreeBuilder { top_level: Vec::new(), open: Vec::new(), words: Vec::new(), problems };
     for ConfigLine { location, text } in lines {
-        let mut words = Vec::new();
-        for token in tokenize(text, false) {
+        for token in split_line(text) {
             match token {
-                BlockToken::Word(word) => words.push(word),
-                BlockToken::Open if open.len() >= MAX_BLOCK_DEPTH => {
-                    problems.push(format!("{location}: more than {MAX_BLOCK_DEPTH} nested blocks"));
-                }
-                BlockToken::Open => {
-                    let before = open.last_mut().map_or(&mut done, |block| &mut block.children);
-                    // The brace may be on the line after its words.
-                    let last = before.pop_if(|last| words.is_empty() && !last.has_braces);
-                    let mut block = last.unwrap_or_else(|| new_block(location, std::mem::take(&mut words)));
-                    block.has_braces = true;
-
-                    while let Some(outer) = open.last()
-                        && !block.may_be_inside(outer)
-                    {
-                        problems.push(format!("{}: `{}` has no closing brace", outer.location, outer.text()));
-                        close_block(&mut open, &mut done);
-                    }
-                    open.push(block);
-                }
-                BlockToken::Close => {
-                    add_line(&mut open, &mut done, location, &mut words);
-                    if !close_block(&mut open, &mut done) {
-                        problems.push(format!("{location}: unmatched `}}`"));
-                    }
-                }
+                BlockToken::Word(word) => tree.words.push(word),
+                BlockToken::Open => tree.open_brace(location),
+                BlockToken::Close => tree.close_brace(location),
             }
         }
-        add_line(&mut open, &mut done, location, &mut words);
+        tree.end_line(location);
     }
 
-    while let Some(block) = open.last() {
-        problems.push(format!("{}: `{}` has no closing brace", block.location, block.text()));
-        close_block(&mut open, &mut done);
+    while !tree.open.is_empty() {
+        tree.repair_missing_brace();
     }
-    done
+    tree.top_level
+}
+
+struct TreeBuilder<'a> {
+    /// The complete blocks of the top level.
+    top_level: Vec<ConfigBlock>,
+    /// The blocks whose closing brace has not come yet, with the innermost last.
+    open: Vec<ConfigBlock>,
+    /// The words of the current line that are in no block yet.
+    words: Vec<String>,
+    problems: &'a mut Vec<String>,
+}
+
+impl TreeBuilder<'_> {
+    fn open_brace(&mut self, location: &LineLocation) {
+        if self.open.len() >= MAX_BLOCK_DEPTH {
+            self.problems.push(format!("{location}: more than {MAX_BLOCK_DEPTH} nested blocks"));
+            return;
+        }
+
+        // A brace without words before it belongs to the previous line.
+        let has_words = !self.words.is_empty();
+        let previous_line = self.current_level().pop_if(|last| !has_words && !last.has_braces);
+        let mut block = previous_line.unwrap_or_else(|| new_block(location, std::mem::take(&mut self.words)));
+        block.has_braces = true;
+
+        while self.open.last().is_some_and(|outer| !block.may_be_inside(outer)) {
+            self.repair_missing_brace();
+        }
+        self.open.push(block);
+    }
+
+    fn close_brace(&mut self, location: &LineLocation) {
+        self.end_line(location);
+        match self.open.pop() {
+            Some(block) => self.current_level().push(block),
+            None => self.problems.push(format!("{location}: unmatched `}}`")),
+        }
+    }
+
+    /// Makes a block without children of the pending words, if there are any.
+    fn end_line(&mut self, location: &LineLocation) {
+        if !self.words.is_empty() {
+            let block = new_block(location, std::mem::take(&mut self.words));
+            self.current_level().push(block);
+        }
+    }
+
+    /// Closes the innermost open block, and reports that its brace is missing.
+    fn repair_missing_brace(&mut self) {
+        let Some(block) = self.open.pop() else { return };
+        self.problems.push(format!("{}: `{}` has no closing brace", block.location, block.text()));
+        self.current_level().push(block);
+    }
+
+    /// Returns the children of the innermost open block, or else the top level.
+    fn current_level(&mut self) -> &mut Vec<ConfigBlock> {
+        self.open.last_mut().map_or(&mut self.top_level, |block| &mut block.children)
+    }
 }
 
 fn new_block(location: &LineLocation, words: Vec<String>) -> ConfigBlock {
     ConfigBlock { location: location.clone(), words, children: Vec::new(), has_braces: false }
-}
-
-/// Adds a line to the innermost open block.
-fn add_line(
-    open: &mut [ConfigBlock],
-    done: &mut Vec<ConfigBlock>,
-    location: &LineLocation,
-    words: &mut Vec<String>,
-) {
-    if !words.is_empty() {
-        let block = new_block(location, std::mem::take(words));
-        open.last_mut().map_or(done, |outer| &mut outer.children).push(block);
-    }
-}
-
-/// Ends the innermost open block. Returns false if there is none.
-fn close_block(open: &mut Vec<ConfigBlock>, done: &mut Vec<ConfigBlock>) -> bool {
-    let Some(block) = open.pop() else { return false };
-    open.last_mut().map_or(done, |outer| &mut outer.children).push(block);
-    true
-}
-
-/// Splits a command into its program and arguments. Empty if a quote is not closed.
-pub fn split_command(command: &str) -> Vec<String> {
-    let mut words = Vec::new();
-    for token in tokenize(command, true) {
-        if let BlockToken::Word(word) = token {
-            words.push(word);
-        }
-    }
-    words
-}
-
-/// Returns the character of the escape sequence at the start of `text`, and the sequence's length.
-fn unescape(text: &str) -> (char, usize) {
-    // `\x` takes any number of hexadecimal digits, and `\` up to three octal ones.
-    let (start, radix, max) = if text.starts_with('x') { (1, 16, usize::MAX) } else { (0, 8, 3) };
-    let end = start + text[start..].chars().take(max).take_while(|c| c.is_digit(radix)).count();
-    if let Ok(code) = u64::from_str_radix(&text[start..end], radix) {
-        return (char::from(code as u8), end);
-    }
-
-    let letter = text.chars().next().unwrap_or_default();
-    let control = "abEfnrtv".find(letter).map(|at| char::from(b"\x07\x08\x1b\x0c\n\r\t\x0b"[at]));
-    (control.unwrap_or(letter), 1)
-}
-
-/// Splits a line into words and braces. Quotes keep spaces together and are removed. The braces of
-/// `${NAME}` belong to their word.
-///
-/// With `is_command`, the text is a script's command line: braces are ordinary characters, and a
-/// quote that is not closed gives no tokens at all. Otherwise such a quote is an ordinary
-/// character.
-fn tokenize(text: &str, is_command: bool) -> Vec<BlockToken> {
-    let mut tokens = Vec::new();
-    let mut word: Option<String> = None;
-    let mut quote = None;
-    let mut in_name = false;
-    let mut characters = text.char_indices();
-    while let Some((at, c)) = characters.next() {
-        match (quote, c) {
-            (_, '\\') if at + 1 < text.len() => {
-                let (c, length) = unescape(&text[at + 1..]);
-                word.get_or_insert_default().push(c);
-                characters.nth(length - 1);
-            }
-            (Some(open), c) if open == c => quote = None,
-            (Some(_), c) => word.get_or_insert_default().push(c),
-            (None, '"' | '\'') if is_command || text[at + 1..].contains(c) => {
-                quote = Some(c);
-                word.get_or_insert_default();
-            }
-            (None, '{') if text[..at].ends_with('$') => {
-                in_name = true;
-                word.get_or_insert_default().push(c);
-            }
-            (None, '}') if in_name => {
-                in_name = false;
-                word.get_or_insert_default().push(c);
-            }
-            (None, '{' | '}') if !is_command => {
-                end_word(&mut word, &mut tokens);
-                tokens.push(if c == '{' { BlockToken::Open } else { BlockToken::Close });
-            }
-            (None, c) if c.is_whitespace() => end_word(&mut word, &mut tokens),
-            (None, c) => word.get_or_insert_default().push(c),
-        }
-    }
-    end_word(&mut word, &mut tokens);
-
-    if is_command && quote.is_some() { Vec::new() } else { tokens }
-}
-
-/// Makes a token of the word that is being read, if there is one.
-fn end_word(word: &mut Option<String>, tokens: &mut Vec<BlockToken>) {
-    if let Some(word) = word.take() {
-        tokens.push(BlockToken::Word(word));
-    }
 }
 
 #[cfg(test)]

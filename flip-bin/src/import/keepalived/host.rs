@@ -7,10 +7,12 @@ use std::net::IpAddr;
 use serde_json::{Map, Value};
 
 use super::blocks::ConfigBlock;
-use super::instance::{self, VrrpUnit};
+use super::garp::read_garp_setting;
 use super::scripts::{self, TrackScript};
-use super::unsupported;
-use crate::import::address::{parse, seconds_to_millis};
+use super::unit::VrrpUnit;
+use super::{instance, sync_group, unsupported};
+use crate::import::address::{parse_address, seconds_to_millis};
+use crate::import::model::IgnoredSetting;
 use crate::import::write::comment_ignored_settings;
 use crate::import::{ImportMessages, PushUnique};
 
@@ -19,6 +21,7 @@ use crate::import::{ImportMessages, PushUnique};
 pub struct KeepalivedHost {
     /// The file that describes it.
     pub file: String,
+    /// The id of its server in flip's config.
     pub id: String,
     /// None without a `router_id`.
     pub router_id: Option<String>,
@@ -38,6 +41,7 @@ pub struct KeepalivedHost {
     pub virtual_ips: HashSet<IpAddr>,
     /// Addresses of the host itself, as its instances name them.
     pub own_ips: Vec<IpAddr>,
+    /// The addresses of other hosts, from `unicast_peer`.
     pub peers: Vec<IpAddr>,
 }
 
@@ -49,6 +53,19 @@ pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -
         host.read_global_defs(block, &mut ignored);
     }
 
+    read_scripts_and_units(blocks, &mut host, report);
+    host.collect_addresses();
+
+    let known = ["global_defs", "vrrp_script", "vrrp_track_process", "vrrp_instance", "vrrp_sync_group"];
+    for block in blocks.iter().filter(|block| !known.contains(&block.keyword())) {
+        report_unsupported_block(block, &mut host, &mut ignored, report);
+    }
+    comment_ignored_settings(&mut host.comments, &ignored);
+    host
+}
+
+/// Fills `host.scripts` and `host.units`.
+fn read_scripts_and_units(blocks: &[ConfigBlock], host: &mut KeepalivedHost, report: &mut ImportMessages) {
     // A block can track only the scripts that are defined above it. A sync group may come before
     // its instances, so groups are read later, each with the number of scripts above it.
     let mut groups = Vec::new();
@@ -68,7 +85,7 @@ pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -
             "vrrp_instance" | "vrrp_sync_group" if !defined.insert(&block.words) => {
                 block.report_ignored("it is already defined", report);
             }
-            "vrrp_instance" => host.units.push(instance::read(block, &host, report)),
+            "vrrp_instance" => host.units.push(instance::read(block, host, report)),
             "vrrp_sync_group" => groups.push((block, host.scripts.len())),
             _ => {}
         }
@@ -79,26 +96,18 @@ pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -
     let mut merged = Vec::new();
     for (block, script_count) in groups {
         let scripts = &host.scripts[..script_count];
-        if let Some(group) = instance::read_sync_group(block, scripts, &mut host.units, report) {
+        if let Some(group) = sync_group::read(block, scripts, &mut host.units, report) {
             merged.push(group);
         }
     }
     host.units.extend(merged);
-    host.collect_addresses();
-
-    let known = ["global_defs", "vrrp_script", "vrrp_track_process", "vrrp_instance", "vrrp_sync_group"];
-    for block in blocks.iter().filter(|block| !known.contains(&block.keyword())) {
-        report_unsupported_block(block, &mut host, &mut ignored, report);
-    }
-    comment_ignored_settings(&mut host.comments, &ignored);
-    host
 }
 
 /// Reports a block that flip cannot import, with the addresses in it.
 fn report_unsupported_block(
     block: &ConfigBlock,
     host: &mut KeepalivedHost,
-    ignored: &mut Vec<(String, &'static str)>,
+    ignored: &mut Vec<IgnoredSetting>,
     report: &mut ImportMessages,
 ) {
     let location = &block.location;
@@ -106,9 +115,9 @@ fn report_unsupported_block(
     let load_balancer_comment = format!("{text} ({location}) is omitted: flip is not a load balancer.");
     match block.keyword() {
         "virtual_server" => {
-            let own = block.word(1).and_then(parse).map(|(ip, _)| ip);
-            let held = own.is_none_or(|ip| host.virtual_ips.contains(&ip));
-            let remark = if held { "" } else { ", whose address is not in any vrrp_instance," };
+            let service_ip = block.word(1).and_then(parse_address).map(|(ip, _)| ip);
+            let is_held = service_ip.is_none_or(|ip| host.virtual_ips.contains(&ip));
+            let remark = if is_held { "" } else { ", whose address is not in any vrrp_instance," };
             report.note(format!(
                 "{location}: `{text}`{remark} is not imported: flip is not a load balancer. Keep running \
                  keepalived for load balancing, without its vrrp_instance blocks"
@@ -132,9 +141,9 @@ fn report_unsupported_block(
             }
             let lines: Vec<_> = block.children.iter().map(ConfigBlock::text).collect();
             let setting = format!("{text} {{ {} }}", lines.join("; "));
-            ignored.push((setting, unsupported::reason(block.keyword())));
+            ignored.push(IgnoredSetting { text: setting, reason: unsupported::reason(block.keyword()) });
         }
-        word => ignored.push((text.clone(), unsupported::reason(word))),
+        word => ignored.push(IgnoredSetting { text: text.clone(), reason: unsupported::reason(word) }),
     }
 }
 
@@ -146,11 +155,11 @@ impl KeepalivedHost {
     }
 
     /// Reads a `global_defs` block, and adds the settings that flip does not have to `ignored`.
-    fn read_global_defs(&mut self, block: &ConfigBlock, ignored: &mut Vec<(String, &'static str)>) {
+    fn read_global_defs(&mut self, block: &ConfigBlock, ignored: &mut Vec<IgnoredSetting>) {
         for line in &block.children {
             let value = line.word(1).unwrap_or_default();
-            let short = line.keyword().strip_prefix("vrrp_").unwrap_or_default();
-            self.is_strict |= short == "strict";
+            let unprefixed = line.keyword().strip_prefix("vrrp_").unwrap_or_default();
+            self.is_strict |= unprefixed == "strict";
 
             match line.keyword() {
                 "router_id" => self.router_id = line.word(1).map(str::to_owned),
@@ -158,10 +167,13 @@ impl KeepalivedHost {
                 "vrrp_startup_delay" | "vrrp_delay_after_boot" => {
                     self.start_delay = self.start_delay.max(seconds_to_millis(value, 0, 600_000));
                 }
-                _ if instance::read_garp_setting(short, value, &mut self.announce_keys) => {}
+                // The guard stores the setting if it is one for gratuitous ARP.
+                _ if read_garp_setting(unprefixed, value, &mut self.announce_keys) => {}
                 word => match unsupported::reason(word) {
-                    reason if unsupported::is_common(reason) => ignored.push((word.to_owned(), reason)),
-                    reason => ignored.push((line.text(), reason)),
+                    reason if unsupported::is_common(reason) => {
+                        ignored.push(IgnoredSetting { text: word.to_owned(), reason })
+                    }
+                    reason => ignored.push(IgnoredSetting { text: line.text(), reason }),
                 },
             }
         }

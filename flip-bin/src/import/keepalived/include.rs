@@ -34,14 +34,16 @@ pub fn find(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
     }
 
     // On the original host, an empty folder is no error: keepalived found no files there either.
-    if files.is_empty() && !(is_original && patterns.iter().any(|pattern| has_folder(folder, pattern))) {
+    let may_be_empty =
+        || is_original && patterns.iter().any(|pattern| pattern_folder_exists(folder, pattern));
+    if files.is_empty() && !may_be_empty() {
         bail!("`include {pattern}` matches no files: copy the included files next to this file");
     }
     Ok(files)
 }
 
 /// Returns whether the folder in which a pattern looks is there.
-fn has_folder(folder: &Path, pattern: &str) -> bool {
+fn pattern_folder_exists(folder: &Path, pattern: &str) -> bool {
     let parts = pattern.rsplit_once('/').map_or("", |(parts, _)| parts);
     folder.join(if pattern.starts_with('/') { format!("{parts}/") } else { parts.to_owned() }).is_dir()
 }

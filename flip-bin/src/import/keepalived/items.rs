@@ -1,6 +1,5 @@
-//! Builds flip's items from the drafts of `merge.rs`. A draft lists how each host describes one
-//! VRRP instance or sync group. It becomes one item, or several if it has too many addresses for
-//! one.
+//! Builds flip's items from drafts. A *draft* lists how each host describes one VRRP instance or
+//! sync group. It becomes one item, or several if it has too many addresses for one.
 //!
 //! Items with addresses go into the system `ip`. An instance that has only notify scripts gets a
 //! system of its own, whose hooks are those scripts.
@@ -10,104 +9,169 @@ use std::collections::HashSet;
 use serde_json::{Map, Value, json};
 
 use super::host::KeepalivedHost;
-use super::merge::ItemDraft;
 use super::notify;
 use super::settings::{add_item_settings, ensure_unique_mac};
-use super::union::merge_addresses;
+use super::union::{MergedAddress, merge_addresses};
+use super::unit::{HostUnit, ItemDraft};
 use crate::import::groups::{MAX_GROUP_ADDRESSES, most_frequent, report_split};
 use crate::import::model::{ConfigSetting, ImportedItem, ImportedServer, ImportedSystem};
 use crate::import::source::sanitize_id;
 use crate::import::{ImportMessages, PushUnique};
 
-/// Returns the system of the addresses, and one for each instance that has only scripts.
+pub struct BuiltSystems {
+    /// The system `ip`.
+    pub addresses: ImportedSystem,
+    /// One system for each instance that has only scripts.
+    pub script_only: Vec<ImportedSystem>,
+}
+
+/// Builds the items of all drafts. A server whose default interface differs from the first server's
+/// gets that interface as a setting of its own.
 pub fn build_systems(
     drafts: Vec<ItemDraft>,
     hosts: &[KeepalivedHost],
     servers: &mut [ImportedServer],
     report: &mut ImportMessages,
-) -> (ImportedSystem, Vec<ImportedSystem>) {
+) -> BuiltSystems {
     let default_interfaces: Vec<String> =
         (0..hosts.len()).map(|host| most_used_interface(&drafts, host, hosts)).collect();
-    let main = default_interfaces.first().cloned().unwrap_or_else(|| "eth0".to_owned());
+    let shared_interface = default_interfaces.first().cloned().unwrap_or_else(|| "eth0".to_owned());
     for (server, interface) in servers.iter_mut().zip(&default_interfaces) {
-        if *interface != main {
+        if *interface != shared_interface {
             server.interface = Some(interface.clone());
         }
     }
 
     let mut addresses = ImportedSystem::new("ip");
-    addresses.config.push(ConfigSetting::new("interface", main));
+    addresses.config.push(ConfigSetting::new("interface", shared_interface));
 
-    let mut others = Vec::new();
-    // Each address, with its interface, that an earlier item has.
-    let mut seen: HashSet<(String, Option<String>)> = HashSet::new();
-    let mut names: HashSet<String> = HashSet::new();
-    let mut system_names = HashSet::from(["ip".to_owned()]);
-    let mut macs: Vec<Value> = Vec::new();
-    // The comment on where scripts may write is added only once.
-    let mut write_hint_added = false;
-    for mut draft in drafts {
+    let mut builder = SystemsBuilder {
+        hosts,
+        servers,
+        default_interfaces,
+        report,
+        systems: BuiltSystems { addresses, script_only: Vec::new() },
+        used_addresses: HashSet::new(),
+        used_item_names: HashSet::new(),
+        used_system_names: HashSet::from(["ip".to_owned()]),
+        used_macs: Vec::new(),
+        has_notify_item: false,
+    };
+    for draft in drafts {
+        builder.add_draft(draft);
+    }
+    builder.systems
+}
+
+struct SystemsBuilder<'a> {
+    hosts: &'a [KeepalivedHost],
+    servers: &'a [ImportedServer],
+    /// By the index of the host.
+    default_interfaces: Vec<String>,
+    report: &'a mut ImportMessages,
+    systems: BuiltSystems,
+    /// Each address that an earlier item has, with its interface unless that is the default.
+    used_addresses: HashSet<(String, Option<String>)>,
+    used_item_names: HashSet<String>,
+    used_system_names: HashSet<String>,
+    used_macs: Vec<Value>,
+    /// True once an item with addresses has got a `notify` program.
+    has_notify_item: bool,
+}
+
+/// An item that is being built.
+struct PendingItem {
+    name: String,
+    /// Its settings other than the name and the addresses.
+    keys: Map<String, Value>,
+    comments: Vec<String>,
+}
+
+impl SystemsBuilder<'_> {
+    fn add_draft(&mut self, mut draft: ItemDraft) {
         // Put the host with the highest priority first, because the first host's settings win.
         // Hosts of equal priority stay in the order of the files.
-        draft.sort_by_key(|(_, unit)| std::cmp::Reverse((unit.priority, unit.is_master)));
+        draft.sort_by_key(|HostUnit { unit, .. }| std::cmp::Reverse((unit.priority, unit.is_master)));
+        let Some(first) = draft.first() else { return };
+        let name = unique_name(&mut self.used_item_names, &first.unit.name);
+        let mut item = PendingItem { name, keys: Map::new(), comments: Vec::new() };
 
-        let mut comments = Vec::new();
-        let mut keys = Map::new();
-        let Some((_, first)) = draft.first() else { continue };
-        let name = unique_name(&mut names, &first.name);
-
-        let found = merge_addresses(&draft, hosts, &default_interfaces, &mut comments, report);
-        let mut new = Vec::new();
-        for (ip, interface, value) in found {
-            if seen.insert((ip.clone(), interface)) {
-                new.push(value);
-            } else {
-                report.note(format!("ignoring {ip} in {name}: already listed in an earlier item"));
-                comments.push(format!("{ip} is omitted: it already belongs to an item above."));
-            }
-        }
-
-        add_item_settings(&draft, hosts, servers, &mut comments, &mut keys, report);
+        let hosts = self.hosts;
+        let addresses = self.claim_addresses(&draft, &mut item);
+        add_item_settings(&draft, hosts, self.servers, &mut item.comments, &mut item.keys, self.report);
         let scripts: Vec<_> =
-            draft.iter().map(|(host, unit)| (hosts[*host].id.as_str(), &unit.notify)).collect();
+            draft.iter().map(|HostUnit { host, unit }| (hosts[*host].id.as_str(), &unit.notify)).collect();
         let notify = notify::notify_value(&scripts);
 
-        if new.is_empty() {
-            if notify.is_none() {
-                report.note(format!("{name} has neither addresses nor scripts, and is not imported"));
-                let comments = vec![format!("{name} has no address.")];
-                addresses.items.push(ImportedItem { comments, value: Value::Null });
-            } else {
-                let system_name = unique_name(&mut system_names, &sanitize_id(&name));
-                others.push(script_only_system(system_name, &name, &scripts, comments, keys));
+        if !addresses.is_empty() {
+            if let Some(notify) = notify {
+                self.set_notify(&mut item, notify);
             }
-            continue;
-        }
-
-        if let Some(notify) = notify {
-            if !write_hint_added {
-                write_hint_added = true;
-                let note = "notify: flip's systemd unit allows scripts to write only to /var/lib/flip. To log \
-                            to /var/log, add `ReadWritePaths=/var/log` with `systemctl edit flip`.";
-                comments.push_unique(note.to_owned());
-                addresses.settings.push(notify::timeout_setting());
-            }
-            keys.insert("notify".to_owned(), notify);
-        }
-
-        report_split(&name, new.len(), &mut comments, report);
-        for (number, part) in new.chunks(MAX_GROUP_ADDRESSES).enumerate() {
-            let name = if number == 0 { name.clone() } else { unique_name(&mut names, &name) };
-            let mut all = name_and_addresses(&name, part);
-            all.extend(keys.clone());
-
-            // Of a split item, only the first part gets `notify`, so that the scripts run once.
-            keys.shift_remove("notify");
-            ensure_unique_mac(&mut all, &mut macs, &mut comments, report);
-            addresses.items.push(ImportedItem { comments: std::mem::take(&mut comments), value: all.into() });
+            self.add_address_items(item, &addresses);
+        } else if notify.is_some() {
+            let system_name = unique_name(&mut self.used_system_names, &sanitize_id(&item.name));
+            self.systems.script_only.push(script_only_system(&system_name, item, &scripts));
+        } else {
+            self.skip_empty_item(&item.name);
         }
     }
-    (addresses, others)
+
+    /// Returns the addresses of a draft in flip's notation, without those of earlier items.
+    fn claim_addresses(&mut self, draft: &ItemDraft, item: &mut PendingItem) -> Vec<Value> {
+        let merged =
+            merge_addresses(draft, self.hosts, &self.default_interfaces, &mut item.comments, self.report);
+
+        let mut addresses = Vec::new();
+        for MergedAddress { ip, interface, value } in merged {
+            if self.used_addresses.insert((ip.clone(), interface)) {
+                addresses.push(value);
+            } else {
+                self.report
+                    .note(format!("ignoring {ip} in {}: already listed in an earlier item", item.name));
+                item.comments.push(format!("{ip} is omitted: it already belongs to an item above."));
+            }
+        }
+        addresses
+    }
+
+    /// Gives an item its `notify` program. The first such item also brings a hint, and the timeout
+    /// of the system.
+    fn set_notify(&mut self, item: &mut PendingItem, notify: Value) {
+        if !self.has_notify_item {
+            self.has_notify_item = true;
+            let hint = "notify: flip's systemd unit allows scripts to write only to /var/lib/flip. To log \
+                        to /var/log, add `ReadWritePaths=/var/log` with `systemctl edit flip`.";
+            item.comments.push_unique(hint.to_owned());
+            self.systems.addresses.settings.push(notify::timeout_setting());
+        }
+        item.keys.insert("notify".to_owned(), notify);
+    }
+
+    /// Adds an item to the system `ip`, in several parts if it has too many addresses for one.
+    fn add_address_items(&mut self, item: PendingItem, addresses: &[Value]) {
+        let PendingItem { name, mut keys, mut comments } = item;
+        report_split(&name, addresses.len(), &mut comments, self.report);
+
+        for (index, part) in addresses.chunks(MAX_GROUP_ADDRESSES).enumerate() {
+            let part_name =
+                if index == 0 { name.clone() } else { unique_name(&mut self.used_item_names, &name) };
+            let mut entry = name_and_addresses(&part_name, part);
+            entry.extend(keys.clone());
+            // Only the first part gets `notify`, so that the scripts run once.
+            keys.shift_remove("notify");
+
+            ensure_unique_mac(&mut entry, &mut self.used_macs, &mut comments, self.report);
+            let comments = std::mem::take(&mut comments);
+            self.systems.addresses.items.push(ImportedItem { comments, value: entry.into() });
+        }
+    }
+
+    /// Leaves only a comment in the place of an item that has neither addresses nor scripts.
+    fn skip_empty_item(&mut self, name: &str) {
+        self.report.note(format!("{name} has neither addresses nor scripts, and is not imported"));
+        let comments = vec![format!("{name} has no address.")];
+        self.systems.addresses.items.push(ImportedItem { comments, value: Value::Null });
+    }
 }
 
 /// Returns the first keys of an item. The keys of a single address become those of the item.
@@ -127,31 +191,30 @@ fn name_and_addresses(name: &str, addresses: &[Value]) -> Map<String, Value> {
 
 /// Returns the interface that most addresses of a host are on.
 fn most_used_interface(drafts: &[ItemDraft], host: usize, hosts: &[KeepalivedHost]) -> String {
-    let units = drafts.iter().flatten().filter(|(of, _)| *of == host);
-    let addresses = units.flat_map(|(_, unit)| &unit.addresses);
+    let units = drafts.iter().flatten().filter(|entry| entry.host == host);
+    let addresses = units.flat_map(|entry| &entry.unit.addresses);
     let usual = most_frequent(addresses.filter_map(|address| address.interface.as_deref()));
     usual.unwrap_or(&hosts[host].interface).to_owned()
 }
 
 /// Returns a system for an instance without addresses: its scripts bring the item up and down.
 fn script_only_system(
-    system_name: String,
-    name: &str,
+    system_name: &str,
+    item: PendingItem,
     scripts: &notify::ScriptsByHost,
-    mut comments: Vec<String>,
-    mut keys: Map<String, Value>,
 ) -> ImportedSystem {
-    let mut found = ImportedSystem::new(&system_name);
-    let what =
+    let PendingItem { name, mut keys, mut comments } = item;
+    let mut system = ImportedSystem::new(system_name);
+    let explanation =
         format!("{name} has no address. Its notify_master and notify_backup scripts are used as hooks.");
-    comments.insert(0, what);
-    found.comments = comments;
-    found.settings =
+    comments.insert(0, explanation);
+    system.comments = comments;
+    system.settings =
         notify::hook_keys(scripts).into_iter().map(|(key, value)| ConfigSetting::new(key, value)).collect();
-    found.settings.push(notify::timeout_setting());
+    system.settings.push(notify::timeout_setting());
     keys.shift_insert(0, "name".into(), name.into());
-    found.items.push(ImportedItem { comments: Vec::new(), value: keys.into() });
-    found
+    system.items.push(ImportedItem { comments: Vec::new(), value: keys.into() });
+    system
 }
 
 /// Returns `name`, or else the first of `name-2`, `name-3` and so on that is not in `names`, and

@@ -1,7 +1,13 @@
 //! The preprocessor for keepalived.conf: returns the lines that apply to one host.
 //!
 //! It strips comments, inlines `include` files, drops the `@host` lines of other hosts, substitutes
-//! `$NAME` variables, and unrolls `~SEQ` and `~LST` loops.
+//! `$NAME` variables, and unrolls `~SEQ` and `~LST` loops:
+//!
+//! ```text
+//! @web1 priority 150           only for the host web1; `@^web1` means all other hosts
+//! $NET=10.0.0                  defines a variable
+//! ~SEQ(N, 1, 3) ${NET}.${N}    gives the lines 10.0.0.1, 10.0.0.2 and 10.0.0.3
+//! ```
 
 use std::collections::HashMap;
 use std::fmt;
@@ -48,23 +54,31 @@ pub struct PreprocessedLines {
     pub problems: Vec<String>,
     /// The `include` lines whose files are missing. Their addresses are lost.
     pub missing_includes: Vec<String>,
+}
+
+struct Preprocessor<'a> {
+    /// The name that `@host` lines are compared with.
+    host: &'a str,
     variables: HashMap<String, String>,
-    /// How many lines were read, also those that gave none.
+    /// How many lines were expanded, including those that gave no output.
     lines_read: usize,
+    output: PreprocessedLines,
 }
 
 /// Reads a file as the host with this name does.
 pub fn read(source: &SourceFile, host: &str) -> Result<PreprocessedLines> {
-    let mut lines = PreprocessedLines::default();
-    for (name, value) in [("_INSTANCE", host), ("_HASH", "#"), ("_BANG", "!")] {
-        lines.variables.insert(name.into(), value.into());
-    }
-    lines.expand_file(source, host, 0)?;
-    Ok(lines)
+    let predefined = [("_INSTANCE", host), ("_HASH", "#"), ("_BANG", "!")];
+    let variables = predefined.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+
+    let mut preprocessor =
+        Preprocessor { host, variables, lines_read: 0, output: PreprocessedLines::default() };
+    preprocessor.expand_file(source, 0)?;
+    Ok(preprocessor.output)
 }
 
-impl PreprocessedLines {
-    fn expand_file(&mut self, source: &SourceFile, host: &str, depth: usize) -> Result<()> {
+/// `depth` counts the nested includes and expansions, to detect recursion.
+impl Preprocessor<'_> {
+    fn expand_file(&mut self, source: &SourceFile, depth: usize) -> Result<()> {
         let name: Rc<str> = source.path.display().to_string().into();
         let path = std::path::absolute(&source.path)?;
         let folder = path.parent().unwrap_or(&path);
@@ -86,29 +100,12 @@ impl PreprocessedLines {
 
             let whole = whole.trim_end_matches('\\');
             self.variables.insert("_PWD".into(), folder.display().to_string());
-            self.expand_line(whole, &location, host, depth)?;
+            self.expand_line(whole, &location, depth)?;
         }
         Ok(())
     }
 
-    fn include(&mut self, pattern: &str, location: &LineLocation, host: &str, depth: usize) -> Result<()> {
-        if depth >= MAX_EXPANSION_DEPTH {
-            bail!("{location}: includes are nested more than {MAX_EXPANSION_DEPTH} levels deep");
-        }
-
-        let folder = Path::new(&*location.file).parent().unwrap_or(Path::new(""));
-        match include::find(folder, pattern) {
-            Ok(files) => {
-                for file in &files {
-                    self.expand_file(file, host, depth + 1)?;
-                }
-            }
-            Err(why) => self.missing_includes.push(format!("{location}: {why:#}")),
-        }
-        Ok(())
-    }
-
-    fn expand_line(&mut self, text: &str, location: &LineLocation, host: &str, depth: usize) -> Result<()> {
+    fn expand_line(&mut self, text: &str, location: &LineLocation, depth: usize) -> Result<()> {
         self.lines_read += 1;
         let is_too_large = text.len() > MAX_LINE_BYTES || self.lines_read > MAX_EXPANDED_LINES;
         if depth > MAX_EXPANSION_DEPTH || is_too_large {
@@ -123,8 +120,8 @@ impl PreprocessedLines {
             let name = condition.strip_prefix('^').unwrap_or(condition);
             self.note_host(name);
 
-            let applies = (name == host) != is_negated;
-            return if applies { self.expand_line(rest, location, host, depth + 1) } else { Ok(()) };
+            let applies = (name == self.host) != is_negated;
+            return if applies { self.expand_line(rest, location, depth + 1) } else { Ok(()) };
         }
 
         if is_definition(text) {
@@ -137,11 +134,16 @@ impl PreprocessedLines {
         if let Some((iterations, rest)) = repeat::parse_loop(text) {
             for bindings in iterations {
                 self.variables.extend(bindings);
-                self.expand_line(rest, location, host, depth + 1)?;
+                self.expand_line(rest, location, depth + 1)?;
             }
             return Ok(());
         }
 
+        self.expand_plain_line(text, location, depth)
+    }
+
+    /// Substitutes the variables of a line that is no directive, and adds the result to the output.
+    fn expand_plain_line(&mut self, text: &str, location: &LineLocation, depth: usize) -> Result<()> {
         let text = self.replace_env_references(text, location);
         let text = text.as_str();
         let replaced = self.substitute_variables(text);
@@ -153,14 +155,31 @@ impl PreprocessedLines {
 
         if has_changed && (replaced.contains('\n') || replaced.starts_with(['@', '~', '$'])) {
             for part in replaced.split('\n') {
-                self.expand_line(part, location, host, depth + 1)?;
+                self.expand_line(part, location, depth + 1)?;
             }
         } else if has_changed && replaced.contains('$') {
-            self.expand_line(&replaced, location, host, depth + 1)?;
+            self.expand_line(&replaced, location, depth + 1)?;
         } else if let Some(pattern) = include_pattern(&replaced) {
-            self.include(pattern, location, host, depth)?;
+            self.include(pattern, location, depth)?;
         } else if !replaced.is_empty() {
-            self.lines.push(ConfigLine { location: location.clone(), text: replaced });
+            self.output.lines.push(ConfigLine { location: location.clone(), text: replaced });
+        }
+        Ok(())
+    }
+
+    fn include(&mut self, pattern: &str, location: &LineLocation, depth: usize) -> Result<()> {
+        if depth >= MAX_EXPANSION_DEPTH {
+            bail!("{location}: includes are nested more than {MAX_EXPANSION_DEPTH} levels deep");
+        }
+
+        let folder = Path::new(&*location.file).parent().unwrap_or(Path::new(""));
+        match include::find(folder, pattern) {
+            Ok(files) => {
+                for file in &files {
+                    self.expand_file(file, depth + 1)?;
+                }
+            }
+            Err(why) => self.output.missing_includes.push(format!("{location}: {why:#}")),
         }
         Ok(())
     }
@@ -169,8 +188,8 @@ impl PreprocessedLines {
     fn note_host(&mut self, name: &str) {
         // `@` before anything else than a name leaves the line out for everybody.
         let is_host = !name.is_empty() && name.chars().all(|c| is_name_char(c) || c == '-' || c == '.');
-        if is_host && !self.hosts.iter().any(|known| known == name) {
-            self.hosts.push(name.to_owned());
+        if is_host && !self.output.hosts.iter().any(|known| known == name) {
+            self.output.hosts.push(name.to_owned());
         }
     }
 
@@ -181,7 +200,9 @@ impl PreprocessedLines {
         while let Some((before, rest)) = text.split_once("${_ENV ")
             && let Some((name, after)) = rest.split_once('}')
         {
-            self.problems.push(format!("{location}: replace the environment variable {name} with its value"));
+            self.output
+                .problems
+                .push(format!("{location}: replace the environment variable {name} with its value"));
             text = format!("{before}{}{after}", name.trim());
         }
         text

@@ -10,6 +10,8 @@
 mod address;
 mod blocks;
 mod checks;
+mod drafts;
+mod garp;
 mod host;
 mod include;
 mod instance;
@@ -18,11 +20,16 @@ mod lines;
 mod merge;
 mod notify;
 mod repeat;
+mod routing;
 mod scripts;
 mod servers;
 mod settings;
 mod strays;
+mod sync_group;
+mod tokens;
+mod tracking;
 mod union;
+mod unit;
 mod unsupported;
 
 use anyhow::Result;
@@ -42,21 +49,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> Result<Importe
             continue; // The same file for all hosts, with `@host` lines.
         }
 
-        // With several files, a file whose path names one of those hosts describes only that host.
-        // Any other file describes all the hosts that it names.
-        let of_this_one = named.iter().find(|name| **name == file.guess_server_id()).cloned();
-        let mut names: Vec<Option<String>> = match of_this_one {
-            Some(name) if files.len() > 1 => vec![Some(name)],
-            _ => named.into_iter().map(Some).collect(),
-        };
-
-        // `None` is a host that no `@host` line matches. It exists if the file has no such lines,
-        // or if the only file names a single host, which then must have a peer.
-        if names.is_empty() || (names.len() == 1 && files.len() == 1) {
-            names.push(None);
-        }
-
-        for name in names {
+        for name in hosts_of_file(file, named, files.len()) {
             hosts.push(read_host(file, name, report)?);
         }
     }
@@ -66,6 +59,24 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> Result<Importe
     }
     servers::assign_unique_ids(&mut hosts, report);
     Ok(merge::merge(hosts, report))
+}
+
+/// Returns the hosts that a file describes, given the names in its `@host` lines.
+fn hosts_of_file(file: &SourceFile, named: Vec<String>, file_count: usize) -> Vec<Option<String>> {
+    // With several files, a file whose path names one of those hosts describes only that host.
+    // Any other file describes all the hosts that it names.
+    let named_by_path = named.iter().find(|name| **name == file.guess_server_id()).cloned();
+    let mut names: Vec<Option<String>> = match named_by_path {
+        Some(name) if file_count > 1 => vec![Some(name)],
+        _ => named.into_iter().map(Some).collect(),
+    };
+
+    // `None` is a host that no `@host` line matches. It exists if the file has no such lines,
+    // or if the only file names a single host, which then must have a peer.
+    if names.is_empty() || (names.len() == 1 && file_count == 1) {
+        names.push(None);
+    }
+    names
 }
 
 /// Reads a file as the host with this name does.

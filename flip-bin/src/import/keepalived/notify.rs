@@ -2,7 +2,11 @@
 //!
 //! keepalived has one script for each state; flip runs one program for all events. The result is a
 //! shell `case` on `$FLIP_EVENT`, inside a `case` on `$FLIP_NODE` if the hosts have different
-//! scripts.
+//! scripts:
+//!
+//! ```text
+//! case "$FLIP_EVENT" in acquired) /etc/up.sh;; released|standby) /etc/down.sh;; esac
+//! ```
 
 use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
@@ -20,6 +24,14 @@ pub struct NotifyScripts {
     calls: Vec<(NotifyState, String)>,
     /// The keywords that have a script.
     keywords: Vec<String>,
+}
+
+/// The instance or group that has the scripts, as the arguments of a `notify` script describe it.
+pub struct NotifyOwner<'a> {
+    /// `INSTANCE` or `GROUP`.
+    pub kind: &'static str,
+    pub name: &'a str,
+    pub priority: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,13 +55,10 @@ const NON_HOOK_EVENT_STATES: [(&str, NotifyState); 2] =
 
 impl NotifyScripts {
     /// Reads a line of an instance or group. Returns false if it is none of the notify scripts.
-    /// `kind` is INSTANCE or GROUP.
     pub fn read_line(
         &mut self,
         line: &ConfigBlock,
-        kind: &str,
-        name: &str,
-        priority: u32,
+        owner: &NotifyOwner,
         report: &mut ImportMessages,
     ) -> bool {
         use NotifyState::{Backup, Fault, Master, Stop};
@@ -81,6 +90,7 @@ impl NotifyScripts {
             let command = if word.is_empty() {
                 script.clone()
             } else {
+                let NotifyOwner { kind, name, priority } = owner;
                 format!("{script} {kind} {} {word} {priority}", shell_quote(name))
             };
             self.calls.push((state, command));
@@ -101,16 +111,16 @@ impl NotifyScripts {
     }
 
     /// Returns the scripts of exactly this state, as one shell line.
-    fn calls_of(&self, state: NotifyState) -> String {
+    fn joined_commands(&self, state: NotifyState) -> String {
         let calls = self.calls.iter().filter(|(of, _)| *of == state);
         calls.map(|(_, command)| command.as_str()).collect::<Vec<_>>().join("; ")
     }
 
     /// Returns the shell line for a state. At a shutdown, the stop scripts run instead of the
     /// backup scripts.
-    fn commands(&self, state: NotifyState) -> String {
-        let line = self.calls_of(state);
-        let stop = self.calls_of(NotifyState::Stop);
+    fn shell_line_for(&self, state: NotifyState) -> String {
+        let line = self.joined_commands(state);
+        let stop = self.joined_commands(NotifyState::Stop);
         if state != NotifyState::Backup || stop.is_empty() {
             return line;
         }
@@ -118,10 +128,10 @@ impl NotifyScripts {
     }
 
     /// Returns the line for these events.
-    fn shell_case(&self, events: &[(&str, NotifyState)]) -> String {
+    fn case_on_event(&self, events: &[(&str, NotifyState)]) -> String {
         let mut cases = Vec::new();
         for (event, state) in events {
-            let run = self.commands(*state);
+            let run = self.shell_line_for(*state);
             if !run.is_empty() {
                 cases.push(format!("{event}) {run};;"));
             }
@@ -140,7 +150,7 @@ pub type ScriptsByHost<'a> = [(&'a str, &'a NotifyScripts)];
 /// Returns the value of `notify`: a line for the shell that starts the right script. None without
 /// scripts.
 pub fn notify_value(hosts: &ScriptsByHost) -> Option<Value> {
-    shell_program(hosts, |notify| notify.shell_case(&EVENT_STATES))
+    program_for_hosts(hosts, |notify| notify.case_on_event(&EVENT_STATES))
 }
 
 /// Returns the `timeout` of a system with scripts. It is finite because a script that never ends
@@ -156,10 +166,12 @@ pub fn timeout_setting() -> ConfigSetting {
 /// Returns the keys `alive`, `down` and `notify` for an instance without addresses, whose scripts
 /// then bring the item up and down.
 pub fn hook_keys(hosts: &ScriptsByHost) -> Vec<(&'static str, Value)> {
-    let run =
-        |state| shell_program(hosts, |notify| notify.commands(state)).unwrap_or_else(|| json!(["/bin/true"]));
+    let run = |state| {
+        program_for_hosts(hosts, |notify| notify.shell_line_for(state))
+            .unwrap_or_else(|| json!(["/bin/true"]))
+    };
     let mut keys = vec![("alive", run(NotifyState::Master)), ("down", run(NotifyState::Backup))];
-    if let Some(notify) = shell_program(hosts, |notify| notify.shell_case(&NON_HOOK_EVENT_STATES)) {
+    if let Some(notify) = program_for_hosts(hosts, |notify| notify.case_on_event(&NON_HOOK_EVENT_STATES)) {
         keys.push(("notify", notify));
     }
     keys
@@ -167,7 +179,7 @@ pub fn hook_keys(hosts: &ScriptsByHost) -> Vec<(&'static str, Value)> {
 
 /// Returns a program that runs the line of its host. None if all are empty. A server without a file
 /// of its own runs the line of the first host.
-fn shell_program(hosts: &ScriptsByHost, line_of: impl Fn(&NotifyScripts) -> String) -> Option<Value> {
+fn program_for_hosts(hosts: &ScriptsByHost, line_of: impl Fn(&NotifyScripts) -> String) -> Option<Value> {
     let first = line_of(hosts.first()?.1);
     let mut cases = String::new();
     for (id, notify) in hosts {

@@ -1,5 +1,9 @@
-//! Lines that a keepalived.conf repeats: `~SEQ(name, start, step, end)` counts, and
-//! `~LST({name, ...}, {value, ...}, ...)` goes through a list.
+//! Parses the loops of keepalived's preprocessor, which repeat the rest of their line:
+//!
+//! ```text
+//! ~SEQ(N, 1, 2, 5) BODY              N is 1, 3, 5 (start, step, end); ~SEQx counts in hexadecimal
+//! ~LST({A, B}, {1, 2}, {3, 4}) BODY  A is 1 and B is 2, then A is 3 and B is 4
+//! ```
 
 /// The values of the variables in one iteration.
 pub type LoopBindings = Vec<(String, String)>;
@@ -10,20 +14,21 @@ const MAX_ITERATIONS: i64 = 65_536;
 /// Returns the iterations of a loop and its body. None if the line is not a loop.
 pub fn parse_loop(text: &str) -> Option<(Vec<LoopBindings>, &str)> {
     let (word, rest) = text.strip_prefix('~')?.split_once('(')?;
-    let (inner, rest) = rest.split_once(')')?;
+    let (arguments, rest) = rest.split_once(')')?;
     let iterations = match word {
-        "SEQ" => expand_sequence(inner, false)?,
-        "SEQx" => expand_sequence(inner, true)?,
-        "LST" => expand_list(inner)?,
+        "SEQ" => expand_sequence(arguments, |number| number.to_string())?,
+        "SEQx" => expand_sequence(arguments, |number| format!("{number:x}"))?,
+        "LST" => expand_list(arguments)?,
         _ => return None,
     };
     Some((iterations, rest.trim_start()))
 }
 
-fn expand_sequence(inner: &str, hexadecimal: bool) -> Option<Vec<LoopBindings>> {
-    let mut words = inner.split(',').map(str::trim);
+fn expand_sequence(arguments: &str, format_number: fn(i64) -> String) -> Option<Vec<LoopBindings>> {
+    let mut words = arguments.split(',').map(str::trim);
     let name = words.next()?;
     let numbers: Option<Vec<i64>> = words.map(parse_number).collect();
+    // The step and the start may be left out.
     let (start, step, end) = match numbers?[..] {
         [end] => (end.signum(), end.signum(), end),
         [start, end] => (start, if end < start { -1 } else { 1 }, end),
@@ -39,7 +44,7 @@ fn expand_sequence(inner: &str, hexadecimal: bool) -> Option<Vec<LoopBindings>> 
     let mut iterations = Vec::new();
     for iteration in 0..=count {
         let number = start + iteration * step;
-        let value = if hexadecimal { format!("{number:x}") } else { number.to_string() };
+        let value = format_number(number);
         iterations.push(vec![(name.to_owned(), value)]);
     }
     Some(iterations)
@@ -52,9 +57,9 @@ fn parse_number(word: &str) -> Option<i64> {
     }
 }
 
-fn expand_list(inner: &str) -> Option<Vec<LoopBindings>> {
+fn expand_list(arguments: &str) -> Option<Vec<LoopBindings>> {
     let mut groups = Vec::new();
-    let mut rest = inner.trim();
+    let mut rest = arguments.trim();
     while !rest.is_empty() {
         let (group, after) = match rest.strip_prefix('{') {
             Some(group) => group.split_once('}')?,

@@ -1,11 +1,12 @@
 //! Converts the definitions of keepalived's health checks, `vrrp_script` and `vrrp_track_process`,
-//! into checks of flip in their JSON form. `checks.rs` attaches them to the instances that track
+//! into checks of flip in their JSON form. `tracking.rs` attaches them to the instances that track
 //! them.
 
 use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
 
-use super::blocks::{ConfigBlock, split_command};
+use super::blocks::ConfigBlock;
+use super::tokens::split_command;
 use super::unsupported;
 use crate::import::address::seconds_to_millis;
 use crate::import::{ImportMessages, PushUnique};
@@ -19,7 +20,7 @@ const ENV: &str = "/usr/bin/env";
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TrackScript {
     pub name: String,
-    /// The keyword of the blocks that track it.
+    /// The keyword of the blocks that track it, such as `track_script`.
     pub kind: &'static str,
     /// The check in flip's notation. `inverted` is applied later, when a block tracks this script.
     pub check: Value,
@@ -56,7 +57,7 @@ fn is_shell_syntax(word: &str) -> bool {
 /// Reads a `vrrp_script`. None without a command.
 pub fn read_vrrp_script(block: &ConfigBlock, report: &mut ImportMessages) -> Option<TrackScript> {
     let name = block.word(1).unwrap_or_default().to_owned();
-    let mut found = TrackScript { name, kind: "track_script", ..TrackScript::default() };
+    let mut script = TrackScript { name, kind: "track_script", ..TrackScript::default() };
 
     let mut interval = 1000;
     let mut timeout = None;
@@ -64,11 +65,11 @@ pub fn read_vrrp_script(block: &ConfigBlock, report: &mut ImportMessages) -> Opt
     let mut fall = 1;
     let mut command = Vec::new();
     for line in &block.children {
-        let value = line.number(1);
+        let value = line.numeric_prefix(1);
         // A time of 0 counts as one second.
         let millis = |max| seconds_to_millis(if value == "0" { "1" } else { value }, 50, max);
         if value.contains('.') && ["interval", "timeout"].contains(&line.keyword()) {
-            found.comments.push(format!("{}: keepalived 2.2.7 reads only whole seconds", line.text()));
+            script.comments.push(format!("{}: keepalived 2.2.7 reads only whole seconds", line.text()));
         }
         match line.keyword() {
             "script" => {
@@ -86,58 +87,58 @@ pub fn read_vrrp_script(block: &ConfigBlock, report: &mut ImportMessages) -> Opt
             "rise" => rise = value.parse::<u32>().unwrap_or(1).clamp(1, 1000),
             "fall" => fall = value.parse::<u32>().unwrap_or(1).clamp(1, 1000),
             "weight" => {
-                found.weight = value.parse().unwrap_or(0);
-                found.inverted |= line.word(2) == Some("reverse");
+                script.weight = value.parse().unwrap_or(0);
+                script.inverted |= line.word(2) == Some("reverse");
             }
-            "init_fail" => found.comments.push_unique(
+            "init_fail" => script.comments.push_unique(
                 "init_fail: not needed; a check is never considered passing before its first run".into(),
             ),
-            other => found.comments.push_unique(format!("{}: {}", line.text(), unsupported::reason(other))),
+            other => script.comments.push_unique(format!("{}: {}", line.text(), unsupported::reason(other))),
         }
     }
 
-    found.check = command_check(command.first()?, &command[1..]);
-    found.check["interval"] = interval.into();
-    found.check["timeout"] = timeout.unwrap_or(interval).into();
+    script.check = command_check(command.first()?, &command[1..]);
+    script.check["interval"] = interval.into();
+    script.check["timeout"] = timeout.unwrap_or(interval).into();
     if rise != 1 {
-        found.check["rise"] = rise.into();
+        script.check["rise"] = rise.into();
     }
-    found.check["fall"] = fall.into();
-    Some(found)
+    script.check["fall"] = fall.into();
+    Some(script)
 }
 
 /// Reads a `vrrp_track_process`. None without a process.
 pub fn read_track_process(block: &ConfigBlock, report: &mut ImportMessages) -> Option<TrackScript> {
     let name = block.word(1).unwrap_or_default().to_owned();
-    let mut found = TrackScript { name, kind: "track_process", ..TrackScript::default() };
+    let mut script = TrackScript { name, kind: "track_process", ..TrackScript::default() };
     let mut process = None;
     // The end of the regular expression for `pgrep -f`, which matches the whole command line.
     // `None` means `pgrep -x`, which matches only the name of the process.
-    let mut end = None;
+    let mut pattern_end = None;
     for line in &block.children {
         match (line.keyword(), line.word(1)) {
             ("process", Some(_)) if process.is_none() => process = Some(&line.words[1..]),
-            ("weight", _) if found.weight == 0 => {
-                found.weight = line.number(1).parse().unwrap_or(0);
-                found.inverted |= line.word(2) == Some("reverse");
+            ("weight", _) if script.weight == 0 => {
+                script.weight = line.numeric_prefix(1).parse().unwrap_or(0);
+                script.inverted |= line.word(2) == Some("reverse");
             }
             ("process" | "weight", _) => line.report_ignored("the first one counts", report),
             ("full_command", _) => {}
-            ("param_match", None) => end = Some("$"),
-            ("param_match", Some("initial")) => end = Some("( |$)"),
-            ("param_match", Some("partial")) => end = Some(""),
+            ("param_match", None) => pattern_end = Some("$"),
+            ("param_match", Some("initial")) => pattern_end = Some("( |$)"),
+            ("param_match", Some("partial")) => pattern_end = Some(""),
             _ => {
-                found.comments.push(format!("{}: flip only checks that the process is running", line.text()))
+                script.comments.push(format!("{}: flip only checks that the process is running", line.text()))
             }
         }
     }
 
     let process = process?;
-    let is_full = block.children.iter().any(|line| line.keyword() == "full_command");
-    if end.is_none() && process.len() > 1 {
-        end = Some("$");
-    } else if end.is_none() && is_full {
-        end = Some("( |$)");
+    let has_full_command = block.children.iter().any(|line| line.keyword() == "full_command");
+    if pattern_end.is_none() && process.len() > 1 {
+        pattern_end = Some("$");
+    } else if pattern_end.is_none() && has_full_command {
+        pattern_end = Some("( |$)");
     }
 
     // Escape the special characters, except the dot: it matches itself too, and is easier to read
@@ -146,12 +147,12 @@ pub fn read_track_process(block: &ConfigBlock, report: &mut ImportMessages) -> O
     for special in "\\^$*+?()[{|".chars() {
         pattern = pattern.replace(special, &format!("\\{special}"));
     }
-    let args = match end {
-        Some(end) => json!(["pgrep", "-f", format!("^{pattern}{end}")]),
+    let args = match pattern_end {
+        Some(pattern_end) => json!(["pgrep", "-f", format!("^{pattern}{pattern_end}")]),
         None => json!(["pgrep", "-x", pattern]),
     };
-    found.check = json!({ "type": "exec", "command": ENV, "args": args, "interval": 1000, "fall": 1 });
-    Some(found)
+    script.check = json!({ "type": "exec", "command": ENV, "args": args, "interval": 1000, "fall": 1 });
+    Some(script)
 }
 
 /// Returns the check that succeeds where this one fails.

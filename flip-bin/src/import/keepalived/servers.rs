@@ -18,16 +18,17 @@ pub fn assign_unique_ids(hosts: &mut [KeepalivedHost], report: &mut ImportMessag
     for (at, host) in hosts.iter_mut().enumerate() {
         let duplicate = ids.iter().enumerate().find(|(other, id)| *other != at && **id == ids[at]);
         if let Some((other, id)) = duplicate {
+            // Only the first host with this id reports the duplicate.
             if other > at {
                 report.note(format!("duplicate router_id {id}; using the config file names as server names"));
             }
             host.id = SourceFile { path: host.file.clone().into(), text: String::new() }.guess_server_id();
         }
 
-        let first = host.id.clone();
+        let base = host.id.clone();
         let mut number = 2;
         while used.contains(&host.id) {
-            host.id = sanitize_id(&format!("{first}-{number}"));
+            host.id = sanitize_id(&format!("{base}-{number}"));
             number += 1;
         }
         used.push(host.id.clone());
@@ -133,8 +134,8 @@ fn add_peer_only_servers(
         if !added_ids.is_empty() && added_ids.len() == peers.len() {
             // This instance has as many new peers as servers were added so far. Assume that these
             // are the same servers, with their addresses in another network.
-            for (ip, main) in peers.iter().zip(&added_ids) {
-                if let Some(server) = servers.iter_mut().find(|server| server.id == *main) {
+            for (ip, id) in peers.iter().zip(&added_ids) {
+                if let Some(server) = servers.iter_mut().find(|server| server.id == *id) {
                     let instance = &unit.name;
                     let comment =
                         format!("Peer {ip} of {instance} is assumed to be another address of this server.");

@@ -8,9 +8,10 @@
 
 use serde_json::{Map, Value, json};
 
-use super::checks;
+use super::checks::{ItemChecks, item_checks};
 use super::host::KeepalivedHost;
-use super::merge::{ItemDraft, merge_comments};
+use super::merge::merge_comments;
+use super::unit::{HostUnit, ItemDraft};
 use crate::import::model::ImportedServer;
 use crate::import::{ImportMessages, PushUnique};
 
@@ -29,22 +30,22 @@ pub fn add_item_settings(
 ) {
     add_placement(draft, hosts, servers, comments, keys);
 
-    let (_, main) = &draft[0];
-    keys.extend(main.keys.clone());
+    let preferred = &draft[0].unit;
+    keys.extend(preferred.keys.clone());
 
-    let (checks, keep) = checks::item_checks(draft, hosts, comments, report);
+    let ItemChecks { checks, keeps_when_all_fail } = item_checks(draft, hosts, comments, report);
     if !checks.is_empty() {
         keys.insert("checks".into(), checks.into());
-        keys.insert("when_all_fail".into(), if keep { "keep" } else { "release" }.into());
+        keys.insert("when_all_fail".into(), if keeps_when_all_fail { "keep" } else { "release" }.into());
     }
 
     let host_comments: Vec<_> =
-        draft.iter().map(|(host, unit)| (hosts[*host].id.as_str(), &unit.comments)).collect();
+        draft.iter().map(|HostUnit { host, unit }| (hosts[*host].id.as_str(), &unit.comments)).collect();
     merge_comments(&host_comments, comments);
     report_differences(draft, hosts, comments, report);
 }
 
-/// Adds `servers` and `prefer`.
+/// Adds `servers`, which limits the servers that may hold the item, and `prefer`, which ranks them.
 fn add_placement(
     draft: &ItemDraft,
     hosts: &[KeepalivedHost],
@@ -52,10 +53,11 @@ fn add_placement(
     comments: &mut Vec<String>,
     keys: &mut Map<String, Value>,
 ) {
-    let ids: Vec<_> = draft.iter().map(|(host, _)| &hosts[*host].id).collect();
+    let ids: Vec<_> = draft.iter().map(|HostUnit { host, .. }| &hosts[*host].id).collect();
     let mut allowed = Vec::new();
     for server in servers {
-        let is_peer = draft.iter().any(|(_, unit)| unit.peers.iter().any(|peer| server.ip == Some(*peer)));
+        let is_peer =
+            draft.iter().any(|HostUnit { unit, .. }| unit.peers.iter().any(|peer| server.ip == Some(*peer)));
         if is_peer || ids.contains(&&server.id) {
             allowed.push(&server.id);
         }
@@ -64,16 +66,18 @@ fn add_placement(
         keys.insert("servers".into(), json!(allowed));
     }
 
-    let (_, main) = &draft[0];
-    let priority = main.priority;
+    let preferred = &draft[0].unit;
+    let priority = preferred.priority;
     // `ids` are in the order of priority, which is the order that `prefer` needs.
-    let differ = draft.iter().any(|(_, unit)| (unit.priority, unit.is_master) != (priority, main.is_master));
-    if differ {
+    let priorities_differ = draft
+        .iter()
+        .any(|HostUnit { unit, .. }| (unit.priority, unit.is_master) != (priority, preferred.is_master));
+    if priorities_differ {
         keys.insert("prefer".into(), json!(ids));
     } else if draft.len() > 1 {
         let comment = format!("All servers have priority {priority}, so flip distributes items round-robin.");
         comments.push_unique(comment);
-    } else if main.is_master {
+    } else if preferred.is_master {
         keys.insert("prefer".into(), json!(ids[0]));
     } else {
         comments.push_unique(format!(
@@ -89,14 +93,14 @@ fn report_differences(
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) {
-    let (first, main) = &draft[0];
-    for (host, unit) in draft.iter().filter(|(host, _)| host != first) {
+    let HostUnit { host: first, unit: preferred } = &draft[0];
+    for HostUnit { host, unit } in draft.iter().filter(|HostUnit { host, .. }| host != first) {
         let id = &hosts[*host].id;
-        let mut named: Vec<&String> = main.keys.keys().chain(unit.keys.keys()).collect();
-        named.sort();
-        named.dedup();
+        let mut all_keys: Vec<&String> = preferred.keys.keys().chain(unit.keys.keys()).collect();
+        all_keys.sort();
+        all_keys.dedup();
 
-        for key in named.into_iter().filter(|key| main.keys.get(*key) != unit.keys.get(*key)) {
+        for key in all_keys.into_iter().filter(|key| preferred.keys.get(*key) != unit.keys.get(*key)) {
             if key == "failback" {
                 // Preemption only matters on the server with the highest priority, which is the
                 // first.
@@ -115,7 +119,7 @@ fn report_differences(
             let other = hosts[*host].display_name(hosts);
             report.note(format!(
                 "{one} and {other} have different `{key}` values for {}; using the value from {one}",
-                main.name
+                preferred.name
             ));
         }
     }

@@ -4,7 +4,7 @@
 use super::blocks::ConfigBlock;
 use super::host::KeepalivedHost;
 use crate::import::ImportMessages;
-use crate::import::address::parse;
+use crate::import::address::parse_address;
 
 /// Blocks whose lines begin with addresses that are not virtual IPs.
 const NON_VIP_BLOCKS: [&str; 10] = [
@@ -28,7 +28,7 @@ pub fn report_stray_addresses(
 ) {
     for block in blocks.iter().filter(|block| !NON_VIP_BLOCKS.contains(&block.keyword())) {
         for word in &block.words {
-            let stray = parse(word).is_some_and(|(ip, _)| {
+            let stray = parse_address(word).is_some_and(|(ip, _)| {
                 !host.virtual_ips.contains(&ip) && !host.own_ips.contains(&ip) && !host.peers.contains(&ip)
             });
             // Other words of a line, such as `smtp_server 10.0.0.9`, are no virtual addresses.

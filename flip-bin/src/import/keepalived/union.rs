@@ -10,27 +10,45 @@ use serde_json::{Map, Value, json};
 
 use super::address::VirtualAddress;
 use super::host::KeepalivedHost;
-use super::merge::ItemDraft;
+use super::unit::{HostUnit, ItemDraft};
 use crate::import::ImportMessages;
 
-/// One address as each host has it, with the index of that host. It is never empty.
-type AddressVersions<'a> = Vec<(usize, &'a VirtualAddress)>;
+/// An address of an item, for all servers.
+pub struct MergedAddress {
+    /// The address without its prefix.
+    pub ip: String,
+    /// `None` for the default interface.
+    pub interface: Option<String>,
+    /// The entry in flip's config.
+    pub value: Value,
+}
 
-/// Returns, for each address: its IP, its explicit interface, and its value in the config.
-/// `defaults` has the default interface of each host.
+/// An address as one host has it.
+#[derive(Clone, Copy)]
+struct HostAddress<'a> {
+    /// The index in the list of hosts.
+    host: usize,
+    address: &'a VirtualAddress,
+}
+
+/// One address in the version of each host that has it. It is never empty.
+type AddressVersions<'a> = Vec<HostAddress<'a>>;
+
+/// Returns the addresses of an item. `draft` has the item as each host describes it, and `defaults`
+/// the default interface of each host.
 pub fn merge_addresses(
     draft: &ItemDraft,
     hosts: &[KeepalivedHost],
     defaults: &[String],
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
-) -> Vec<(String, Option<String>, Value)> {
+) -> Vec<MergedAddress> {
     let mut values = Vec::new();
     for versions in group_addresses(draft) {
         report_differences(&versions, draft, hosts, comments, report);
         let interface = choose_interface(&versions, hosts, defaults, comments, report);
 
-        let (_, address) = versions[0];
+        let address = versions[0].address;
         let mut keys = Map::from_iter([("ip".to_owned(), json!(address.text))]);
         if let Some(interface) = &interface {
             keys.insert("interface".to_owned(), json!(interface));
@@ -38,7 +56,7 @@ pub fn merge_addresses(
         keys.extend(address.keys.clone());
 
         let value = if keys.len() == 1 { json!(address.text) } else { Value::Object(keys) };
-        values.push((address.bare(), interface, value));
+        values.push(MergedAddress { ip: address.without_prefix(), interface, value });
     }
     values
 }
@@ -48,23 +66,23 @@ pub fn merge_addresses(
 fn group_addresses(draft: &ItemDraft) -> Vec<AddressVersions<'_>> {
     let mut groups: Vec<AddressVersions> = Vec::new();
     let mut indexes_by_ip: HashMap<String, Vec<usize>> = HashMap::new();
-    for (host, unit) in draft {
+    for HostUnit { host, unit } in draft {
         for address in &unit.addresses {
-            let indexes = indexes_by_ip.entry(address.bare()).or_default();
-            let has_host = |at: usize| groups[at].iter().any(|(of, _)| of == host);
+            let indexes = indexes_by_ip.entry(address.without_prefix()).or_default();
+            let has_host = |at: usize| groups[at].iter().any(|version| version.host == *host);
             // Find a group of this address that lacks this host, or that is on the same interface.
             // If the group has this host already, the host lists the address twice.
             let same = indexes
                 .iter()
                 .copied()
-                .find(|at| !has_host(*at) || groups[*at][0].1.interface == address.interface);
+                .find(|at| !has_host(*at) || groups[*at][0].address.interface == address.interface);
 
             match same {
                 Some(at) if has_host(at) => {}
-                Some(at) => groups[at].push((*host, address)),
+                Some(at) => groups[at].push(HostAddress { host: *host, address }),
                 None => {
                     indexes.push(groups.len());
-                    groups.push(vec![(*host, address)]);
+                    groups.push(vec![HostAddress { host: *host, address }]);
                 }
             }
         }
@@ -80,9 +98,9 @@ fn report_differences(
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) {
-    let (first_host, address) = versions[0];
+    let HostAddress { host: first_host, address } = versions[0];
     let text = &address.text;
-    for (host, other) in versions {
+    for HostAddress { host, address: other } in versions {
         let id = &hosts[*host].id;
         if other.text != *text {
             comments.push(format!("{id} writes {text} as {}", other.text));
@@ -93,9 +111,9 @@ fn report_differences(
         }
     }
 
-    let name = &draft[0].1.name;
-    for (host, _) in draft {
-        if versions.iter().any(|(of, _)| of == host) {
+    let name = &draft[0].unit.name;
+    for HostUnit { host, .. } in draft {
+        if versions.iter().any(|version| version.host == *host) {
             continue;
         }
 
@@ -116,7 +134,7 @@ fn choose_interface(
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) -> Option<String> {
-    let (_, address) = versions[0];
+    let address = versions[0].address;
     let text = &address.text;
 
     let is_link_local = matches!(address.ip, Some(IpAddr::V6(ip)) if ip.is_unicast_link_local());
@@ -129,19 +147,21 @@ fn choose_interface(
         return address.interface.clone();
     }
 
-    let is_on_defaults = versions
-        .iter()
-        .all(|(host, version)| version.interface.as_ref().is_none_or(|name| *name == defaults[*host]));
+    let is_on_defaults = versions.iter().all(|HostAddress { host, address }| {
+        address.interface.as_ref().is_none_or(|name| *name == defaults[*host])
+    });
     if is_on_defaults {
         return None;
     }
-    if versions.iter().all(|(_, version)| version.interface == address.interface) {
+    if versions.iter().all(|version| version.address.interface == address.interface) {
         return address.interface.clone();
     }
 
     let places: Vec<_> = versions
         .iter()
-        .filter_map(|(host, version)| Some(format!("{} on {}", version.interface.as_ref()?, hosts[*host].id)))
+        .filter_map(|HostAddress { host, address }| {
+            Some(format!("{} on {}", address.interface.as_ref()?, hosts[*host].id))
+        })
         .collect();
     comments.push(format!("{text}: {}. `auto` selects the interface by subnet.", places.join(", ")));
     Some("auto".to_owned())

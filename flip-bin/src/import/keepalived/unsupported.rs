@@ -2,11 +2,11 @@
 //! written as a comment into the config, after the keywords.
 
 const VRRP: &str = "not needed, because flip does not use VRRP";
-const KEY: &str = "flip encrypts its packets with the key in `key_file` instead";
+const AUTHENTICATION: &str = "flip encrypts its packets with the key in `key_file` instead";
 const MAIL: &str = "email is not supported; use a `notify` program to send mail";
-const SPEED: &str = crate::import::USE_PROFILE;
-const LOG: &str = "not supported; use the log, `flip status` and `flip events`";
-const RIGHTS: &str = "flip starts programs with the privileges of its daemon";
+const TIMING: &str = crate::import::USE_PROFILE;
+const MONITORING: &str = "not supported; use the log, `flip status` and `flip events`";
+const PRIVILEGES: &str = "flip starts programs with the privileges of its daemon";
 const PROCESS: &str = "process settings belong in flip's systemd unit";
 const LVS: &str = "virtual servers are not supported";
 const LINK: &str = "flip always monitors the interface of an address, and fails over when the link is down";
@@ -19,15 +19,15 @@ const TRACK: &str = "not supported; add a program to `checks` that exits with 0 
 
 /// Returns whether one comment for all items is enough, because the setting is in most files.
 pub fn is_common(reason: &str) -> bool {
-    [VRRP, KEY, SPEED, MAIL, ACCEPT].contains(&reason)
+    [VRRP, AUTHENTICATION, TIMING, MAIL, ACCEPT].contains(&reason)
 }
 
 /// Returns why flip ignores a setting. Unknown ones may be new, or misspelt.
 pub fn reason(word: &str) -> &'static str {
-    let process =
+    let process_suffixes =
         ["_rcv_bufs", "_rcv_bufs_force", "_rlimit_rtime", "_rlimit_rttime", "_cpu_affinity", "_rt_priority"];
     let is_for_bfd_process = word.starts_with("bfd_") && word != "bfd_instance";
-    if is_for_bfd_process || process.iter().any(|end| word.ends_with(end)) {
+    if is_for_bfd_process || process_suffixes.iter().any(|end| word.ends_with(end)) {
         return PROCESS;
     }
 
@@ -44,17 +44,19 @@ pub fn reason(word: &str) -> &'static str {
         "iptables" | "vrrp_iptables" | "vrrp_ipsets" => VRRP,
         "nftables" | "vrrp_nftables" | "nftables_priority" | "nftables_counters" | "nftables_ifindex" => VRRP,
         "kernel_rx_buf_size" | "vrrp_rx_bufs_policy" | "vrrp_rx_bufs_multiplier" => VRRP,
-        "authentication" | "auth_hmac" | "auth_type" | "auth_pass" => KEY,
+        "authentication" | "auth_hmac" | "auth_type" | "auth_pass" => AUTHENTICATION,
         "notification_email" | "notification_email_from" | "lvs_id" => MAIL,
         "smtp_server" | "smtp_connect_timeout" | "smtp_helo_name" | "helo_name" => MAIL,
         "smtp_alert" | "smtp_alert_vrrp" | "smtp_alert_checker" | "smtp_alert_file" => MAIL,
         "email_faults" | "no_email_faults" | "no_checker_emails" => MAIL,
-        "advert_int" | "down_timer_adverts" => SPEED,
-        "enable_snmp_keepalived" | "enable_snmp_vrrp" | "enable_snmp_checker" | "snmp_socket" => LOG,
-        "enable_snmp_rfc" | "enable_snmp_rfcv2" | "enable_snmp_rfcv3" | "enable_traps" => LOG,
-        "enable_dbus" | "dbus_service_name" | "enable_json" | "json_version" => LOG,
-        "log_unknown_vrids" | "dynamic_interfaces" => LOG,
-        "script_user" | "enable_script_security" | "script_security" | "max_auto_priority" | "user" => RIGHTS,
+        "advert_int" | "down_timer_adverts" => TIMING,
+        "enable_snmp_keepalived" | "enable_snmp_vrrp" | "enable_snmp_checker" | "snmp_socket" => MONITORING,
+        "enable_snmp_rfc" | "enable_snmp_rfcv2" | "enable_snmp_rfcv3" | "enable_traps" => MONITORING,
+        "enable_dbus" | "dbus_service_name" | "enable_json" | "json_version" => MONITORING,
+        "log_unknown_vrids" | "dynamic_interfaces" => MONITORING,
+        "script_user" | "enable_script_security" | "script_security" | "max_auto_priority" | "user" => {
+            PRIVILEGES
+        }
         "process_names" | "vrrp_process_name" | "checker_process_name" | "instance" => PROCESS,
         "vrrp_priority" | "checker_priority" | "min_auto_priority_delay" => PROCESS,
         "vrrp_no_swap" | "checker_no_swap" => PROCESS,

@@ -108,7 +108,8 @@ impl Checks {
             #[cfg(feature = "checks")]
             CheckKind::Http(http) => http::probe(http).await,
             CheckKind::Exec { command, args } => {
-                external::run_with(Stdio::piped(), command, args, &self.environment(call.check), "").await?;
+                external::run_with_stdout(Stdio::piped(), command, args, &self.environment(call.check), "")
+                    .await?;
                 Ok(())
             }
             CheckKind::Lua { script } => match &self.scripts {
@@ -117,11 +118,12 @@ impl Checks {
             },
             #[cfg(feature = "checks")]
             CheckKind::Postgres { login, query, role } => {
-                postgres::probe(login, self.source(login), query, *role).await
+                postgres::probe(login, self.source_address(login), query, *role).await
             }
             #[cfg(feature = "checks")]
             CheckKind::Pgbouncer { login, pool, max_waiting } => {
-                postgres::probe_pgbouncer(login, self.source(login), pool.as_deref(), *max_waiting).await
+                postgres::pgbouncer::probe(login, self.source_address(login), pool.as_deref(), *max_waiting)
+                    .await
             }
             CheckKind::Ping { ip } => ping::probe(*ip).await,
             #[cfg(not(feature = "checks"))]
@@ -133,7 +135,7 @@ impl Checks {
 
     /// Returns the address from which to connect to a database, if one is set.
     #[cfg(feature = "checks")]
-    fn source(&self, login: &flip_core::config::checks::DatabaseLogin) -> Option<std::net::IpAddr> {
+    fn source_address(&self, login: &flip_core::config::checks::DatabaseLogin) -> Option<std::net::IpAddr> {
         use flip_core::config::checks::SourceAddress;
         login.source.map(|source| match source {
             SourceAddress::Server => crate::net::udp::first_local_address(self.config.my()),

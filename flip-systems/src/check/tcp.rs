@@ -15,12 +15,15 @@ use flip_runtime::os::describe_os_error;
 
 /// Connects to an endpoint. A name is resolved, and all its addresses are tried.
 pub(super) async fn connect(to: &CheckEndpoint) -> Result<TcpStream, CheckFault> {
-    open(to, None).await.map_err(|fault| fault.map(|why| format!("cannot connect to {to}: {why}")))
+    connect_from(to, None).await.map_err(|fault| fault.map(|why| format!("cannot connect to {to}: {why}")))
 }
 
 /// Like [`connect`], but from the given address of this host, if any, and with an error that gives
 /// only the reason.
-pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<TcpStream, CheckFault> {
+pub(super) async fn connect_from(
+    to: &CheckEndpoint,
+    source: Option<IpAddr>,
+) -> Result<TcpStream, CheckFault> {
     let addresses = tokio::net::lookup_host((to.host.as_str(), to.port)).await;
     // A failed lookup says nothing about the service.
     let addresses = addresses.map_err(|error| CheckFault::NotAsked(describe_os_error(&error)))?;
@@ -31,7 +34,7 @@ pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<T
             None => TcpStream::connect(address).await,
             Some(source) => {
                 let socket = bind_socket(source).map_err(|error| {
-                    fault(&error).map(|why| format!("cannot connect from {source}: {why}"))
+                    classify_error(&error).map(|why| format!("cannot connect from {source}: {why}"))
                 })?;
                 socket.connect(address).await
             }
@@ -42,7 +45,7 @@ pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<T
                 let _ = stream.set_nodelay(true);
                 return Ok(stream);
             }
-            Err(error) => last_fault = Some(fault(&error)),
+            Err(error) => last_fault = Some(classify_error(&error)),
         }
     }
 
@@ -59,7 +62,7 @@ pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<T
 
 /// Returns the fault for an error of the kernel. If this process has too many files open, or the
 /// host lacks memory, that says nothing about the service.
-fn fault(error: &io::Error) -> CheckFault {
+fn classify_error(error: &io::Error) -> CheckFault {
     let local_limits = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS];
     match Errno::from_io_error(error) {
         Some(errno) if local_limits.contains(&errno) => CheckFault::NotAsked(describe_os_error(error)),

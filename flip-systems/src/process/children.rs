@@ -6,9 +6,9 @@
 //! belongs to the code that started it.
 //!
 //! ```text
-//!  spawn: read lock on SPAWN_LOCK ─► fork ─► add the PID to OWN_PIDS
-//!  wait:  exited ─► remove the PID from OWN_PIDS ─► OWN_PIDS_CHANGED
-//!  reap:  write lock on SPAWN_LOCK ─► peek at a zombie ─► in OWN_PIDS? retry after a change
+//!  spawn: read lock on SPAWN_LOCK ─► fork ─► add the PID to SPAWNED_PIDS
+//!  wait:  exited ─► remove the PID from SPAWNED_PIDS ─► SPAWNED_PIDS_CHANGED
+//!  reap:  write lock on SPAWN_LOCK ─► peek at a zombie ─► in SPAWNED_PIDS? leave it, retry later
 //! ```
 
 use std::convert::Infallible;
@@ -31,9 +31,9 @@ use flip_runtime::os::lock;
 static SPAWN_LOCK: RwLock<()> = RwLock::new(());
 /// The PIDs for which code in this program waits. A PID may be registered twice for a
 /// moment, because the kernel reuses it as soon as it is free.
-static OWN_PIDS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+static SPAWNED_PIDS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 /// Notified after each start, and after each wait for such a process.
-static OWN_PIDS_CHANGED: Notify = Notify::const_new();
+static SPAWNED_PIDS_CHANGED: Notify = Notify::const_new();
 
 /// A process that was started here. Dropping it kills and reaps the process.
 #[derive(Debug)]
@@ -42,25 +42,25 @@ pub(crate) struct ChildProcess {
     pid: Option<RegisteredPid>,
 }
 
-/// An entry in [`OWN_PIDS`], from the start of a process until it is reaped.
+/// An entry in [`SPAWNED_PIDS`], from the start of a process until it is reaped.
 #[derive(Debug)]
 struct RegisteredPid(u32);
 
 impl RegisteredPid {
     fn new(pid: u32) -> Self {
-        lock(&OWN_PIDS).push(pid);
+        lock(&SPAWNED_PIDS).push(pid);
         Self(pid)
     }
 }
 
 impl Drop for RegisteredPid {
     fn drop(&mut self) {
-        let mut own = lock(&OWN_PIDS);
-        if let Some(at) = own.iter().position(|pid| *pid == self.0) {
-            own.swap_remove(at);
+        let mut pids = lock(&SPAWNED_PIDS);
+        if let Some(at) = pids.iter().position(|pid| *pid == self.0) {
+            pids.swap_remove(at);
         }
-        drop(own);
-        OWN_PIDS_CHANGED.notify_one();
+        drop(pids);
+        SPAWNED_PIDS_CHANGED.notify_one();
     }
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<ChildProcess> {
     let pid = child.id().map(RegisteredPid::new);
     drop(starting);
 
-    OWN_PIDS_CHANGED.notify_one();
+    SPAWNED_PIDS_CHANGED.notify_one();
     Ok(ChildProcess { child: Some(child), pid })
 }
 
@@ -140,7 +140,7 @@ pub async fn reap() -> io::Result<Infallible> {
         reap_zombies();
         tokio::select! {
             _ = sigchld.recv() => {}
-            () = OWN_PIDS_CHANGED.notified() => {}
+            () = SPAWNED_PIDS_CHANGED.notified() => {}
         }
     }
 }
@@ -149,13 +149,13 @@ pub async fn reap() -> io::Result<Infallible> {
 ///
 /// The kernel shows only one zombie at a time. If that zombie is a process that flip started, it
 /// must be left to its starter, and it hides the other zombies until the starter has waited for it.
-/// `OWN_PIDS_CHANGED` then causes another call.
+/// `SPAWNED_PIDS_CHANGED` then causes another call.
 fn reap_zombies() {
-    // A start in progress notifies `OWN_PIDS_CHANGED` when it is done.
+    // A start in progress notifies `SPAWNED_PIDS_CHANGED` when it is done.
     let Ok(_no_spawns) = SPAWN_LOCK.try_write() else { return };
 
     while let Ok(Some(raw_pid)) = sys::peek_exited_child() {
-        if lock(&OWN_PIDS).contains(&raw_pid) {
+        if lock(&SPAWNED_PIDS).contains(&raw_pid) {
             return;
         }
         let Some(pid) = i32::try_from(raw_pid).ok().and_then(Pid::from_raw) else { return };

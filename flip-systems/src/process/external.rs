@@ -34,27 +34,6 @@ pub(crate) const TOKEN_VARIABLE: &str = "FLIP_TOKEN";
 /// The variables that distinguish runs of the same program.
 const RUN_KEY_VARIABLES: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"];
 
-/// The end of what a program has written to one of its outputs.
-#[derive(Clone, Default)]
-struct OutputTail(Arc<Mutex<Vec<u8>>>);
-
-impl OutputTail {
-    /// Has the signature of an output callback of [`runner::run`], and never aborts the run.
-    fn append(&self, chunk: &[u8]) -> Result<(), String> {
-        let mut output = lock(&self.0);
-        output.extend_from_slice(chunk);
-        let surplus = output.len().saturating_sub(STDERR_TAIL_BYTES);
-        output.drain(..surplus);
-        Ok(())
-    }
-
-    fn last_line(&self) -> Option<String> {
-        let output = lock(&self.0);
-        let text = String::from_utf8_lossy(&output);
-        text.lines().map(str::trim).rfind(|line| !line.is_empty()).map(one_line)
-    }
-}
-
 tokio::task_local! {
     /// The buffer for [`run`]'s stderr, so that [`with_timeout`] still has it after the program was
     /// killed.
@@ -84,20 +63,21 @@ pub(crate) async fn with_timeout<T>(
 /// to standard error, if any.
 ///
 /// # Errors
-/// One line for the operator, with that last line. [`CheckFault::NotAsked`] if the program does not
-/// start: its file is at fault, or this machine is too busy or has no room for another process.
+/// One line for the operator, with that last line. [`CheckFault::NotAsked`], which means
+/// inconclusive, if the program does not start: its file is at fault, or this machine is too busy
+/// or has no room for another process.
 pub(crate) async fn run(
     command: &str,
     args: &[String],
     environment: &[(&'static str, String)],
     input: &str,
 ) -> Result<Option<String>, CheckFault> {
-    run_with(Stdio::null(), command, args, environment, input).await
+    run_with_stdout(Stdio::null(), command, args, environment, input).await
 }
 
 /// Like [`run`]. If `stdout` is a pipe, its last line is the reason when standard error has none:
 /// that is where monitoring plugins write it.
-pub(crate) async fn run_with(
+pub(crate) async fn run_with_stdout(
     stdout: Stdio,
     command: &str,
     args: &[String],
@@ -174,6 +154,27 @@ async fn still_running_fault(command: &str, group: Pid) -> CheckFault {
         "cannot run {command}: the previous run was killed but has not exited yet, because this server is \
          too busy"
     ))
+}
+
+/// The end of what a program has written to one of its outputs.
+#[derive(Clone, Default)]
+struct OutputTail(Arc<Mutex<Vec<u8>>>);
+
+impl OutputTail {
+    /// Has the signature of an output callback of [`runner::run`], and never aborts the run.
+    fn append(&self, chunk: &[u8]) -> Result<(), String> {
+        let mut output = lock(&self.0);
+        output.extend_from_slice(chunk);
+        let surplus = output.len().saturating_sub(STDERR_TAIL_BYTES);
+        output.drain(..surplus);
+        Ok(())
+    }
+
+    fn last_line(&self) -> Option<String> {
+        let output = lock(&self.0);
+        let text = String::from_utf8_lossy(&output);
+        text.lines().map(str::trim).rfind(|line| !line.is_empty()).map(one_line)
+    }
 }
 
 #[cfg(test)]

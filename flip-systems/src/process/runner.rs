@@ -55,13 +55,13 @@ pub(crate) async fn run(
     let mut group = ProcessGroup::of(&mut child, run_key);
 
     // All pipes are served while the program runs, because it would block on a full one.
-    let mut write = Box::pin(async {
+    let mut write_input = Box::pin(async {
         if let Some(mut pipe) = stdin {
             // The program need not read its input.
             let _ = pipe.write_all(input).await;
         }
     });
-    let mut read = Box::pin(async {
+    let mut read_output = Box::pin(async {
         tokio::try_join!(read_pipe(stdout.as_mut(), on_stdout), read_pipe(stderr.as_mut(), on_stderr))
     });
     let mut is_writing = true;
@@ -69,8 +69,8 @@ pub(crate) async fn run(
     let status = loop {
         tokio::select! {
             status = child.wait() => break status,
-            () = &mut write, if is_writing => is_writing = false,
-            result = &mut read, if is_reading => {
+            () = &mut write_input, if is_writing => is_writing = false,
+            result = &mut read_output, if is_reading => {
                 result?;
                 is_reading = false;
             }
@@ -81,13 +81,13 @@ pub(crate) async fn run(
     group.mark_reaped();
 
     if is_reading {
-        match tokio::time::timeout(drain_timeout, &mut read).await {
+        match tokio::time::timeout(drain_timeout, &mut read_output).await {
             Ok(result) => {
                 result?;
             }
             Err(_elapsed) => {
                 // A process that the program left in the background still has the pipes.
-                drop(read);
+                drop(read_output);
                 drain_in_background(stdout);
                 drain_in_background(stderr);
             }

@@ -1,22 +1,19 @@
-//! Builds a node: from its config, the program's systems, and the state of an earlier run.
+//! Builds a node from its config, the program's systems, and the state of an earlier run.
 //!
-//! `Flip::node`, `from_file`, `from_text` and `builder` begin a `Builder`, and `Builder::start`
-//! turns it into a node that is ready to run. Most setters hand back a value that the previous run
-//! gave to a `store_*` method of the `Program`. The daemon uses a state dir instead (`restored`).
+//! 1. `Flip::node` or one of its siblings (`constructors.rs`) creates the `Builder`.
+//! 2. Setters add the parts. Most hand back a value that the previous run gave to a `store_*`
+//!    method of the `Program`. The daemon passes its state dir instead (`restored`).
+//! 3. `Builder::start` binds the ports, opens the systems, and returns a node that is ready to run.
 //!
 //! The *catalog* is the cluster's replicated config: its first config file and all later edits. A
 //! node without a catalog keeps the config that it starts with.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::catalog::{self, Catalog, LocalSettings};
 use flip_core::config::privileges::PrivilegePlan;
-use flip_core::config::{
-    self, Config, ConfigOverrides, ConfigProblem, ConfigSource, NamedScript, ResolvedHosts, ScriptFileStatus,
-    is_routable,
-};
+use flip_core::config::{Config, ResolvedHosts, is_routable};
 use flip_core::internal::stored::{StoredFlags, StoredKeys, StoredVoterState};
 use flip_runtime::environment::HostSockets;
 use flip_runtime::internal::RestoredNode;
@@ -25,7 +22,6 @@ use flip_runtime::net::stream::listen_freebind;
 use tokio::net::TcpListener;
 
 use super::event_loop::{EventLoop, EventLoopSetup};
-use super::files::{self, ReadError};
 use super::handle::{self, Handle, LoopInbox};
 use super::program_state::ProgramState;
 use super::registry::Registry;
@@ -36,12 +32,29 @@ use crate::lua::{Engine, LuaChecks};
 use crate::net::udp::{UdpPort, bind_local, first_local_address, is_local_address};
 use crate::net::witness::Witness;
 
-impl Flip {
-    /// Starts building a node from a config that was loaded elsewhere.
-    #[must_use]
-    pub fn builder(config: Arc<Config>) -> Builder {
+/// The parts from which a node is built.
+pub struct Builder {
+    config: Arc<Config>,
+    registry: Registry,
+    engine: Option<Arc<Engine>>,
+    checks: Option<Arc<dyn Scripts>>,
+    program: Box<dyn Program>,
+    state: ProgramState,
+    /// The state from a state dir, which takes the place of `state`.
+    restored: Option<RestoredNode>,
+    retained_privileges: Option<PrivilegePlan>,
+    /// The config's text, split into the part for the cluster and the part for this server.
+    /// [`Builder::editable`] makes the first catalog of them.
+    pub(super) parsed_config: Option<(catalog::FileLayer, LocalSettings)>,
+    ports: Option<(UdpPort, TcpListener)>,
+    handle: Handle,
+    inbox: LoopInbox,
+}
+
+impl Builder {
+    pub(super) fn new(config: Arc<Config>) -> Self {
         let (handle, inbox) = handle::channel(Arc::clone(&config));
-        Builder {
+        Self {
             config,
             registry: Registry::default(),
             engine: None,
@@ -57,104 +70,6 @@ impl Flip {
         }
     }
 
-    /// Starts building a node from the text of a config, as server `id`. This is the short form of
-    /// [`Flip::from_text`]: warnings about the config go to the log.
-    ///
-    /// # Errors
-    /// As [`Flip::from_text`].
-    pub fn node(id: &str, config: &str, registry: Registry) -> Result<Builder, Error> {
-        let overrides = ConfigOverrides { id: Some(id), ..ConfigOverrides::default() };
-        let source = ConfigSource { file: "config", text: config };
-        let (builder, warnings) = Self::from_text(&source, &overrides, registry)?;
-
-        for warning in warnings {
-            tracing::warn!(line = warning.line, key = warning.path, "{}", warning.message);
-        }
-        Ok(builder)
-    }
-
-    /// Starts building a node from the file of a config. Like the daemon's, it may name a key file
-    /// and scripts, and also the systems of `registry` in addition to the native ones. `id` is this
-    /// server's id; without it the config's `id` counts, or else the name of the host. Warnings
-    /// about the config are returned as well.
-    ///
-    /// # Errors
-    /// [`Error::File`] and [`Error::Config`], or when the threads of scripts cannot be started.
-    pub fn from_file(
-        path: &Path,
-        id: Option<&str>,
-        registry: Registry,
-    ) -> Result<(Builder, Vec<ConfigProblem>), Error> {
-        let bundle = files::read(path, id, &registry).map_err(|error| match error {
-            ReadError::File(why) => Error::File(why),
-            ReadError::Config(problems) => Error::Config(problems),
-        })?;
-        if bundle.joining.is_some() {
-            let why = "has no `servers`: a config for joining a cluster can only be used by the daemon \
-                 (flip --join)";
-            return Err(Error::File(format!("{} {why}", path.display())));
-        }
-
-        let mut builder = Self::builder(Arc::new(bundle.config)).registry(registry);
-        builder.parsed_config = Some((bundle.file, bundle.local));
-
-        // Without scripts, their threads are not needed.
-        #[cfg(feature = "lua")]
-        let builder = if bundle.scripts.is_empty() && bundle.files.names().is_empty() {
-            builder
-        } else {
-            builder.scripts(bundle.scripts)?
-        };
-        Ok((builder, bundle.warnings))
-    }
-
-    /// Starts building a node from the text of a config, which may name the systems of `registry`
-    /// in addition to the native ones. Warnings about the config are returned as well.
-    ///
-    /// The caller has to read the files that the config names: `key_file` goes into
-    /// [`ConfigOverrides::key_file`], scripts into [`ConfigOverrides::scripts`].
-    ///
-    /// # Errors
-    /// [`Error::Config`]: the errors in it, each with its place.
-    pub fn from_text(
-        source: &ConfigSource<'_>,
-        overrides: &ConfigOverrides<'_>,
-        registry: Registry,
-    ) -> Result<(Builder, Vec<ConfigProblem>), Error> {
-        // The parser knows only flip's own handlers and scripts. So each handler of the program is
-        // presented to it as a script that exists, and serves any hook.
-        let known = registry.known().map(|name| NamedScript { name, found: ScriptFileStatus::Body });
-        let scripts: Vec<_> = known.chain(overrides.scripts.iter().copied()).collect();
-        let overrides = ConfigOverrides { scripts: &scripts, ..*overrides };
-
-        let loaded = config::load(source, &overrides).map_err(Error::Config)?;
-        let parsed = catalog::open(source.text, &loaded.config, &scripts);
-
-        let mut builder = Self::builder(Arc::new(loaded.config)).registry(registry);
-        builder.parsed_config = Some(parsed);
-        Ok((builder, loaded.warnings))
-    }
-}
-
-/// The parts from which a node is built.
-pub struct Builder {
-    config: Arc<Config>,
-    registry: Registry,
-    engine: Option<Arc<Engine>>,
-    checks: Option<Arc<dyn Scripts>>,
-    program: Box<dyn Program>,
-    state: ProgramState,
-    /// The state from a state dir, which takes the place of `state`.
-    restored: Option<RestoredNode>,
-    retained_privileges: Option<PrivilegePlan>,
-    /// The parts of the config's text, for [`Builder::editable`].
-    parsed_config: Option<(catalog::FileLayer, LocalSettings)>,
-    ports: Option<(UdpPort, TcpListener)>,
-    handle: Handle,
-    inbox: LoopInbox,
-}
-
-impl Builder {
     /// Sets the systems that the config may name; the default is the native ones
     /// ([`Registry::default`]).
     #[must_use]
@@ -173,6 +88,7 @@ impl Builder {
         use crate::lua::EngineSetup;
 
         let host = Arc::new(self.handle.clone());
+        // `account` would measure the CPU time of each call, which a node does not use.
         let setup = EngineSetup { host, account: false, ..EngineSetup::of(&self.config, scripts) };
         let engine = Engine::new(setup)
             .map_err(|source| Error::Kernel { doing: "start the script threads", source })?;
@@ -241,8 +157,8 @@ impl Builder {
     /// Sets the privileges that this program kept when it gave up the others. The node then refuses
     /// edits that need more.
     #[must_use]
-    pub fn kept(mut self, kept: Option<PrivilegePlan>) -> Self {
-        self.retained_privileges = kept;
+    pub fn kept(mut self, privileges: Option<PrivilegePlan>) -> Self {
+        self.retained_privileges = privileges;
         self
     }
 

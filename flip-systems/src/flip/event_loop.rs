@@ -1,4 +1,5 @@
-//! Connects a node to its systems, checks and commands, and to the embedding program.
+//! Connects a node, the state machine of one server, to its systems, checks and commands, and to
+//! the embedding program.
 //!
 //! The loop itself is the [`Driver`] of flip-runtime, which serves the sockets and timers. It calls
 //! the `EventLoop` of this file for everything else:
@@ -8,14 +9,12 @@
 //! - `handle_effect` and `store` carry out what the node asks for.
 //! - `end_turn` runs after each pass through the loop, before it waits again.
 //!
-//! A *system* brings items of one kind up and down. A *command* is a process of `flip run`, which
-//! may run only while its item is here. The *witness* is an address outside the cluster, whose
-//! answer to a ping proves that this server's network works. The *bus* carries messages between the
-//! systems of different servers.
-//!
-//! The node names items and servers by their *position* in the current config. Systems use numbers
-//! that survive a change of the config, which `locate` and `position_of` translate.
+//! A *system* brings items of one kind up and down. The node names items and servers by their
+//! *position* in the current config. Systems use numbers that survive a change of the config, which
+//! `locate` and `position_of` translate.
 
+mod bus;
+mod events;
 mod hooks;
 mod requests;
 
@@ -24,20 +23,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::config::Config;
-use flip_core::event::{Event, ItemState, Reason};
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::view::Liveness;
 use flip_core::internal::{Effect, HostState, NodeInput, StateWrite};
-use flip_core::record::{MoveCauses, Record};
+use flip_core::record::MoveCauses;
 use flip_core::status::Status;
 use flip_core::{CheckFault, Neighbour, Node, Time};
-use flip_runtime::driver::{Driver, Exit, MAX_DATAGRAMS_PER_TURN};
+use flip_runtime::driver::{Driver, Exit};
 use flip_runtime::environment::{Host, HostSockets};
 use flip_runtime::internal::{EffectHandler, RestoredNode};
 use tokio::sync::{mpsc, oneshot};
 
+use self::bus::BusOutput;
 use self::hooks::HookCompletion;
-use super::handle::{LifecycleRequest, LoopInbox, LoopRequest, NodeEvent};
+use super::handle::{LifecycleRequest, LoopInbox, LoopRequest};
 use super::metrics::Metrics;
 use super::{Error, NodeExit, Program, ProgramRequest, StoreCallback};
 use crate::check::Checks;
@@ -50,33 +48,50 @@ use crate::linux::own_address;
 use crate::net::witness::Witness;
 use crate::run::commands::CommandRegistry;
 use crate::system::SystemReport;
-use crate::system::bus::{BusMessage, TakeoverCheckResult};
 
 /// The event that ended a wait.
+///
+/// An `item: ItemRef` here has the system's own numbers. It is translated to a position only when
+/// it is handled, because the config may change in between.
 pub(super) enum Wakeup {
+    /// A handle has asked the node to leave or to abort.
     Lifecycle(LifecycleRequest),
     HookDone(HookCompletion),
-    CheckDone(u64, Result<(), CheckFault>),
-    /// The result of a script's `observe`: whether the item is here; none if that is unknown.
-    Observed(ItemId, Option<bool>),
-    /// An item appeared (true) or vanished (false) without a hook. The reference has the system's
-    /// own numbers. It is translated only when it is handled, because the config may change in
-    /// between.
-    Drift(ItemRef, bool),
-    /// The item is referenced as in `Drift`.
-    Report(ItemRef, SystemReport),
-    /// A script has tested whether this server could take over an item, referenced as in `Drift`.
-    Preflight(ItemRef, Result<(), String>),
+    CheckDone {
+        id: u64,
+        result: Result<(), CheckFault>,
+    },
+    /// A script's `observe` has looked for an item. `present` is `None` if it could not tell.
+    Observed {
+        id: ItemId,
+        present: Option<bool>,
+    },
+    /// An item has appeared or vanished without a hook.
+    Drift {
+        item: ItemRef,
+        present: bool,
+    },
+    Report {
+        item: ItemRef,
+        report: SystemReport,
+    },
+    /// A script has tested whether this server could take over an item.
+    Preflight {
+        item: ItemRef,
+        result: Result<(), String>,
+    },
     /// An item's `notify` program has begun or finished preparing this server for the item.
     Preparing(PreparationUpdate),
     Request(LoopRequest),
-    /// The witness has answered the ping with this nonce.
-    Witness(std::io::Result<u16>),
-    /// Whether the host has the address from which the node sends.
-    OwnAddress(bool),
-    BusMessage(BusMessage),
-    /// Another server has checked which host answers for an item that is here.
-    Confirmation(TakeoverCheckResult),
+    /// The *witness*, an outside address that proves that this server's network works, has answered
+    /// the ping with this nonce.
+    WitnessReply(std::io::Result<u16>),
+    /// The address from which the node sends has appeared on the host, or has vanished.
+    OwnAddress {
+        present: bool,
+    },
+    /// A system has output on the *bus*, which connects the systems of different servers.
+    Bus(BusOutput),
 }
 
 /// Everything around a node.
@@ -104,23 +119,23 @@ pub(super) struct EventLoop {
     causes: MoveCauses,
     metrics: Metrics,
     notifier: Notifier,
-    check_sender: mpsc::UnboundedSender<Wakeup>,
+    query_sender: mpsc::UnboundedSender<Wakeup>,
     /// The results of health checks and of `observe`. The core limits how many run at a time.
-    check_results: mpsc::UnboundedReceiver<Wakeup>,
+    query_results: mpsc::UnboundedReceiver<Wakeup>,
     hook_sender: mpsc::UnboundedSender<HookCompletion>,
     hook_results: mpsc::UnboundedReceiver<HookCompletion>,
-    /// The running hooks, to cancel them.
+    /// For the id of each running hook, the sender that cancels it.
     running_hooks: HashMap<u64, oneshot::Sender<()>>,
     own_address_sender: mpsc::UnboundedSender<bool>,
     /// Reports whether the host has the address from which the node sends.
     own_address: mpsc::UnboundedReceiver<bool>,
     /// The last status that was made for a script.
     cached_status: Option<(Time, Arc<Status>)>,
-    /// The commands that run only while their item is here.
+    /// The processes of `flip run`, whose commands run only while their item is on this server.
     commands: CommandRegistry,
     /// True once [`Program::commands_run`] has been called.
     leased_commands_reported: bool,
-    /// The error that has ended the loop.
+    /// The error of the witness's socket, if that has ended the loop.
     witness_error: Option<std::io::Error>,
 }
 
@@ -130,7 +145,7 @@ impl EventLoop {
         let commands = CommandRegistry::default();
         commands.configure(&config);
 
-        let (check_sender, check_results) = mpsc::unbounded_channel();
+        let (query_sender, query_results) = mpsc::unbounded_channel();
         let (hook_sender, hook_results) = mpsc::unbounded_channel();
         let (own_address_sender, own_address) = mpsc::unbounded_channel();
 
@@ -145,8 +160,8 @@ impl EventLoop {
             inbox,
             causes: MoveCauses::default(),
             notifier: Notifier::default(),
-            check_sender,
-            check_results,
+            query_sender,
+            query_results,
             hook_sender,
             hook_results,
             running_hooks: HashMap::new(),
@@ -170,6 +185,7 @@ impl EventLoop {
         // Items that are here before any hook has run were left by an earlier run.
         setup.host.leftovers =
             observed.into_iter().filter(|(_, is_here)| *is_here).map(|(item, _)| item).collect();
+        // A fence is a rule in the kernel that blocks an address when its lease expires.
         setup.host.is_fenced = self.systems.is_fenced();
 
         let node = Node::restore(setup, clock::now());
@@ -229,16 +245,16 @@ impl EffectHandler for EventLoop {
             Some(completion) = self.hook_results.recv() => Wakeup::HookDone(completion),
             // Reports come before drift. A link that vanishes takes its addresses with it, and the
             // node must know of the dead link first, or it would try to restore them.
-            (item, report) = self.systems.reports().next_report() => Wakeup::Report(item, report),
-            (item, present) = self.systems.reports().next_change() => Wakeup::Drift(item, present),
+            (item, report) = self.systems.reports().next_report() => Wakeup::Report { item, report },
+            (item, present) = self.systems.reports().next_change() => Wakeup::Drift { item, present },
             Some(update) = self.notifier.next_preparation() => Wakeup::Preparing(update),
-            Some(present) = self.own_address.recv() => Wakeup::OwnAddress(present),
-            nonce = next_witness_reply(self.witness.as_ref()) => Wakeup::Witness(nonce),
-            Some(done) = self.check_results.recv() => done,
+            Some(present) = self.own_address.recv() => Wakeup::OwnAddress { present },
+            nonce = next_witness_reply(self.witness.as_ref()) => Wakeup::WitnessReply(nonce),
+            Some(done) = self.query_results.recv() => done,
             Some(request) = self.inbox.requests.recv() => Wakeup::Request(request),
-            message = self.systems.next_message() => Wakeup::BusMessage(message),
-            confirmed = self.systems.confirmed() => Wakeup::Confirmation(confirmed),
-            (item, result) = self.systems.reports().next_preflight() => Wakeup::Preflight(item, result),
+            message = self.systems.next_message() => Wakeup::Bus(BusOutput::of_message(message)),
+            check = self.systems.confirmed() => Wakeup::Bus(BusOutput::of_takeover_check(check)),
+            (item, result) = self.systems.reports().next_preflight() => Wakeup::Preflight { item, result },
         }
     }
 
@@ -255,19 +271,21 @@ impl EffectHandler for EventLoop {
                 driver.begin_leave(self);
             }
             Wakeup::HookDone(completion) => self.handle_hook_results(driver, completion),
-            Wakeup::CheckDone(id, result) => driver.deliver(self, NodeInput::Checked { id, result }),
-            Wakeup::Observed(item, present) => driver.deliver(self, NodeInput::Monitored { item, present }),
-            Wakeup::Drift(item, present) => {
+            Wakeup::CheckDone { id, result } => driver.deliver(self, NodeInput::Checked { id, result }),
+            Wakeup::Observed { id, present } => {
+                driver.deliver(self, NodeInput::Monitored { item: id, present })
+            }
+            Wakeup::Drift { item, present } => {
                 if let Some(item) = self.systems.locate(item) {
                     driver.deliver(self, NodeInput::Observed { item, present });
                 }
             }
-            Wakeup::Report(item, report) => {
+            Wakeup::Report { item, report } => {
                 if let Some(item) = self.systems.locate(item) {
                     self.handle_report(driver, item, report);
                 }
             }
-            Wakeup::Preflight(item, result) => {
+            Wakeup::Preflight { item, result } => {
                 if let Some(item) = self.systems.locate(item) {
                     driver.deliver(self, NodeInput::Preflight { item, result });
                 }
@@ -275,14 +293,13 @@ impl EffectHandler for EventLoop {
             Wakeup::Preparing(PreparationUpdate { item, is_preparing }) => {
                 driver.deliver(self, NodeInput::Preparing { item, runs: is_preparing });
             }
-            Wakeup::BusMessage(message) => self.forward_bus_messages(driver, Some(message), None),
-            Wakeup::Confirmation(confirmed) => self.forward_bus_messages(driver, None, Some(confirmed)),
-            Wakeup::Witness(Ok(nonce)) => driver.deliver(self, NodeInput::WitnessAnswered { nonce }),
-            Wakeup::Witness(Err(error)) => {
+            Wakeup::Bus(output) => self.forward_bus_output(driver, output),
+            Wakeup::WitnessReply(Ok(nonce)) => driver.deliver(self, NodeInput::WitnessAnswered { nonce }),
+            Wakeup::WitnessReply(Err(error)) => {
                 self.witness_error = Some(error);
                 driver.abort();
             }
-            Wakeup::OwnAddress(present) => driver.deliver(self, NodeInput::OwnAddress { present }),
+            Wakeup::OwnAddress { present } => driver.deliver(self, NodeInput::OwnAddress { present }),
             Wakeup::Request(request) => request(self, driver),
         }
     }
@@ -298,7 +315,7 @@ impl EffectHandler for EventLoop {
             Effect::Config(config) => self.apply_config(node, config),
             Effect::Check(call) => {
                 let run = self.checks.probe(call);
-                self.spawn_query(async move { Wakeup::CheckDone(call.id, run.await) });
+                self.spawn_query(async move { Wakeup::CheckDone { id: call.id, result: run.await } });
             }
             Effect::Refresh(call) => {
                 return Some(NodeInput::Refreshed { id: call.id, gone: self.systems.refresh(&call) });
@@ -311,8 +328,9 @@ impl EffectHandler for EventLoop {
             Effect::Message { from, topic, data } => self.systems.heard(from, topic, &data),
             Effect::Monitor { id, item } => {
                 let query = self.systems.observe_item(item);
-                self.spawn_query(async move { Wakeup::Observed(id, query.await) });
+                self.spawn_query(async move { Wakeup::Observed { id, present: query.await } });
             }
+            // A holder of the cluster key has a request for the embedding program.
             Effect::Query { id, text } => self.program.asked(ProgramRequest { id, text }),
         }
         None
@@ -350,6 +368,8 @@ impl EffectHandler for EventLoop {
             driver.report(HostState::LeaseStored(self.program.remembers_leases()));
         }
         driver.report(HostState::Fenced(self.systems.is_fenced()));
+
+        // The loop wakes at this time for the embedding program, even if the node is idle.
         self.program.due()
     }
 
@@ -384,6 +404,7 @@ impl EventLoop {
         }
     }
 
+    /// Passes a system's report about an item to the node. `SystemReport` describes the cases.
     fn handle_report(&mut self, driver: &mut Driver, item: ItemRef, report: SystemReport) {
         let input = match report {
             SystemReport::Usable(problem) => {
@@ -402,56 +423,6 @@ impl EventLoop {
             }
         };
         driver.deliver(self, input);
-    }
-
-    /// Passes bus messages and confirmations to the node, including those that are queued. Many
-    /// addresses may be reported at once, and each turn of the loop has a cost.
-    fn forward_bus_messages(
-        &mut self,
-        driver: &mut Driver,
-        mut message: Option<BusMessage>,
-        mut confirmed: Option<TakeoverCheckResult>,
-    ) {
-        // The messages beyond the limit wait for the next turn.
-        for round in 0..MAX_DATAGRAMS_PER_TURN {
-            // The first round passes on the arguments, and later rounds what waits in the queues.
-            if round > 0 {
-                (message, confirmed) = self.systems.waiting();
-            }
-            if message.is_none() && confirmed.is_none() {
-                return;
-            }
-
-            if let Some(message) = message.take() {
-                self.send_bus_message(driver, message);
-            }
-            if let Some(confirmed) = confirmed {
-                self.pass_on_confirmation(driver, confirmed);
-            }
-        }
-    }
-
-    fn send_bus_message(&mut self, driver: &mut Driver, message: BusMessage) {
-        let to = match message.to {
-            Some(number) => {
-                // A server that has left the config gets no message.
-                let Some(position) = self.systems.position_of(number) else { return };
-                Some(position)
-            }
-            None => None,
-        };
-        driver.deliver(self, NodeInput::SendMessage { to, topic: message.topic, data: message.data });
-    }
-
-    fn pass_on_confirmation(&mut self, driver: &mut Driver, confirmed: TakeoverCheckResult) {
-        let Some(item) = self.systems.locate(confirmed.item) else { return };
-        let Some(by) = self.systems.position_of(confirmed.by) else { return };
-        driver.deliver(self, NodeInput::Confirmed { item, by, answered: confirmed.answered });
-    }
-
-    fn flush_bus(&mut self, driver: &mut Driver) {
-        let (message, confirmed) = self.systems.waiting();
-        self.forward_bus_messages(driver, message, confirmed);
     }
 
     /// Switches everything that uses positions to another config, before the next output.
@@ -480,16 +451,9 @@ impl EventLoop {
         self.sync_members(node);
     }
 
-    /// Passes the list of servers that are up to the systems.
-    fn sync_members(&self, node: &Node) {
-        let up = node.view().iter().enumerate().filter(|(_, record)| record.life == Liveness::Up);
-        let others = up.map(|(server, _)| server).filter(|server| *server != self.config.me);
-        self.systems.set_members(others.collect());
-    }
-
     /// Runs a health check or `observe` in its own task, for at most as long as the loop runs.
     fn spawn_query(&self, query: impl Future<Output = Wakeup> + Send + 'static) {
-        let results = self.check_sender.clone();
+        let results = self.query_sender.clone();
         tokio::spawn(async move {
             tokio::select! {
                 result = query => {
@@ -499,41 +463,6 @@ impl EventLoop {
                 () = results.closed() => {}
             }
         });
-    }
-
-    /// Makes a record of an event, and passes both to everything that follows the node.
-    fn emit_event(&mut self, node: &Node, event: Event) {
-        if matches!(event, Event::MemberUp { .. } | Event::MemberDown { .. } | Event::MemberLeft { .. }) {
-            self.sync_members(node);
-        }
-
-        let now = clock::now();
-        let history = &self.inbox.history;
-        let mut record = Record::new(&event, &self.config, history.next_seq(), clock::wall_millis());
-        let cause = self.causes.add(&mut record, &event, &self.config);
-        // The event says only "failover". But if the item's home, the server that it belongs to
-        // when all is well, is up and merely unfit for it, the node knows the real cause.
-        if let Event::Item { item, to: ItemState::Acquiring, reason: Reason::Failover, .. } = &event
-            && let Some(cause) = node.unfit_home(*item)
-        {
-            self.causes.correct(self.config.systems[item.system].items[item.item].id, cause);
-        }
-
-        let outage = self.metrics.record_event(&event, &record, node, now);
-        if let Some(outage) = outage {
-            record.after_ms = Some((outage.as_secs_f64() * 1000.0).round());
-        }
-
-        self.notifier.handle_event(&event, cause, outage, &self.config);
-        self.program.event(&event, &self.config, now);
-        self.program.record(&event, &record, now);
-        history.push(record);
-
-        let events = &self.inbox.events;
-        if events.receiver_count() > 0 {
-            // The last receiver may have gone just now.
-            let _ = events.send(NodeEvent { event, config: Arc::clone(&self.config) });
-        }
     }
 }
 

@@ -9,29 +9,28 @@
 //! A *native* handler is one that the embedding program has registered in Rust, so its name in a
 //! config is not that of a script.
 
+mod load;
+mod reload;
 mod scripts;
 mod secrets;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Read as _;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
-use flip_core::catalog::{self, Catalog, FileLayer, LocalSettings, ResolvedScript};
+use flip_core::catalog::{FileLayer, LocalSettings, ResolvedScript};
 use flip_core::config::{
-    self, ClusterKey, Config, ConfigOverrides, ConfigProblem, ConfigSource, NamedScript, ScriptFileStatus,
-    ScriptNames, SeedAddress, Severity,
+    self, ClusterKey, Config, ConfigProblem, ConfigSource, ScriptNames, SeedAddress, Severity,
 };
-use flip_core::wire::ring::key_id;
 use flip_runtime::internal::source_address;
 use serde_json::{Map, Value};
 
-use self::scripts::{ScriptLookup, load_script, misnamed_script};
-use self::secrets::{KeyFile, exposed_secret_warning};
+pub use self::reload::ConfigReload;
+use self::scripts::misnamed_script;
 pub use crate::aliases::flip_files::*;
 use crate::flip::registry::Registry;
-use crate::lua::{Scripts, script};
+use crate::lua::Scripts;
 use crate::net::udp::is_local_address;
 use crate::process::trust;
 
@@ -125,7 +124,7 @@ pub struct ConfigFiles {
     dir: PathBuf,
     reader: ConfigReader,
     /// True if the reader converted the file from another format.
-    translated: bool,
+    is_converted: bool,
     text: String,
     id: Option<String>,
     host_name: String,
@@ -143,13 +142,50 @@ impl fmt::Debug for ConfigFiles {
     }
 }
 
+impl ConfigFiles {
+    /// Returns the path of the config's file as messages show it.
+    #[must_use]
+    pub fn file(&self) -> String {
+        let path = self.path.display();
+        // Line numbers in messages refer to the converted text.
+        if self.is_converted { format!("{path}, as converted by `flip import`") } else { path.to_string() }
+    }
+
+    /// Returns the text as it was read, for messages that point into it; `file` comes from
+    /// [`ConfigFiles::file`].
+    #[must_use]
+    pub fn source<'s>(&'s self, file: &'s str) -> ConfigSource<'s> {
+        ConfigSource { file, text: &self.text }
+    }
+
+    /// Returns the names in the config's file that may be scripts.
+    #[must_use]
+    pub fn names(&self) -> &[String] {
+        &self.script_names.names
+    }
+
+    /// Returns the text of the config's file at the time when it was read.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    fn resolve_path(&self, path: &str) -> PathBuf {
+        self.dir.join(path)
+    }
+
+    fn scripts_dir(&self) -> PathBuf {
+        self.resolve_path(self.script_names.dir.as_deref().unwrap_or(DEFAULT_SCRIPTS_DIR))
+    }
+}
+
 /// Reads a config that may name the systems of `registry`. `id` is this server's id. Without it the
 /// config's `id` counts, or else the name of this host.
 ///
 /// # Errors
 /// When a file cannot be read, or the config cannot be used.
 pub fn read(path: &Path, id: Option<&str>, registry: &Registry) -> Result<ConfigBundle, ReadError> {
-    read_with(path, id, registry, false, read_text)
+    read_config(path, path, id, registry, UnlistedHost::ReadAsItself, read_text)
 }
 
 /// Like [`read`], for programs that only show the config and may run on a host that is none of its
@@ -158,7 +194,7 @@ pub fn read(path: &Path, id: Option<&str>, registry: &Registry) -> Result<Config
 /// # Errors
 /// As [`read`].
 pub fn inspect(path: &Path, id: Option<&str>, registry: &Registry) -> Result<ConfigBundle, ReadError> {
-    read_with(path, id, registry, true, read_text)
+    read_config(path, path, id, registry, UnlistedHost::ReadAsFirstServer, read_text)
 }
 
 /// Like [`read`], and with `anywhere` like [`inspect`], for a file that `reader` turns into a
@@ -173,7 +209,8 @@ pub fn read_with(
     anywhere: bool,
     reader: ConfigReader,
 ) -> Result<ConfigBundle, ReadError> {
-    read_config(path, path, id, registry, anywhere, reader)
+    let unlisted = if anywhere { UnlistedHost::ReadAsFirstServer } else { UnlistedHost::ReadAsItself };
+    read_config(path, path, id, registry, unlisted, reader)
 }
 
 /// Like [`read_with`] with `anywhere`, for a copy of a file that will be installed at `place`: its
@@ -188,7 +225,7 @@ pub fn inspect_copy(
     registry: &Registry,
     reader: ConfigReader,
 ) -> Result<ConfigBundle, ReadError> {
-    read_config(path, place, id, registry, true, reader)
+    read_config(path, place, id, registry, UnlistedHost::ReadAsFirstServer, reader)
 }
 
 /// Returns the name of this host.
@@ -197,14 +234,22 @@ pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
+/// How to read a config on a host that is none of its servers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnlistedHost {
+    /// For a daemon, which needs an identity of its own.
+    ReadAsItself,
+    /// For a program that only shows the config.
+    ReadAsFirstServer,
+}
+
 /// Reads the config at `path`, and resolves its relative paths as if it were at `install_path`.
-/// With `anywhere`, a host that is none of its servers reads it as the first server would.
 fn read_config(
     path: &Path,
     install_path: &Path,
     id: Option<&str>,
     registry: &Registry,
-    anywhere: bool,
+    unlisted: UnlistedHost,
     reader: ConfigReader,
 ) -> Result<ConfigBundle, ReadError> {
     let text = reader(path).map_err(ReadError::File)?;
@@ -215,14 +260,14 @@ fn read_config(
     let host_name = host_name();
     let own_id =
         id.map(str::to_owned).or_else(|| config::find_local_server(&source, &host_name, is_local_address));
-    let fallback_id =
-        if anywhere && own_id.is_none() { config::fallback_server_id(&source, &host_name) } else { None };
+    let needs_fallback = own_id.is_none() && unlisted == UnlistedHost::ReadAsFirstServer;
+    let fallback_id = if needs_fallback { config::fallback_server_id(&source, &host_name) } else { None };
     let elsewhere = fallback_id.is_some();
     let server_id = own_id.or(fallback_id);
 
     // The reader has converted the file if its result differs from the file's plain text. Only a
     // regular file is compared, because a pipe can be read only once.
-    let translated = path.is_file() && self::read_text(path).is_ok_and(|own| own != text);
+    let is_converted = path.is_file() && self::read_text(path).is_ok_and(|raw| raw != text);
 
     let text = text_for_server(text, server_id.as_deref(), &host_name).map_err(ReadError::File)?;
     let native_handlers: Vec<_> = registry.known().map(str::to_owned).collect();
@@ -230,7 +275,7 @@ fn read_config(
         path: path.to_owned(),
         dir: install_path.parent().unwrap_or(Path::new("")).to_owned(),
         reader,
-        translated,
+        is_converted,
         id: server_id,
         host_name,
         script_names: script_names(&text, &native_handlers),
@@ -268,252 +313,6 @@ fn script_names(text: &str, native: &[String]) -> ScriptNames {
     let mut names = config::script_names(&ConfigSource { file: "", text });
     names.names.retain(|name| !native.contains(name));
     names
-}
-
-impl ConfigFiles {
-    /// Returns the path of the config's file as messages show it.
-    #[must_use]
-    pub fn file(&self) -> String {
-        let path = self.path.display();
-        // Line numbers in messages refer to the converted text.
-        if self.translated { format!("{path}, as converted by `flip import`") } else { path.to_string() }
-    }
-
-    /// Returns the text as it was read, for messages that point into it; `file` comes from
-    /// [`ConfigFiles::file`].
-    #[must_use]
-    pub fn source<'s>(&'s self, file: &'s str) -> ConfigSource<'s> {
-        ConfigSource { file, text: &self.text }
-    }
-
-    /// Reads the config and its scripts again, compiles them, and checks that they fit together.
-    ///
-    /// # Errors
-    /// Everything that is wrong with them: one line for each problem, with file and line.
-    pub fn again(&self) -> Result<ConfigReload, Vec<String>> {
-        let text = (self.reader)(&self.path).map_err(|why| vec![why])?;
-        let text = text_for_server(text, self.id.as_deref(), &self.host_name).map_err(|why| vec![why])?;
-        let key = self.read_key_again(&text).map_err(|why| vec![why])?;
-
-        let mut names = script_names(&text, &self.native_handlers);
-        if config::is_join_config(&text) {
-            // The systems come from the cluster's catalog, so the scripts known before are kept.
-            let known_before: Vec<_> =
-                self.script_names.names.iter().filter(|name| !names.names.contains(name)).cloned().collect();
-            names.names.extend(known_before);
-        }
-
-        let files = Self { text, script_names: names, ..self.clone() };
-        let key_file = match &key {
-            ReloadedKey::InFile(content) => content.as_slice(),
-            ReloadedKey::InConfig | ReloadedKey::Unreadable => PLACEHOLDER_KEY,
-        };
-        let ConfigBundle { config, scripts, known, file, .. } =
-            files.load(Some(key_file)).map_err(error_lines)?;
-
-        let is_key_known = !matches!(key, ReloadedKey::Unreadable);
-        let other_key = is_key_known && self.key.as_ref() != Some(&config.key);
-        let key_id = is_key_known.then(|| key_id(&config.key));
-        Ok(ConfigReload { text: files.text, file, scripts, known, other_key, key_id })
-    }
-
-    /// Reads the key file that `text` names. It fails only if the file is world-readable.
-    fn read_key_again(&self, text: &str) -> Result<ReloadedKey, String> {
-        let Some(named) = config::key_file_path(&ConfigSource { file: "", text }) else {
-            return Ok(ReloadedKey::InConfig);
-        };
-        let path = self.resolve_path(&named);
-
-        let Ok(metadata) = std::fs::metadata(&path) else { return Ok(ReloadedKey::Unreadable) };
-        secrets::check_mode(&path, &metadata)?;
-
-        // Reading a pipe could block forever.
-        if metadata.is_file()
-            && let Ok(key_file) = KeyFile::read(&path)
-        {
-            return Ok(ReloadedKey::InFile(key_file.content));
-        }
-        Ok(ReloadedKey::Unreadable)
-    }
-
-    /// Reads the scripts that the cluster's catalog names, for a server that joined. The result is
-    /// also stored in `local`.
-    ///
-    /// # Errors
-    /// As [`ConfigFiles::again`].
-    pub fn with_catalog(
-        &mut self,
-        catalog: &Catalog,
-        local: &mut LocalSettings,
-    ) -> Result<Scripts, Vec<String>> {
-        self.script_names = catalog::script_names(catalog, local);
-        self.script_names.names.retain(|name| !self.native_handlers.contains(name));
-
-        let ConfigBundle { scripts, known, .. } = self.load(Some(PLACEHOLDER_KEY)).map_err(error_lines)?;
-        *local = local.clone().with_scripts(known);
-        Ok(scripts)
-    }
-
-    /// Returns the names in the config's file that may be scripts.
-    #[must_use]
-    pub fn names(&self) -> &[String] {
-        &self.script_names.names
-    }
-
-    /// Returns the text of the config's file at the time when it was read.
-    #[must_use]
-    pub fn text(&self) -> &str {
-        &self.text
-    }
-
-    fn resolve_path(&self, path: &str) -> PathBuf {
-        self.dir.join(path)
-    }
-
-    fn scripts_dir(&self) -> PathBuf {
-        self.resolve_path(self.script_names.dir.as_deref().unwrap_or(DEFAULT_SCRIPTS_DIR))
-    }
-
-    /// Loads the config for the first time, with the key file that it names.
-    fn load_with_key_file(&self) -> Result<ConfigBundle, ReadError> {
-        let file = self.file();
-        let source = self.source(&file);
-        let key_file = match config::key_file_path(&source) {
-            Some(path) => Some(KeyFile::read(&self.resolve_path(&path)).map_err(ReadError::File)?),
-            None => None,
-        };
-
-        let key = key_file.as_ref().map(|key_file| key_file.content.as_slice());
-        let mut bundle = self.load(key).map_err(ReadError::Config)?;
-        bundle.files.key = Some(bundle.config.key.clone());
-
-        if let Some(warning) = key_file.and_then(|key_file| key_file.warning(&source)) {
-            bundle.warnings.push(warning);
-        }
-        if let Some(warning) = exposed_secret_warning(&self.path, &source) {
-            bundle.warnings.push(warning);
-        }
-        #[cfg(feature = "lua")]
-        bundle.warnings.extend(crate::lua::settings::warnings(&source, &bundle.config, &bundle.scripts));
-        Ok(bundle)
-    }
-
-    /// Compiles scripts into `scripts`. Returns each name with the result of looking for it.
-    fn load_scripts(&self, scripts: &mut Scripts) -> Vec<(String, ScriptLookup)> {
-        let dir = self.scripts_dir();
-
-        // Edits of the catalog, earlier or later ones, may name scripts that the file does not. So
-        // all scripts of the directory are loaded.
-        let mut others = BTreeSet::from_iter(script::list(&dir));
-        others.extend(script::built_in_names());
-        others.retain(|name| !self.script_names.names.contains(name) && !self.native_handlers.contains(name));
-
-        let mut lookups = Vec::new();
-        for name in self.script_names.names.iter().cloned().chain(others) {
-            let mut lookup = load_script(&dir, &name, scripts);
-            // Without the feature, the name can only be meant as a handler of this program.
-            if !cfg!(feature = "lua")
-                && let ScriptLookup::Invalid(why) = &mut lookup
-            {
-                *why = format!("{why}; available handlers: {}", self.native_handlers.join(", "));
-            }
-            lookups.push((name, lookup));
-        }
-        lookups
-    }
-
-    /// Compiles the scripts, and parses the config with them. `key_file` is the content of that
-    /// file.
-    fn load(&self, key_file: Option<&[u8]>) -> Result<ConfigBundle, Vec<ConfigProblem>> {
-        let mut scripts = Scripts::for_config_in(&self.dir);
-        let lookups = self.load_scripts(&mut scripts);
-        // The parser knows only flip's own handlers and scripts. So each native handler is
-        // presented to it as a script that exists, and serves any hook.
-        let native =
-            self.native_handlers.iter().map(|name| NamedScript { name, found: ScriptFileStatus::Body });
-        let found = lookups.iter().map(|(name, lookup)| NamedScript { name, found: lookup.status() });
-        let named_scripts: Vec<_> = native.chain(found).collect();
-
-        let file_name = self.file();
-        let source = self.source(&file_name);
-        // The parser refuses the content of a key file unless the config names such a file.
-        let names_key_file = config::key_file_path(&source).is_some();
-        let overrides = ConfigOverrides {
-            id: self.id.as_deref(),
-            host_name: Some(&self.host_name),
-            key_file: if names_key_file { key_file } else { None },
-            scripts: &named_scripts,
-        };
-
-        let mut joining = None;
-        let config::LoadedConfig { config, warnings, members } = if config::is_join_config(source.text) {
-            let config::JoinConfig { config, entry, members, warnings } =
-                config::load_join_config(&source, &overrides)?;
-            joining = Some(entry);
-            config::LoadedConfig { config, warnings, members }
-        } else {
-            config::load(&source, &overrides)?
-        };
-
-        let (file, local) = catalog::open(source.text, &config, &named_scripts);
-        Ok(ConfigBundle {
-            config,
-            warnings,
-            scripts,
-            known: named_scripts.iter().map(ResolvedScript::of).collect(),
-            file,
-            local,
-            files: self.clone(),
-            joining,
-            members,
-            elsewhere: false,
-        })
-    }
-}
-
-/// The cluster's key, as a reload finds it.
-enum ReloadedKey {
-    /// The config names no key file.
-    InConfig,
-    InFile(Vec<u8>),
-    /// A daemon that has dropped root may not be able to see or read the file. It still has its
-    /// key.
-    Unreadable,
-}
-
-/// The content of the files when they are read again.
-#[derive(Debug)]
-pub struct ConfigReload {
-    /// The config's text.
-    pub text: String,
-    /// The part of it for the whole cluster.
-    pub file: FileLayer,
-    /// All scripts, as in [`ConfigBundle`].
-    pub scripts: Scripts,
-    /// The scripts found, as in [`ConfigBundle`].
-    pub known: Vec<ResolvedScript>,
-    /// True if the config, or its key file, has a different key from the first time.
-    pub other_key: bool,
-    /// Id of that key, if it could be read.
-    pub key_id: Option<u8>,
-}
-
-/// Formats errors as one line each.
-fn error_lines(problems: Vec<ConfigProblem>) -> Vec<String> {
-    let mut lines = Vec::new();
-    let mut messages = Vec::new();
-    for problem in problems.into_iter().filter(|problem| problem.severity == Severity::Error) {
-        // A script that is used in several places is reported once.
-        if messages.contains(&problem.message) {
-            continue;
-        }
-
-        let ConfigProblem { file, line, column, message, help, .. } = problem;
-        let help = help.map(|help| format!(" ({help})")).unwrap_or_default();
-        lines.push(format!("{file}:{line}:{column}: {message}{help}"));
-        messages.push(message);
-    }
-    lines
 }
 
 /// Returns the text of a config file.

@@ -17,6 +17,7 @@
 //! whatever reason, its tasks end with it.
 
 mod builder;
+mod constructors;
 mod error;
 mod event_loop;
 pub mod files;

@@ -32,8 +32,9 @@ const MAX_CONCURRENT_PROGRAMS: usize = 64;
 
 /// The items that have a program, each with its latest notification.
 pub(crate) struct Notifier {
+    /// For each item, the channel to the task that runs its program. It keeps one entry.
     items: BTreeMap<ItemId, watch::Sender<Option<ItemNotification>>>,
-    programs: JoinSet<()>,
+    tasks: JoinSet<()>,
     update_sender: mpsc::UnboundedSender<PreparationUpdate>,
     updates: mpsc::UnboundedReceiver<PreparationUpdate>,
     /// Limits how many programs run at once.
@@ -47,7 +48,7 @@ impl Default for Notifier {
         let (update_sender, updates) = mpsc::unbounded_channel();
         Self {
             items: BTreeMap::new(),
-            programs: JoinSet::new(),
+            tasks: JoinSet::new(),
             update_sender,
             updates,
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROGRAMS)),
@@ -143,6 +144,8 @@ impl Notifier {
     }
 
     fn notify_initial_state(&mut self, at: ItemRef, state: ItemState, config: &Config) {
+        // No move has caused this state, so the reason is that of a start: programs see `Home` as
+        // "start", and `Adopted` means that the item was found on this server.
         if state == ItemState::Standby {
             self.notify(at, "standby", Reason::Home, None, config);
         } else if let Some(event) = event_name(state) {
@@ -183,7 +186,7 @@ impl Notifier {
         let sender = self.items.entry(item.id).or_insert_with(|| {
             let (sender, changes) = watch::channel(None);
             let permits = Arc::clone(&self.permits);
-            self.programs.spawn(run_notifications(changes, permits, item.id, self.update_sender.clone()));
+            self.tasks.spawn(run_notifications(changes, permits, item.id, self.update_sender.clone()));
             sender
         });
         sender.send_replace(Some(notification));
@@ -197,7 +200,7 @@ impl Notifier {
     /// Waits until every program has run for the last change of its item.
     pub(crate) async fn finish(mut self) {
         self.items.clear();
-        while self.programs.join_next().await.is_some() {}
+        while self.tasks.join_next().await.is_some() {}
     }
 }
 
@@ -210,10 +213,10 @@ impl ItemNotification {
         let timeout_message = format!("{} timed out after {timeout:?}", program.path);
         let error = match external::with_timeout(timeout, &timeout_message, run).await {
             Ok(Ok(None)) => return,
-            Ok(Ok(Some(said))) => {
+            Ok(Ok(Some(stderr_line))) => {
                 // A shell script that continues after a failed command still exits with 0, so this
                 // may be the only trace.
-                tracing::info!(item, event, said, "the `notify` program wrote to stderr");
+                tracing::info!(item, event, said = stderr_line, "the `notify` program wrote to stderr");
                 return;
             }
             Ok(Err(fault)) => fault.text(),

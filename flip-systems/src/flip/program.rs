@@ -4,6 +4,13 @@
 //! next start. A *generation* numbers the runs of one server, and must grow with each start.
 //! The *catalog* is the cluster's replicated config. A *lease* is a majority's grant to hold an
 //! item until a time, and a server that restarts must outwait the leases that it has granted.
+//!
+//! | purpose | methods |
+//! | --- | --- |
+//! | storing state | `store_*`, `commands_run`, `remembers_leases` |
+//! | following events | `event`, `record`, `told` (the program's own events) |
+//! | answering requests | `asked` (from another program), `picture` (for a status) |
+//! | sharing the loop | `turn`, `due` (time of the next turn), `left` (shutdown) |
 
 use std::pin::Pin;
 use std::time::Duration;

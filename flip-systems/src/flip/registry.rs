@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flip_core::config::{HANDLERS, RUN_HANDLERS, System as Spec};
+use flip_core::config::{HANDLERS, RUN_HANDLERS, System as SystemSpec};
 
 use crate::lua::{Engine, LuaPost, LuaSystem};
 use crate::run::RunSystem;
@@ -19,7 +19,7 @@ use crate::system::program_hooks::ProgramSystem;
 use crate::system::tasks::{self, Task};
 use crate::system::trial::TrialSystem;
 use crate::system::via::ViaSystem;
-use crate::system::{Drift, Handler, OpenError, OpenedSystems, System, SystemAssignment};
+use crate::system::{Drift, Handler, OpenError, OpenedSystems, Reporter, System, SystemAssignment};
 
 /// The handlers that a config may name.
 pub struct Registry {
@@ -38,7 +38,8 @@ impl Default for Registry {
             Box::new(Memory::default()),
         ];
         let mut registry = Self { handlers, lua: None, posts: BTreeMap::new() };
-        registry.register_with(RUN_HANDLERS.0, RUN_HANDLERS.1, |_| RunSystem::default());
+        let (run_up, run_down) = RUN_HANDLERS;
+        registry.register_with(run_up, run_down, |_| RunSystem::default());
         registry
     }
 }
@@ -87,18 +88,55 @@ impl Registry {
         self.lua = Some(engine);
     }
 
-    /// Returns the implementation of a name under `post`.
-    fn find_post(&self, name: &str) -> Option<Arc<dyn Post>> {
-        if let Some(registered) = self.posts.get(name) {
-            return Some(Arc::clone(registered));
+    /// Adds the implementation of a name under `post`.
+    pub fn register_post(&mut self, name: &str, post: impl Post + 'static) {
+        self.posts.insert(name.to_owned(), Arc::new(post));
+    }
+
+    /// Returns the names that may stand under `alive` and `down`, in pairs.
+    pub fn names(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.handlers.iter().map(|handler| (handler.alive(), handler.down()))
+    }
+
+    /// Returns all names that a config may use because this program registered them. It excludes
+    /// scripts, and flip's own handlers, which the validation of a config already knows.
+    pub fn known(&self) -> impl Iterator<Item = &str> {
+        let custom = self.names().filter(|pair| !HANDLERS.contains(pair));
+        custom.flat_map(|(alive, down)| [alive, down]).chain(self.posts.keys().map(String::as_str))
+    }
+
+    /// Returns the system whose hooks are scripts or programs; none if a registered handler has it.
+    pub(super) fn open_external_system(
+        &self,
+        assigned: &SystemAssignment<'_>,
+        drift: &Arc<Drift>,
+    ) -> Option<Result<Arc<dyn System>, OpenError>> {
+        let system = assigned.system;
+        if let Some(programs) = &system.hooks.programs {
+            let opened = ProgramSystem::new(programs.clone(), &assigned.config.my().id, system);
+            return Some(Ok(Arc::new(opened)));
         }
 
-        let script = LuaPost::new(self.lua.as_ref()?, name)?;
-        Some(Arc::new(script))
+        let has_script = self.lua.as_ref().is_some_and(|engine| engine.script(&system.alive).is_some());
+        if !has_script {
+            return None;
+        }
+
+        // A registered handler wins over a script of the same name, with one exception. A user's
+        // script may be named `run_up`, like the handler of `flip run`. That handler applies only
+        // to the systems that the config has recognised as those of `flip run`.
+        let (run_up, _) = RUN_HANDLERS;
+        let shadows_run_handler = system.alive == run_up && !system.is_run();
+        let has_handler = self.handlers.iter().any(|handler| handler.alive() == system.alive);
+        if has_handler && !shadows_run_handler {
+            return None;
+        }
+        // The script under `alive` exists, so only the one under `down` can be missing.
+        Some(self.open_lua_system(assigned, drift, "down"))
     }
 
     /// Opens the scripts of a system. If one is missing, the error names the config key `key`.
-    fn lua_system(
+    fn open_lua_system(
         &self,
         assigned: &SystemAssignment<'_>,
         drift: &Arc<Drift>,
@@ -121,92 +159,8 @@ impl Registry {
         Ok(Arc::new(opened.reporting_to(drift, assigned)))
     }
 
-    /// Returns the system whose hooks are scripts or programs; none if a registered handler has it.
-    pub(super) fn external_system(
-        &self,
-        assigned: &SystemAssignment<'_>,
-        drift: &Arc<Drift>,
-    ) -> Option<Result<Arc<dyn System>, OpenError>> {
-        let system = assigned.system;
-        if let Some(programs) = &system.hooks.programs {
-            let opened = ProgramSystem::new(programs.clone(), &assigned.config.my().id, system);
-            return Some(Ok(Arc::new(opened)));
-        }
-
-        let has_script = self.lua.as_ref().is_some_and(|engine| engine.script(&system.alive).is_some());
-        if !has_script {
-            return None;
-        }
-
-        // A registered handler wins over a script of the same name, with one exception. A user's
-        // script may be named `run_up`, like the handler of `flip run`. That handler applies only
-        // to the systems that the config has recognised as those of `flip run`.
-        let shadows_run_handler = system.alive == RUN_HANDLERS.0 && !system.is_run();
-        let has_handler = self.handlers.iter().any(|handler| handler.alive() == system.alive);
-        if has_handler && !shadows_run_handler {
-            return None;
-        }
-        // The script under `alive` exists, so only the one under `down` can be missing.
-        Some(self.lua_system(assigned, drift, "down"))
-    }
-
-    /// Wraps a system as its config asks. With `via`, a script runs after each hook, to tell a
-    /// provider. With `trial`, the hooks do nothing; that wrapper is the outer one, so it silences
-    /// the script too.
-    pub(super) fn wrap(
-        &self,
-        mut opened: Arc<dyn System>,
-        assigned: &SystemAssignment<'_>,
-        drift: &Arc<Drift>,
-    ) -> Result<Arc<dyn System>, OpenError> {
-        if assigned.system.hooks.via.is_some() {
-            let script = self.lua_system(assigned, drift, "via")?;
-            let removes_leftovers = assigned.system.hooks.remove_on_start && !assigned.system.trial;
-            let drift = removes_leftovers.then(|| (Arc::clone(drift), assigned.position));
-            opened = Arc::new(ViaSystem { addresses: opened, script, drift });
-        }
-
-        if assigned.system.trial {
-            opened = Arc::new(TrialSystem(opened));
-        }
-        Ok(opened)
-    }
-
-    /// Returns the `post` hook of a system, if it has one.
-    pub(super) fn post_hook_for(&self, system: &Spec) -> Result<Option<SystemPostHook>, OpenError> {
-        let Some(name) = &system.hooks.post else { return Ok(None) };
-        if system.trial {
-            return Ok(None);
-        }
-
-        let post = self.find_post(name).ok_or_else(|| OpenError::UnknownHandler {
-            system: system.name.clone(),
-            key: "post",
-            name: name.clone(),
-            known: self.posts.keys().cloned().collect(),
-        })?;
-        Ok(Some(SystemPostHook { system: system.clone(), post }))
-    }
-
-    /// Adds the implementation of a name under `post`.
-    pub fn register_post(&mut self, name: &str, post: impl Post + 'static) {
-        self.posts.insert(name.to_owned(), Arc::new(post));
-    }
-
-    /// Returns the names that may stand under `alive` and `down`, in pairs.
-    pub fn names(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.handlers.iter().map(|handler| (handler.alive(), handler.down()))
-    }
-
-    /// Returns all names that a config may use because this program registered them. It excludes
-    /// scripts, and flip's own handlers, which the validation of a config already knows.
-    pub fn known(&self) -> impl Iterator<Item = &str> {
-        let own = self.names().filter(|pair| !HANDLERS.contains(pair));
-        own.flat_map(|(alive, down)| [alive, down]).chain(self.posts.keys().map(String::as_str))
-    }
-
     /// Returns the position of a system's handler.
-    pub(super) fn handler_index(&self, system: &Spec) -> Result<usize, OpenError> {
+    pub(super) fn handler_index(&self, system: &SystemSpec) -> Result<usize, OpenError> {
         let Some(position) = self.handlers.iter().position(|handler| handler.alive() == system.alive) else {
             return Err(OpenError::UnknownHandler {
                 system: system.name.clone(),
@@ -234,6 +188,54 @@ impl Registry {
             down: system.down.clone(),
             expected: self.handlers[position].down().to_owned(),
         })
+    }
+
+    /// Wraps a system as its config asks. With `via`, a script runs after each hook, to tell a
+    /// provider. With `trial`, the hooks do nothing; that wrapper is the outer one, so it silences
+    /// the script too.
+    pub(super) fn apply_wrappers(
+        &self,
+        mut opened: Arc<dyn System>,
+        assigned: &SystemAssignment<'_>,
+        drift: &Arc<Drift>,
+    ) -> Result<Arc<dyn System>, OpenError> {
+        if assigned.system.hooks.via.is_some() {
+            let script = self.open_lua_system(assigned, drift, "via")?;
+            let removes_leftovers = assigned.system.hooks.remove_on_start && !assigned.system.trial;
+            let leftover_reporter = removes_leftovers.then(|| Reporter::new(drift, assigned));
+            opened = Arc::new(ViaSystem { addresses: opened, script, leftover_reporter });
+        }
+
+        if assigned.system.trial {
+            opened = Arc::new(TrialSystem(opened));
+        }
+        Ok(opened)
+    }
+
+    /// Returns the `post` hook of a system, if it has one.
+    pub(super) fn post_hook_for(&self, system: &SystemSpec) -> Result<Option<SystemPostHook>, OpenError> {
+        let Some(name) = &system.hooks.post else { return Ok(None) };
+        if system.trial {
+            return Ok(None);
+        }
+
+        let post = self.find_post(name).ok_or_else(|| OpenError::UnknownHandler {
+            system: system.name.clone(),
+            key: "post",
+            name: name.clone(),
+            known: self.posts.keys().cloned().collect(),
+        })?;
+        Ok(Some(SystemPostHook { system: system.clone(), post }))
+    }
+
+    /// Returns the implementation of a name under `post`.
+    fn find_post(&self, name: &str) -> Option<Arc<dyn Post>> {
+        if let Some(registered) = self.posts.get(name) {
+            return Some(Arc::clone(registered));
+        }
+
+        let script = LuaPost::new(self.lua.as_ref()?, name)?;
+        Some(Arc::new(script))
     }
 }
 

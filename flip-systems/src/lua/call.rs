@@ -4,10 +4,8 @@
 //! Rust does not call the script directly, but through the function `run` of the *prelude*: flip's
 //! own Lua code in `prelude.luau`, which is loaded into each state first. `run` executes the
 //! script's *chunk*, its top-level code. If the chunk returns a table, `run` then calls the wanted
-//! function of that table. Otherwise the chunk itself was the hook. The tuples of `run_arguments`
-//! and `RunResults` must match the parameters and the results of `run`.
+//! function of that table. Otherwise the chunk itself was the hook.
 //!
-//! `call.own` is the item's own entry in the config, if that has settings for the hooks.
 //! The *meter* counts the script's time and steps, and stops the script at either limit.
 
 use std::borrow::Cow;
@@ -15,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flip_core::config::System;
-use mlua::{IntoLua, IntoLuaMulti, LuaString, Table, Value};
+use mlua::{FromLuaMulti, IntoLua, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 use serde_json::Map;
 
 use super::api::ApiContext;
@@ -32,8 +30,8 @@ use crate::system::token::fencing_token;
 pub(super) enum EntryPoint {
     /// The function that is named after the call's hook. Returning nothing means success.
     Hook,
-    /// The same function, but returning nothing means no.
-    Question,
+    /// The same function, but returning nothing means failure.
+    StrictHook,
     /// `preflight`, whatever the call's hook.
     Preflight,
     /// `items`, which lists the items of a pool. It gets the version that its last call returned.
@@ -42,9 +40,9 @@ pub(super) enum EntryPoint {
 
 impl EntryPoint {
     /// Returns the entry point for `observe` and `check` in a system. It depends on the config's
-    /// edition: from 2028 on, returning nothing means no.
-    pub(super) const fn question_of(system: &System) -> Self {
-        if system.hooks.nil_means_no { Self::Question } else { Self::Hook }
+    /// `edition`: from 2028 on, returning nothing means no.
+    pub(super) const fn for_queries_of(system: &System) -> Self {
+        if system.hooks.nil_means_no { Self::StrictHook } else { Self::Hook }
     }
 }
 
@@ -53,8 +51,8 @@ pub(super) struct Attempt {
     pub(super) report: CallReport,
     /// The time after which the script wants to be called again (`flip.later`).
     pub(super) retry_after: Option<Duration>,
-    /// The results of `items`.
-    pub(super) values: serde_json::Value,
+    /// The results of a pool's `items` as `{ items, version }`; null for any other function.
+    pub(super) pool_listing: serde_json::Value,
 }
 
 impl Attempt {
@@ -68,24 +66,35 @@ impl Attempt {
             memory: 0,
             steps: 0,
         };
-        Self { report, retry_after: None, values: serde_json::Value::Null }
+        Self { report, retry_after: None, pool_listing: serde_json::Value::Null }
     }
 }
 
-/// The results of the prelude's `run`, in this order:
-///
-/// 1. the answer: true for yes, false for no, none if the script broke the rules for a hook,
-/// 2. the reason, unless the answer is yes,
-/// 3. true if the script lacks the function, and the hook is optional,
-/// 4. the table `{ items, version }` after a call of a pool's `items`, else nil.
-type RunResults = (Option<bool>, Option<LuaString>, bool, Value);
+/// The results of the prelude's `run`, in their order.
+struct RunResults {
+    /// True for yes, false for no, and `None` if the script broke the rules for a hook.
+    answer: Option<bool>,
+    /// The reason, unless the answer is yes.
+    why: Option<LuaString>,
+    /// True if the script lacks the function, and the hook is optional.
+    is_function_absent: bool,
+    /// The table `{ items, version }` after a call of a pool's `items`, else nil.
+    pool_listing: Value,
+}
+
+impl FromLuaMulti for RunResults {
+    fn from_lua_multi(values: MultiValue, lua: &Lua) -> mlua::Result<Self> {
+        let (answer, why, is_function_absent, pool_listing) = FromLuaMulti::from_lua_multi(values, lua)?;
+        Ok(Self { answer, why, is_function_absent, pool_listing })
+    }
+}
 
 /// Creates a Lua state, runs the call in it, and reports the result with the resources used.
 pub(super) async fn execute(shared: &Arc<EngineContext>, call: &ScriptCall, entry: &EntryPoint) -> Attempt {
     let start = Instant::now();
-    let meter = Arc::new(Meter::new(shared.limits.steps, shared.measure_cpu));
+    let meter = Arc::new(Meter::new(shared.limits.steps).measuring_cpu(shared.measure_cpu));
     // An item with several addresses gets one call for each, with that address under `ip`.
-    let address = call.own.as_ref().and_then(|own| own.get("ip")?.as_str());
+    let address = item_entry(call).and_then(|entry| entry.get("ip")?.as_str());
     let context = Arc::new(ApiContext {
         system: call.system.clone(),
         item: call.item.clone(),
@@ -94,15 +103,15 @@ pub(super) async fn execute(shared: &Arc<EngineContext>, call: &ScriptCall, entr
     });
 
     let mut retry_after = None;
-    let mut values = serde_json::Value::Null;
+    let mut pool_listing = serde_json::Value::Null;
     let mut memory = 0;
     let result = match shared.sandbox(call.script.libraries, &context) {
         Ok(sandbox) => {
             let result = tokio::select! {
-                result = run_in_sandbox(&context, &sandbox, call, entry, &mut values) => result,
+                result = run_in_sandbox(&context, &sandbox, call, entry, &mut pool_listing) => result,
                 // `flip.later` never returns to the script. It sends this request, which ends the
                 // call.
-                request = context.deferral.wait() => {
+                request = context.retry_signal.wait() => {
                     retry_after = Some(request.delay);
                     Ok(ScriptOutcome::No(prefix_with_file(&request.why, &context.file)))
                 }
@@ -119,16 +128,21 @@ pub(super) async fn execute(shared: &Arc<EngineContext>, call: &ScriptCall, entr
     let wall = start.elapsed();
     let report =
         CallReport { result, wall, cpu: meter.cpu(), overrun: meter.overrun(), memory, steps: meter.steps() };
-    Attempt { report, retry_after, values }
+    Attempt { report, retry_after, pool_listing }
 }
 
-/// Runs the function of a call until its deadline. The results of `items` go into `values`.
+/// Returns the item's own entry in the config, if that has settings for the hooks or an address.
+const fn item_entry(call: &ScriptCall) -> Option<&Map<String, serde_json::Value>> {
+    call.own.as_ref()
+}
+
+/// Runs the function of a call until its deadline. The results of `items` go into `pool_listing`.
 async fn run_in_sandbox(
     context: &ApiContext,
     sandbox: &Sandbox,
     call: &ScriptCall,
     entry: &EntryPoint,
-    values: &mut serde_json::Value,
+    pool_listing: &mut serde_json::Value,
 ) -> Result<ScriptOutcome, String> {
     if let Some(why) = call.script.problem() {
         return Err(why);
@@ -151,13 +165,13 @@ async fn run_in_sandbox(
         Err(_) => return Err(finish_stopped(context, sandbox, call.timeout, None)),
     };
 
-    let (verdict, why, is_absent, list) =
+    let RunResults { answer, why, is_function_absent, pool_listing: listing } =
         result.map_err(|error| describe_with_hint(&error, context, &call.script))?;
-    *values = json::from_lua(&sandbox.lua, &list, meter).map_err(|why| format!("{file}: {why}"))?;
+    *pool_listing = json::from_lua(&sandbox.lua, &listing, meter).map_err(|why| format!("{file}: {why}"))?;
 
     let why = why.map(|why| truncate_message(why.to_string_lossy())).unwrap_or_default();
-    match verdict {
-        Some(true) if is_absent => Ok(ScriptOutcome::Absent),
+    match answer {
+        Some(true) if is_function_absent => Ok(ScriptOutcome::Absent),
         Some(true) => Ok(ScriptOutcome::Yes),
         Some(false) => Ok(ScriptOutcome::No(format!("{file}: {why}"))),
         None => Err(format!("{file}: {why}")),
@@ -175,14 +189,14 @@ fn run_arguments(
 ) -> mlua::Result<impl IntoLuaMulti + use<>> {
     let chunk = sandbox.load(&call.script)?;
     let function = match entry {
-        EntryPoint::Hook | EntryPoint::Question => call.hook.name(),
+        EntryPoint::Hook | EntryPoint::StrictHook => call.hook.name(),
         EntryPoint::Preflight => "preflight",
         EntryPoint::Items(_) => "items",
     };
     // In the place of the item, the function `items` gets the version of its last list.
-    let argument = match (entry, &call.own) {
+    let argument = match (entry, item_entry(call)) {
         (EntryPoint::Items(version), _) => version.clone().into_lua(&sandbox.lua)?,
-        (_, Some(own)) => Value::Table(json::object(&sandbox.lua, own, &sandbox.meter)?),
+        (_, Some(fields)) => Value::Table(json::object(&sandbox.lua, fields, &sandbox.meter)?),
         (_, None) => call.item.as_str().into_lua(&sandbox.lua)?,
     };
 
@@ -190,7 +204,7 @@ fn run_arguments(
     globals.raw_set("action", function)?;
     let config = config_table(sandbox, call)?;
 
-    let is_question = matches!(entry, EntryPoint::Question);
+    let is_question = matches!(entry, EntryPoint::StrictHook);
     Ok((chunk, function, call.hook.is_optional(), argument, config, globals, is_question))
 }
 
@@ -233,22 +247,22 @@ pub(super) fn settings_of_script<'c>(
     script: &Script,
     config: &'c Map<String, serde_json::Value>,
 ) -> Cow<'c, Map<String, serde_json::Value>> {
-    if !script.has_own_settings() {
+    if !script.has_settings_section() {
         return Cow::Borrowed(config);
     }
-    let Some(own) = config.get(&script.name).and_then(|own| own.as_object()) else {
+    let Some(section) = config.get(&script.name).and_then(|section| section.as_object()) else {
         return Cow::Borrowed(config);
     };
 
     let mut settings = config.clone();
-    settings.extend(own.clone());
+    settings.extend(section.clone());
     Cow::Owned(settings)
 }
 
 /// Returns the settings that a call gets: those of its script, overridden by those of its item.
 fn config_table(sandbox: &Sandbox, call: &ScriptCall) -> mlua::Result<Table> {
     let table = json::object(&sandbox.lua, &settings_of_script(&call.script, &call.config), &sandbox.meter)?;
-    for (key, value) in call.own.iter().flatten() {
+    for (key, value) in item_entry(call).into_iter().flatten() {
         // `name` identifies the item, and `isolated` is flip's policy for it in a partition.
         // Neither is a setting of the script.
         if key != "name" && key != "isolated" {

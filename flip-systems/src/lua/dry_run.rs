@@ -21,7 +21,7 @@ use super::host::{Log, ScriptLogLine};
 use super::limits::ScriptLimits;
 use super::meter::Meter;
 use super::sandbox::Sandbox;
-use super::script::{Form, Script};
+use super::script::Script;
 
 /// The limits for a chunk that defines its functions.
 const MAX_STEPS: u64 = 100_000;
@@ -35,7 +35,7 @@ impl Log for NullLog {
 
 /// The values beside the functions in the table that a script returns.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ScriptShape {
+pub(super) struct ScriptDeclarations {
     /// The keys of the config that it reads.
     pub(super) settings: Option<Vec<String>>,
     /// How often it wants `observe` to be called.
@@ -55,7 +55,7 @@ impl DryRun {
         let setup = EngineSetup { log: Arc::new(NullLog), limits, ..EngineSetup::new("") };
         let shared = Arc::new(EngineContext::new(&setup)?);
 
-        let meter = Arc::new(Meter::new(steps, false));
+        let meter = Arc::new(Meter::new(steps));
         let context = Arc::new(ApiContext { is_dry_run: true, ..ApiContext::new(&shared, meter, script) });
         let sandbox = shared.sandbox(script.libraries, &context)?;
         sandbox.meter.start(timeout);
@@ -81,30 +81,44 @@ impl DryRun {
     }
 }
 
-/// Returns the form of a script whose chunk returns nothing or a table. Returns `None` if the chunk
-/// fails, tries to act, or returns another value; the caller takes such a script for a body too.
-pub(super) fn inspect(script: &Script) -> Option<(Form, ScriptShape)> {
-    let run = DryRun::start(script, MAX_STEPS, DRY_RUN_TIMEOUT).ok()?;
-    let sandbox = &run.sandbox;
-    let chunk = sandbox.load(script).ok()?;
-    // A body gets an item and settings, as a hook would.
-    let arguments = ("", sandbox.lua.create_table().ok()?);
-    let returned = run.call(chunk, arguments).ok()?;
+/// The way in which the chunk of a script has ended in a dry run.
+pub(super) enum ChunkResult {
+    /// A table, with functions of these names.
+    Table {
+        functions: Vec<String>,
+        declarations: ScriptDeclarations,
+    },
+    Nothing,
+    /// The chunk has failed, tried to act, or returned a plain value.
+    Other,
+}
+
+/// Runs the chunk of a script in a dry run.
+pub(super) fn inspect(script: &Script) -> ChunkResult {
+    let Ok(run) = DryRun::start(script, MAX_STEPS, DRY_RUN_TIMEOUT) else { return ChunkResult::Other };
+    let Ok(returned) = run_chunk(&run, script) else { return ChunkResult::Other };
 
     let table = match returned.front() {
-        None | Some(Value::Nil) => return Some((Form::Body, ScriptShape::default())),
+        None | Some(Value::Nil) => return ChunkResult::Nothing,
         Some(Value::Table(table)) => table,
-        Some(_) => return None,
+        Some(_) => return ChunkResult::Other,
     };
-    sandbox.meter.finish();
+    run.sandbox.meter.finish();
 
-    let names = function_names(table);
-    let shape = ScriptShape {
+    let functions = function_names(table);
+    let declarations = ScriptDeclarations {
         settings: table.raw_get("settings").ok().flatten(),
         observe_interval: interval(table, "observe_interval"),
         preflight_interval: interval(table, "preflight_interval"),
     };
-    Some((Form::Functions(names), shape))
+    ChunkResult::Table { functions, declarations }
+}
+
+fn run_chunk(run: &DryRun, script: &Script) -> mlua::Result<MultiValue> {
+    let chunk = run.sandbox.load(script)?;
+    // A body gets an item and settings, as a hook would.
+    let arguments = ("", run.sandbox.lua.create_table()?);
+    run.call(chunk, arguments)
 }
 
 /// Returns the names of the functions among the first 100 entries of a table, in ascending order.

@@ -270,17 +270,17 @@ impl Engine {
     /// Runs a call. If the script asks for it (`flip.later`), it is called again until its timeout
     /// is over. Dropping the future cancels it, and kills all processes that it started.
     pub fn call(&self, call: ScriptCall) -> impl Future<Output = CallReport> + Send + use<> {
-        self.call_at(call, EntryPoint::Hook)
+        self.call_entry_point(call, EntryPoint::Hook)
     }
 
     /// Like `call`, for any entry point of the script.
-    pub(super) fn call_at(
+    pub(super) fn call_entry_point(
         &self,
         call: ScriptCall,
         entry: EntryPoint,
     ) -> impl Future<Output = CallReport> + Send + use<> {
         let shared = Arc::clone(&self.shared);
-        let attempt = self.run(async move { shared.execute_with_retries(&call, &entry).await });
+        let attempt = self.spawn_call(async move { shared.execute_with_retries(&call, &entry).await });
         Box::pin(async move { attempt.await.report })
     }
 
@@ -291,11 +291,11 @@ impl Engine {
         entry: EntryPoint,
     ) -> impl Future<Output = Attempt> + Send + use<> {
         let shared = Arc::clone(&self.shared);
-        self.run(async move { shared.execute(&call, &entry).await })
+        self.spawn_call(async move { shared.execute(&call, &entry).await })
     }
 
     /// Starts a call at once, on the engine's threads. Dropping the returned future cancels it.
-    fn run<F: Future<Output = Attempt> + Send + 'static>(
+    fn spawn_call<F: Future<Output = Attempt> + Send + 'static>(
         &self,
         work: F,
     ) -> impl Future<Output = Attempt> + Send + use<F> {

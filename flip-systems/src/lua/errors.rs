@@ -11,7 +11,7 @@ use super::library::BUILT_IN_PREFIX;
 use super::limits::MAX_ERROR_BYTES;
 use super::meter::StopReason;
 
-/// Returns why the meter stopped the script, and where; `None` if it did not.
+/// Returns why and where the script was stopped at its time or step limit; `None` if it was not.
 pub(super) fn stop_message(context: &ApiContext) -> Option<String> {
     let ApiContext { shared, meter, file, .. } = context;
     let why = match meter.stop_reason()? {
@@ -68,15 +68,15 @@ fn locate_by_traceback(message: String, traceback: &str, file: &str) -> String {
 fn line_of_library_call(error: &str, file: &str) -> Option<u32> {
     let (message, stack) = error.split_once("\nstack traceback:")?;
     let frames: Vec<_> = stack.lines().map(str::trim_start).collect();
-    let own = frames.iter().position(|frame| frame.starts_with(file))?;
+    let script_frame = frames.iter().position(|frame| frame.starts_with(file))?;
 
-    let is_from_library = frames[..own].iter().any(|frame| frame.starts_with(BUILT_IN_PREFIX));
+    let is_from_library = frames[..script_frame].iter().any(|frame| frame.starts_with(BUILT_IN_PREFIX));
     if !is_from_library || message.starts_with(file) {
         return None;
     }
 
     // The file is followed by a colon and the number of the line.
-    let after_file = frames[own].strip_prefix(file)?;
+    let after_file = frames[script_frame].strip_prefix(file)?;
     after_file.split(|c: char| !c.is_ascii_digit()).nth(1)?.parse().ok()
 }
 

@@ -51,7 +51,7 @@ fn misspelt_function(line: &str) -> Option<String> {
 
 /// Returns a hook whose name the script uses only to define a function. If such a script returns
 /// nothing, its author has forgotten to return the function.
-pub(super) fn unused_hook(text: &str) -> Option<&'static str> {
+pub(super) fn unreturned_hook(text: &str) -> Option<&'static str> {
     use ScriptHook::{Alive, Announce, Check, Down, Observe, Post};
     let names = [Alive, Down, Check, Observe, Announce, Post].map(ScriptHook::name);
     names.into_iter().find(|name| is_only_defined(text, name))
@@ -120,7 +120,7 @@ mod tests {
             ("local alive = 5 == 5", None),
             ("", None),
         ] {
-            assert_eq!(unused_hook(text), expected, "{text}");
+            assert_eq!(unreturned_hook(text), expected, "{text}");
         }
     }
 

@@ -6,6 +6,11 @@
 //!
 //! A script is stopped by making its coroutine yield, and never resuming it. An error would not be
 //! enough, because the script could catch it with `pcall`.
+//!
+//! ```text
+//! start ──► RUNNING ──a limit is reached──► OUT_OF_TIME or OUT_OF_STEPS
+//!              └──────────finish──► FINISHED ◄──finish──┘
+//! ```
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -24,6 +29,11 @@ const OUT_OF_TIME: u8 = 1;
 const OUT_OF_STEPS: u8 = 2;
 /// The call has finished, and nothing is counted any more.
 const FINISHED: u8 = 3;
+
+/// The value of `main_coroutine` before the first step.
+const NO_COROUTINE: usize = 0;
+/// The cap on a deadline, which keeps it within the range of an `Instant`.
+const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The reason for stopping a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,8 +58,8 @@ pub(super) struct Meter {
     /// Whether processor time is measured.
     measure_cpu: bool,
     /// [`RUNNING`], [`OUT_OF_TIME`], [`OUT_OF_STEPS`] or [`FINISHED`].
-    stop: AtomicU8,
-    /// The address of the coroutine in which the call runs, or 0 before its first step. Only this
+    state: AtomicU8,
+    /// The address of the coroutine in which the call runs, which its first step records. Only this
     /// coroutine can yield to other scripts.
     main_coroutine: AtomicUsize,
     /// True if a stopped script was asked to yield and did not, because it was in a place that
@@ -59,12 +69,13 @@ pub(super) struct Meter {
     stop_location: Mutex<Option<String>>,
     /// Memory of the state when the script ended.
     memory: AtomicU64,
+    /// Processor time in nanoseconds: in total, and after the deadline.
     cpu: AtomicU64,
     overrun: AtomicU64,
 }
 
 impl Meter {
-    pub(super) fn new(max_steps: u64, measure_cpu: bool) -> Self {
+    pub(super) fn new(max_steps: u64) -> Self {
         Self {
             base: Instant::now(),
             deadline: AtomicU64::new(u64::MAX),
@@ -72,15 +83,20 @@ impl Meter {
             slice_start: AtomicU64::new(0),
             steps: AtomicU64::new(0),
             max_steps,
-            measure_cpu,
-            stop: AtomicU8::new(RUNNING),
-            main_coroutine: AtomicUsize::new(0),
+            measure_cpu: false,
+            state: AtomicU8::new(RUNNING),
+            main_coroutine: AtomicUsize::new(NO_COROUTINE),
             yield_requested: AtomicBool::new(false),
             stop_location: Mutex::new(None),
             memory: AtomicU64::new(0),
             cpu: AtomicU64::new(0),
             overrun: AtomicU64::new(0),
         }
+    }
+
+    /// Sets whether processor time is measured, which is slow on some machines.
+    pub(super) fn measuring_cpu(self, measure_cpu: bool) -> Self {
+        Self { measure_cpu, ..self }
     }
 
     /// Resets the counters and starts the time, for the coroutine that runs next.
@@ -90,22 +106,22 @@ impl Meter {
         self.timeout.store(nanos(timeout), Relaxed);
         self.slice_start.store(now, Relaxed);
 
-        self.main_coroutine.store(0, Relaxed);
+        self.main_coroutine.store(NO_COROUTINE, Relaxed);
         self.yield_requested.store(false, Relaxed);
         for counter in [&self.steps, &self.cpu, &self.overrun] {
             counter.store(0, Relaxed);
         }
-        self.stop.store(RUNNING, Relaxed);
+        self.state.store(RUNNING, Relaxed);
         *lock(&self.stop_location) = None;
     }
 
     /// Ends the call: code that runs in the state after this belongs to flip, and is not counted.
     pub(super) fn finish(&self) {
-        self.stop.store(FINISHED, Relaxed);
+        self.state.store(FINISHED, Relaxed);
     }
 
     pub(super) fn stop_reason(&self) -> Option<StopReason> {
-        match self.stop.load(Relaxed) {
+        match self.state.load(Relaxed) {
             OUT_OF_TIME => Some(StopReason::Time),
             OUT_OF_STEPS => Some(StopReason::Steps),
             _ => None,
@@ -156,10 +172,10 @@ impl Meter {
 
     /// Called at every function call and loop iteration, and during pattern matching.
     pub(super) fn interrupt(&self, lua: &Lua) -> mlua::Result<VmState> {
-        match self.stop.load(Relaxed) {
+        match self.state.load(Relaxed) {
             RUNNING => {}
             FINISHED => return Ok(VmState::Continue),
-            _ => return self.abort_script(lua),
+            _ => return self.yield_or_raise(lua),
         }
 
         let steps = self.steps.load(Relaxed) + 1;
@@ -175,29 +191,28 @@ impl Meter {
         let is_slice_over = now - self.slice_start.load(Relaxed) >= limits::YIELD_INTERVAL.as_nanos() as u64;
         if is_slice_over {
             self.slice_start.store(now, Relaxed);
-            let may_yield = self.in_main_coroutine(lua) && !between_poll_and_yield(lua);
+            let may_yield = self.in_main_coroutine(lua) && !is_in_mlua_async_glue(lua);
             return Ok(if may_yield { VmState::Yield } else { VmState::Continue });
         }
 
-        // The first step records which coroutine is the call's own.
-        if self.main_coroutine.load(Relaxed) == 0 {
-            self.in_main_coroutine(lua);
+        if self.main_coroutine.load(Relaxed) == NO_COROUTINE {
+            self.main_coroutine.store(running_coroutine(lua), Relaxed);
         }
         Ok(VmState::Continue)
     }
 
     /// Records why and where a script is stopped, and stops it.
     fn stop_script(&self, lua: &Lua, reason: u8) -> mlua::Result<VmState> {
-        self.stop.store(reason, Relaxed);
+        self.state.store(reason, Relaxed);
         *lock(&self.stop_location) = script_location(lua);
-        self.abort_script(lua)
+        self.yield_or_raise(lua)
     }
 
     /// Stops a script, by a yield if possible. A yield that is never resumed ends the call in a way
     /// that no `pcall` can catch, however deep the stack is. A yield does not work during pattern
     /// matching, or in a coroutine that the script has created. There an error unwinds the stack
     /// towards a place where it works.
-    fn abort_script(&self, lua: &Lua) -> mlua::Result<VmState> {
+    fn yield_or_raise(&self, lua: &Lua) -> mlua::Result<VmState> {
         // Yields and errors alternate. If the script runs another step after a request to yield,
         // that request had no effect, so an error follows.
         let was_requested = self.yield_requested.fetch_xor(true, Relaxed);
@@ -211,9 +226,9 @@ impl Meter {
     /// Returns whether the call's own coroutine is running: a yield in another one would return to
     /// the script. The first coroutine seen is the call's own, because it starts all others.
     fn in_main_coroutine(&self, lua: &Lua) -> bool {
-        let running = lua.current_thread().to_pointer() as usize;
+        let running = running_coroutine(lua);
         match self.main_coroutine.load(Relaxed) {
-            0 => {
+            NO_COROUTINE => {
                 self.main_coroutine.store(running, Relaxed);
                 true
             }
@@ -222,7 +237,10 @@ impl Meter {
     }
 }
 
-const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Returns the address of the coroutine that is running.
+fn running_coroutine(lua: &Lua) -> usize {
+    lua.current_thread().to_pointer() as usize
+}
 
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
@@ -231,7 +249,7 @@ fn nanos(duration: Duration) -> u64 {
 /// Returns whether mlua's own code around an async function is running. Yielding there would lose a
 /// wake-up: when the coroutine continues, it would yield as pending without having polled the
 /// future again.
-fn between_poll_and_yield(lua: &Lua) -> bool {
+fn is_in_mlua_async_glue(lua: &Lua) -> bool {
     let is_mlua_frame = lua.inspect_stack(0, |debug| {
         debug.source().short_src.is_some_and(|source| source.starts_with("__mlua"))
     });
@@ -310,7 +328,7 @@ mod tests {
 
     #[test]
     fn a_call_gets_its_whole_timeout_after_years_of_uptime() {
-        let mut meter = Meter::new(u64::MAX, false);
+        let mut meter = Meter::new(u64::MAX);
         meter.base -= 2 * MAX_CALL_TIMEOUT;
 
         let before = Instant::now();

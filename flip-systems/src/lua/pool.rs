@@ -63,8 +63,8 @@ pub async fn list(engine: &Engine, system: &System, version: Option<String>) -> 
     let attempt = engine.call_once(call, EntryPoint::Items(version.clone())).await;
     hook_result(attempt.report).map_err(|message| PoolError { message, retry_after: attempt.retry_after })?;
 
-    let next_version = attempt.values["version"].as_str().map(str::to_owned);
-    let items = match &attempt.values["items"] {
+    let next_version = attempt.pool_listing["version"].as_str().map(str::to_owned);
+    let items = match &attempt.pool_listing["items"] {
         Value::Null if version.is_some() && next_version.is_some() => None,
         // Lua cannot tell an empty list from an empty object, so `{}` arrives as an object.
         Value::Object(empty) if empty.is_empty() => Some(Vec::new()),
@@ -81,11 +81,12 @@ pub async fn list(engine: &Engine, system: &System, version: Option<String>) -> 
     Ok(PoolList { items, version: next_version })
 }
 
-/// Asks a pool's script whether this server could take over the calls of `items`. Returns the time
-/// until it wants to be asked again, and its answer; none if it has no function `preflight`.
+/// Calls the script's `preflight`, which tests whether this server could fetch the list if that
+/// became its job. Returns the interval until the next test, and the result; `None` if the pool
+/// needs no such test.
 pub async fn preflight(engine: &Engine, system: &System) -> Option<(Duration, Result<(), String>)> {
     let script = engine.script(system.hooks.pool.as_ref()?)?;
-    // A script that is under `via` too is asked for each item.
+    // If the same script also moves the addresses (key `via`), it is already tested for each item.
     if !script.has_function("preflight") || system.hooks.via == system.hooks.pool {
         return None;
     }
@@ -96,8 +97,8 @@ pub async fn preflight(engine: &Engine, system: &System) -> Option<(Duration, Re
     call.reason = "preflight".to_owned();
     call.timeout = system.hooks.timeout.unwrap_or(call.timeout);
 
-    let result = hook_result(engine.call_at(call, EntryPoint::Preflight).await);
-    Some((script.shape.preflight_interval.unwrap_or(super::preflight::DEFAULT_INTERVAL), result))
+    let result = hook_result(engine.call_entry_point(call, EntryPoint::Preflight).await);
+    Some((script.declarations.preflight_interval.unwrap_or(super::preflight::DEFAULT_INTERVAL), result))
 }
 
 fn named_entries(list: &Value) -> Option<Vec<Map<String, Value>>> {

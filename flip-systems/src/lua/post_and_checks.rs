@@ -49,6 +49,7 @@ impl Post for LuaPost {
             .collect();
         let argument = [("system".into(), json!(system.name)), ("changes".into(), json!(changes))];
         let script_call = ScriptCall {
+            // The script gets this table in the place of an item.
             own: Some(Map::from_iter(argument)),
             config: Arc::new(system.config.clone()),
             reason: "post".to_owned(),
@@ -99,7 +100,7 @@ impl Scripts for LuaChecks {
         };
 
         let engine = Arc::clone(&self.engine);
-        let question = EntryPoint::question_of(system);
-        Box::pin(async move { hook_result(engine.call_at(call, question).await) })
+        let entry = EntryPoint::for_queries_of(system);
+        Box::pin(async move { hook_result(engine.call_entry_point(call, entry).await) })
     }
 }

@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::id::ItemRef;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::handler::ScriptCaller;
-use crate::system::Drift;
+use crate::system::Reporter;
 
 pub(super) const DEFAULT_INTERVAL: Duration = Duration::from_secs(600);
 /// The pause after a failure doubles from the first of these to the second.
@@ -25,14 +24,6 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 pub(super) struct Preflights {
     changed_items: mpsc::UnboundedSender<usize>,
     _supervisor: JoinSet<()>,
-}
-
-/// The destination of the results.
-#[derive(Clone)]
-pub(super) struct Reporter {
-    pub(super) drift: Arc<Drift>,
-    /// The number of the system.
-    pub(super) system: usize,
 }
 
 impl Preflights {
@@ -52,12 +43,6 @@ impl Preflights {
     }
 }
 
-impl Reporter {
-    fn report(&self, item: usize, result: Result<(), String>) {
-        self.drift.report_preflight(ItemRef { system: self.system, item }, result);
-    }
-}
-
 /// Keeps one task running for each item that needs one.
 async fn supervise(
     caller: Arc<ScriptCaller>,
@@ -66,21 +51,25 @@ async fn supervise(
 ) {
     let mut reloads = caller.engine.reloads();
     let mut tasks: BTreeMap<usize, JoinSet<()>> = BTreeMap::new();
-    let mut due = 0..caller.item_count();
+    let mut to_restart = 0..caller.item_count();
 
     loop {
-        for item in due {
+        for item in to_restart {
             // Each task has a set of its own, because dropping that aborts it.
             let was_running = tasks.remove(&item).is_some();
             if caller.needs_preflight(item) {
-                tasks.entry(item).or_default().spawn(repeat(Arc::clone(&caller), reporter.clone(), item));
+                tasks.entry(item).or_default().spawn(run_periodically(
+                    Arc::clone(&caller),
+                    reporter.clone(),
+                    item,
+                ));
             } else if was_running {
                 // The item is no longer tested, so an earlier failure must not stay in effect.
-                reporter.report(item, Ok(()));
+                reporter.report_preflight(item, Ok(()));
             }
         }
 
-        due = tokio::select! {
+        to_restart = tokio::select! {
             Some(item) = changes.recv() => item..item + 1,
             Ok(()) = reloads.changed() => 0..caller.item_count(),
             else => return,
@@ -89,7 +78,7 @@ async fn supervise(
 }
 
 /// Runs the preflight of an item again and again, and reports each result.
-async fn repeat(caller: Arc<ScriptCaller>, reporter: Reporter, item: usize) {
+async fn run_periodically(caller: Arc<ScriptCaller>, reporter: Reporter, item: usize) {
     let interval = caller.preflight_interval().unwrap_or(DEFAULT_INTERVAL);
     let mut retry_delay = FIRST_RETRY_DELAY;
     let mut last_result = Ok(());
@@ -99,7 +88,7 @@ async fn repeat(caller: Arc<ScriptCaller>, reporter: Reporter, item: usize) {
         if result != last_result {
             log_result(&caller, item, &result);
         }
-        reporter.report(item, result.clone());
+        reporter.report_preflight(item, result.clone());
 
         if result.is_ok() {
             retry_delay = FIRST_RETRY_DELAY;

@@ -1,10 +1,15 @@
-//! Recorded answers of web services and programs, with which `flip hook run` tests a script without
-//! its provider.
+//! Records and replays a script's HTTP requests and programs, so that `flip hook run` can test the
+//! script without its provider. `flip.http` and `flip.exec` then call `send` and `exec` here.
 //!
-//! A recording is a JSON array of exchanges. When one is written, secrets become `REDACTED`; when
-//! one is played, that word in a URL matches any text.
+//! A recording is a JSON array of *exchanges*: requests with their answers. It has two modes:
+//!
+//! - Writing: each request is really made and appended. In the file, secrets become `REDACTED`.
+//! - Replaying: each request must match the next exchange, and gets its answer. `REDACTED` in the
+//!   expected request matches any text.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod secrets;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -12,28 +17,10 @@ use flip_runtime::os::lock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use self::secrets::{REDACTED, Secrets};
 use super::api::exec::{self, ExecOutput, ExecRequest};
 use super::limits::MAX_RECORDING_BYTES;
 use crate::net::http::{self, HttpError, HttpErrorKind, HttpRequest, HttpResponse};
-
-const REDACTED: &str = "REDACTED";
-/// Parts of the names of settings, header fields, parameters and JSON fields that hold secrets.
-const SECRET_NAMES: [&str; 12] = [
-    "auth",
-    "bearer",
-    "cookie",
-    "credential",
-    "jwt",
-    "key",
-    "pass",
-    "pwd",
-    "secret",
-    "session",
-    "signature",
-    "token",
-];
-/// Shorter texts would be found everywhere.
-const MIN_SECRET_LEN: usize = 4;
 
 /// An expected request, and its answer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -115,7 +102,7 @@ pub struct Recording {
     exchanges: Mutex<VecDeque<Exchange>>,
     /// The size of the exchanges that were recorded.
     recorded_bytes: AtomicUsize,
-    secrets: Mutex<BTreeSet<String>>,
+    secrets: Secrets,
     /// The first request that was not expected.
     mismatch: Mutex<Option<String>>,
 }
@@ -149,56 +136,21 @@ impl Recording {
     /// Returns the text of a recording that was written. `settings` are those of the script.
     #[must_use]
     pub fn to_text(&self, settings: Map<String, Value>) -> String {
-        self.add_secrets_in("", &Value::Object(settings));
-        let mut text = serde_json::to_string_pretty(&*lock(&self.exchanges)).unwrap_or_default();
-
-        // The longest come first, because a secret may contain another one.
-        let mut secrets = Vec::from_iter(lock(&self.secrets).clone());
-        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-        for secret in secrets {
-            // The text is JSON, so it has the secret with its escapes.
-            let quoted = Value::from(secret).to_string();
-            text = text.replace(&quoted[1..quoted.len() - 1], REDACTED);
-        }
-        text + "\n"
+        self.secrets.add_fields_of(&Value::Object(settings));
+        let json = serde_json::to_string_pretty(&*lock(&self.exchanges)).unwrap_or_default();
+        self.secrets.redact(json) + "\n"
     }
 
+    /// Notes a text that must not appear in the written recording.
     pub(super) fn add_secret(&self, text: &str) {
-        let secret = text.trim();
-        if secret.len() >= MIN_SECRET_LEN {
-            lock(&self.secrets).insert(secret.to_owned());
-        }
-    }
-
-    /// Adds each string in `value` whose name suggests a secret. `name` is that of `value` itself.
-    fn add_secrets_in(&self, name: &str, value: &Value) {
-        match value {
-            Value::String(text) if name.to_lowercase().contains("cookie") => {
-                for value in cookie_values(text) {
-                    self.add_secret(value);
-                }
-            }
-            // The last word is the token of `Bearer TOKEN`.
-            Value::String(text) if is_secret_name(name) => {
-                self.add_secret(text.rsplit(' ').next().unwrap_or(text))
-            }
-            Value::Object(fields) => {
-                for (field_name, field) in fields {
-                    self.add_secrets_in(field_name, field);
-                }
-            }
-            Value::Array(elements) => {
-                for element in elements {
-                    self.add_secrets_in(name, element);
-                }
-            }
-            _ => {}
-        }
+        self.secrets.add(text);
     }
 
     /// Returns whether the next answer is for this request.
     pub(super) fn expects(&self, request: &HttpRequest) -> bool {
-        lock(&self.exchanges).front().is_some_and(|next| matches(&next.request, &request_line(request)))
+        lock(&self.exchanges)
+            .front()
+            .is_some_and(|next| matches_redacted(&next.request, &request_line(request)))
     }
 
     pub(super) async fn exec(&self, request: ExecRequest) -> Result<ExecOutput, String> {
@@ -209,7 +161,7 @@ impl Recording {
 
         let output = exec::run(request).await;
         if let Ok(ExecOutput { stdout, .. }) = &output {
-            self.add_secrets_in("", &serde_json::from_slice(stdout).unwrap_or_default());
+            self.secrets.add_fields_of(&serde_json::from_slice(stdout).unwrap_or_default());
         }
         self.record(Exchange::of_program(line, &output))?;
         output
@@ -240,9 +192,9 @@ impl Recording {
 
         let response = http::send(request).await;
         let exchange = Exchange::of_http(line, &response);
-        self.add_secrets_in("", &exchange.body);
+        self.secrets.add_fields_of(&exchange.body);
         for (name, value) in request_fields.into_iter().chain(exchange.headers.clone()) {
-            self.add_secrets_in(&name, &value.into());
+            self.secrets.add_named(&name, &value.into());
         }
 
         self.record(exchange).map_err(|why| HttpErrorKind::Local.with(why))?;
@@ -254,7 +206,7 @@ impl Recording {
         let body = String::from_utf8_lossy(body);
         let next = lock(&self.exchanges).pop_front();
         let why = match next {
-            Some(next) if !matches(&next.request, line) => {
+            Some(next) if !matches_redacted(&next.request, line) => {
                 format!("expected {}, but the script sent {line}", next.request)
             }
             Some(next) if !body.contains(&next.contains) => {
@@ -291,28 +243,6 @@ impl Recording {
     }
 }
 
-fn is_secret_name(name: &str) -> bool {
-    let name = name.to_lowercase();
-    SECRET_NAMES.iter().any(|part| name.contains(part))
-}
-
-/// Returns the values in a `Cookie` or `Set-Cookie` header field, without those of its attributes.
-fn cookie_values(field: &str) -> Vec<&str> {
-    const ATTRIBUTES: [&str; 5] = ["domain", "expires", "max-age", "path", "samesite"];
-
-    // A setting may hold the value of a cookie without its name.
-    if !field.contains('=') {
-        return vec![field];
-    }
-
-    field
-        .split([';', ','])
-        .filter_map(|pair| pair.split_once('='))
-        .filter(|(name, _)| !ATTRIBUTES.contains(&name.trim().to_lowercase().as_str()))
-        .map(|(_, value)| value)
-        .collect()
-}
-
 /// Returns the user and the password of a URL such as `https://user:password@host/`.
 fn login_of(url: &str) -> Option<&str> {
     let authority = url.split('/').nth(2)?;
@@ -336,29 +266,10 @@ fn request_line(request: &HttpRequest) -> String {
 }
 
 /// Returns whether a text equals a pattern, in which `REDACTED` stands for any text.
-fn matches(pattern: &str, text: &str) -> bool {
+fn matches_redacted(pattern: &str, text: &str) -> bool {
     let Some((start, rest)) = pattern.split_once(REDACTED) else { return pattern == text };
     let Some(after_start) = text.strip_prefix(start) else { return false };
 
     // The secret may end anywhere.
-    (0..=after_start.len()).any(|at| after_start.get(at..).is_some_and(|tail| matches(rest, tail)))
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn the_values_of_cookies_are_secrets_but_their_attributes_are_not() {
-        let recording = Recording::default();
-        let headers = json!({
-            "set-cookie": "sid=first; Path=/api/v1; Domain=example.com; HttpOnly",
-            "Cookie": "a=second; b=third",
-        });
-        recording.add_secrets_in("headers", &headers);
-
-        assert_eq!(Vec::from_iter(lock(&recording.secrets).clone()), ["first", "second", "third"]);
-    }
+    (0..=after_start.len()).any(|at| after_start.get(at..).is_some_and(|tail| matches_redacted(rest, tail)))
 }

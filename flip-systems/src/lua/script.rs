@@ -17,7 +17,7 @@ use mlua::chunk::Compiler;
 
 use self::directory::dir_or_cwd;
 pub use self::directory::{find, is_valid_name, list};
-use super::dry_run::ScriptShape;
+use super::dry_run::{ChunkResult, ScriptDeclarations};
 use super::engine::ScriptHook;
 use super::library::{self, Source, SourceReader};
 use super::limits::MAX_SCRIPT_BYTES;
@@ -45,7 +45,7 @@ pub struct Script {
     /// Its form.
     pub form: Form,
     /// The keys and intervals that the script lists beside its functions.
-    pub(super) shape: ScriptShape,
+    pub(super) declarations: ScriptDeclarations,
     /// The standard libraries that the script and its modules need.
     pub(super) libraries: StdLib,
     pub(super) modules: Arc<Modules>,
@@ -98,22 +98,20 @@ impl Script {
             file,
             bytecode,
             form: Form::Body,
-            shape: ScriptShape::default(),
+            declarations: ScriptDeclarations::default(),
             libraries,
             modules: Arc::new(modules),
             unreturned_hook: None,
             hints: lint::hints_by_line(&text),
         };
         match dry_run::inspect(&script) {
-            // The chunk has run to its end and returned nothing. Its author may have forgotten to
-            // return the functions.
-            Some((Form::Body, _)) => script.unreturned_hook = lint::unused_hook(&text),
-            Some((form, shape)) => {
-                script.form = form;
-                script.shape = shape;
+            ChunkResult::Table { functions, declarations } => {
+                script.form = Form::Functions(functions);
+                script.declarations = declarations;
             }
-            // The chunk has failed, tried to act, or returned a plain value, as a body does.
-            None => {}
+            // The author may have forgotten to return the functions.
+            ChunkResult::Nothing => script.unreturned_hook = lint::unreturned_hook(&text),
+            ChunkResult::Other => {}
         }
         Ok(script)
     }
@@ -167,8 +165,8 @@ impl Script {
     /// Returns whether `config.NAME`, with the name of this script, holds settings for this script
     /// alone. That needs a list of `settings` which lacks the name. Otherwise the script may read
     /// that key as an ordinary setting.
-    pub(super) fn has_own_settings(&self) -> bool {
-        self.shape.settings.as_ref().is_some_and(|settings| !settings.contains(&self.name))
+    pub(super) fn has_settings_section(&self) -> bool {
+        self.declarations.settings.as_ref().is_some_and(|settings| !settings.contains(&self.name))
     }
 
     /// Returns whether it has something to run for this hook. The body of a hook works for bringing

@@ -20,7 +20,7 @@ const MAX_UNKNOWN_KEYS: usize = 20;
 
 /// The functions that a script may lack. A typo in one of these names causes no error at run time,
 /// so it gets a warning here.
-const OPTIONAL_HOOKS: [&str; 5] = ["down", "observe", "announce", "preflight", validation::FUNCTION];
+const OPTIONAL_HOOKS: [&str; 5] = ["down", "observe", "announce", "preflight", validation::VALIDATE_FUNCTION];
 
 /// A warning about a system.
 struct Finding {
@@ -70,7 +70,7 @@ fn unknown_keys(system: &Value, scripts: &[Arc<Script>]) -> Vec<Finding> {
     let mut settings = Vec::new();
     for script in scripts {
         // A script without a list may read any key.
-        let Some(listed) = &script.shape.settings else { return Vec::new() };
+        let Some(listed) = &script.declarations.settings else { return Vec::new() };
         settings.extend_from_slice(listed);
     }
     settings.sort();
@@ -79,21 +79,22 @@ fn unknown_keys(system: &Value, scripts: &[Arc<Script>]) -> Vec<Finding> {
     let mut unknown = UnknownKeys::default();
     // A key is known if a script lists it, or if flip's own reference of the config has it for that
     // place: in an item, or in `config`.
-    let shared = settings.iter().map(String::as_str);
-    let of_items: Vec<_> =
-        shared.clone().chain(reference::keys_at(&["items", "ip-items", "addresses"])).collect();
+    let script_keys = settings.iter().map(String::as_str);
+    let item_keys: Vec<_> =
+        script_keys.clone().chain(reference::keys_at(&["items", "ip-items", "addresses"])).collect();
     for (at, item) in system["data"].as_array().into_iter().flatten().enumerate() {
-        unknown.visit(item, &["data", &at.to_string()], &of_items);
+        unknown.count_in(item, &["data", &at.to_string()], &item_keys);
     }
 
-    let mut of_config: Vec<_> = shared.chain(reference::keys_at(&["settings"])).collect();
+    let mut config_keys: Vec<_> = script_keys.chain(reference::keys_at(&["settings"])).collect();
     // The object `config.NAME` may only have the settings of the script of that name.
-    for script in scripts.iter().filter(|script| script.has_own_settings()) {
-        let own: Vec<_> = script.shape.settings.iter().flatten().map(String::as_str).collect();
-        unknown.visit(&system["config"][&script.name], &["config", &script.name], &own);
-        of_config.push(&script.name);
+    for script in scripts.iter().filter(|script| script.has_settings_section()) {
+        let section_keys: Vec<_> =
+            script.declarations.settings.iter().flatten().map(String::as_str).collect();
+        unknown.count_in(&system["config"][&script.name], &["config", &script.name], &section_keys);
+        config_keys.push(&script.name);
     }
-    unknown.visit(&system["config"], &["config"], &of_config);
+    unknown.count_in(&system["config"], &["config"], &config_keys);
 
     let mut findings = Vec::new();
     for (key, UnknownKey { first_path, count }) in unknown.0.into_iter().take(MAX_UNKNOWN_KEYS) {
@@ -117,7 +118,7 @@ struct UnknownKey {
 
 impl UnknownKeys {
     /// Counts the keys of the object at `path` that are not `known`.
-    fn visit(&mut self, value: &Value, path: &[&str], known: &[&str]) {
+    fn count_in(&mut self, value: &Value, path: &[&str], known: &[&str]) {
         let Some(object) = value.as_object() else { return };
 
         for key in object.keys().filter(|key| !known.contains(&key.as_str())) {

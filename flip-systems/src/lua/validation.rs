@@ -15,12 +15,12 @@ use serde_json::{Map, Value};
 use super::call::settings_of_script;
 use super::dry_run::DryRun;
 use super::errors::describe_error;
-use super::handler::entries_of;
+use super::handler::item_arguments;
 use super::json;
 use super::meter::StopReason;
 use super::script::Script;
 
-pub(super) const FUNCTION: &str = "validate_config";
+pub(super) const VALIDATE_FUNCTION: &str = "validate_config";
 
 const MAX_STEPS: u64 = 5_000_000;
 const TIMEOUT: Duration = Duration::from_millis(200);
@@ -39,25 +39,25 @@ pub(super) fn scripts_of(system: &System, find: impl Fn(&str) -> Option<Arc<Scri
 /// Returns the first objection of a system's scripts.
 pub(super) fn validate(system: &System, find: impl Fn(&str) -> Option<Arc<Script>>) -> Result<(), String> {
     for script in scripts_of(system, find) {
-        if script.has_function(FUNCTION) {
-            ask(&script, system)?;
+        if script.has_function(VALIDATE_FUNCTION) {
+            validate_with(&script, system)?;
         }
     }
     Ok(())
 }
 
-fn ask(script: &Script, system: &System) -> Result<(), String> {
-    let run =
+fn validate_with(script: &Script, system: &System) -> Result<(), String> {
+    let dry_run =
         DryRun::start(script, MAX_STEPS, TIMEOUT).map_err(|error| format!("{}: {error}", script.file))?;
-    let answer = call_function(&run, script, system);
+    let answer = call_validate_config(&dry_run, script, system);
 
     // A timeout depends on the load of this host, and is no reason to refuse anything.
-    let meter = &run.sandbox.meter;
+    let meter = &dry_run.sandbox.meter;
     let has_timed_out = meter.expired() && meter.stop_reason() != Some(StopReason::Steps);
     if answer.is_err() && has_timed_out {
         tracing::warn!(
             script = script.file,
-            "`{FUNCTION}` took longer than {TIMEOUT:?}, and was skipped; make it faster, or move its slow \
+            "`{VALIDATE_FUNCTION}` took longer than {TIMEOUT:?}, and was skipped; make it faster, or move its slow \
              checks to `preflight`"
         );
         return Ok(());
@@ -69,22 +69,22 @@ fn ask(script: &Script, system: &System) -> Result<(), String> {
             let why = why.map(|why| why.to_string_lossy()).unwrap_or_default();
             Err(format!("{}: {why}", script.file))
         }
-        Err(error) => Err(describe_error(&error, &run.context)),
+        Err(error) => Err(describe_error(&error, &dry_run.context)),
     }
 }
 
 /// Returns whether the script accepts the system, and its reason if it does not.
-fn call_function(
-    run: &DryRun,
+fn call_validate_config(
+    dry_run: &DryRun,
     script: &Script,
     system: &System,
 ) -> mlua::Result<(Option<bool>, Option<LuaString>)> {
-    let lua = &run.sandbox.lua;
-    let meter = &run.sandbox.meter;
+    let lua = &dry_run.sandbox.lua;
+    let meter = &dry_run.sandbox.meter;
 
     let items = lua.create_table()?;
     for item in system.items.iter().filter(|item| !item.retired) {
-        for entry in entries_of(item) {
+        for entry in item_arguments(item) {
             let mut entry = entry.unwrap_or_default();
             entry.insert("name".into(), item.name.clone().into());
             items.raw_push(json::object(lua, &entry, meter)?)?;
@@ -99,7 +99,8 @@ fn call_function(
     // `run(chunk, hook, optional, item, config, globals)`. The list of all items takes the place of
     // `item`.
     let is_optional = true;
-    let arguments = (run.sandbox.load(script)?, FUNCTION, is_optional, items, config, globals);
-    let results = run.call(run.sandbox.run.clone(), arguments)?;
+    let arguments = (dry_run.sandbox.load(script)?, VALIDATE_FUNCTION, is_optional, items, config, globals);
+    let prelude_run = dry_run.sandbox.run.clone();
+    let results = dry_run.call(prelude_run, arguments)?;
     <_>::from_lua_multi(results, lua)
 }

@@ -11,8 +11,9 @@
 //! 2. It delays the item's `down` hook until the commands have stopped, so that they never run on
 //!    two servers at once.
 //!
-//! The config key `first` lists commands that start before the item comes up and stop after it is
-//! down. The `flip run` that executes them is their runner; see the module [`first`].
+//! An item may also have *prerequisites* (config key `first`): commands that start before the item
+//! comes up and stop after it is down. The `flip run` that executes them is their *runner*. It is
+//! registered like any command, and the module [`prerequisites`] has the rules that differ.
 //!
 //! The daemon cannot see the processes, so it infers from a command's connection whether the
 //! command is running:
@@ -23,7 +24,7 @@
 //! | reports that all its processes have exited | no |
 //! | breaks, or stays silent | until the last lease that it received expires |
 
-mod first;
+mod prerequisites;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -37,9 +38,10 @@ use flip_core::internal::limits::MAX_LEASE_TTL;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use self::first::FirstState;
-pub use self::first::PrerequisiteProgress;
-use self::tokens::InitialToken;
+pub use self::prerequisites::PrerequisiteProgress;
+pub(crate) use self::prerequisites::PrerequisiteStop;
+use self::prerequisites::Prerequisites;
+use self::tokens::InitialTokens;
 use crate::linux::clock;
 use flip_runtime::os::lock;
 
@@ -56,7 +58,7 @@ pub struct CommandRegistration {
     pub runs: bool,
     /// The expiry of the last lease that it received.
     pub until: Option<Time>,
-    /// Its progress, if it runs the commands of `first`.
+    /// Its progress, if it is the runner of prerequisites.
     pub first: Option<PrerequisiteProgress>,
 }
 
@@ -65,15 +67,24 @@ pub struct CommandRegistration {
 enum CommandKind {
     /// Runs a command of the user, and stops before the `down` hook.
     Ordinary,
-    /// Runs the commands of `first`, and stops after the `down` hook.
-    FirstRunner,
+    /// Runs the item's prerequisites, and stops after the `down` hook.
+    Runner,
+}
+
+/// The reason for removing a command from the registry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Removal {
+    /// It has reported that all its processes have exited.
+    Exited,
+    /// Its connection broke, so it may run until its lease expires.
+    Disconnected,
 }
 
 /// The commands of all items. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CommandRegistry {
     state: Arc<Mutex<CommandTable>>,
-    /// Notified whenever a command is removed, or reports progress with `first`.
+    /// Notified whenever a command is removed, or a runner reports progress.
     changed: Arc<watch::Sender<()>>,
 }
 
@@ -83,14 +94,14 @@ struct CommandTable {
     items: BTreeMap<ItemId, Vec<RegisteredCommand>>,
     /// Commands that disconnected without reporting their exit may run until these times.
     disconnected_until: BTreeMap<(ItemId, CommandKind), Time>,
-    /// The state of each item that has `first`.
-    first: BTreeMap<ItemId, FirstState>,
+    /// An entry for each item that has prerequisites.
+    prerequisites: BTreeMap<ItemId, Prerequisites>,
     /// The commands that failed right after their start, each with the reason. They wait here until
     /// `take_failures` passes them to the node.
     failures: Vec<(ItemId, String)>,
     /// For each item, the fencing token of the first lease since this daemon started. See the
     /// module `tokens`.
-    tokens: BTreeMap<ItemId, InitialToken>,
+    tokens: BTreeMap<ItemId, InitialTokens>,
 }
 
 /// One connected `flip run`.
@@ -107,9 +118,9 @@ struct RegisteredCommand {
     /// one, or if its item needs no lease.
     lease_end: Option<Time>,
     /// The length of that lease.
-    lease: Duration,
-    /// The last progress report of a runner of `first`; `None` for an ordinary command.
-    first_progress: Option<PrerequisiteProgress>,
+    lease_duration: Duration,
+    /// The last progress report of a runner; `None` for an ordinary command.
+    runner_progress: Option<PrerequisiteProgress>,
     /// The node's fencing token for the item: a number that grows with each new lease, by which
     /// other services can reject a former holder.
     token: Option<u64>,
@@ -123,67 +134,6 @@ struct CommandStatus {
     lease: LeaseStatus,
     /// The node's fencing token, while the command may run.
     token: Option<u64>,
-}
-
-impl RegisteredCommand {
-    const fn kind(&self) -> CommandKind {
-        if self.first_progress.is_some() { CommandKind::FirstRunner } else { CommandKind::Ordinary }
-    }
-
-    /// Derives the command's status from the status of its item, and sends it. `first_started` is
-    /// true while the item's commands of `first` should run.
-    fn update_status(&mut self, item_status: LeaseStatus, first_started: bool, now: Time) {
-        let in_grace_period = self.leaving_since.is_some_and(|since| now < since + self.grace);
-        let status = match self.effective_status(item_status, first_started) {
-            // A command that has not started must not start while its item is leaving.
-            LeaseStatus::Leaving(_) if !self.may_run => LeaseStatus::Away,
-            // After the grace period the lease is no longer renewed, so that a command that does
-            // not stop cannot delay the move forever.
-            LeaseStatus::Leaving(deadline) if !in_grace_period => {
-                LeaseStatus::Leaving(Deadline { until: self.lease_end, ..deadline })
-            }
-            // An ordinary command waits until the item is up. For a runner of `first`,
-            // `effective_status` has already replaced `Coming`.
-            LeaseStatus::Coming(_) => LeaseStatus::Away,
-            status => status,
-        };
-
-        // The item is staying or has come back, so the next move gets a whole grace period.
-        if matches!(status, LeaseStatus::Here(_)) {
-            self.leaving_since = None;
-        }
-
-        let mut token = None;
-        if let LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline) = status {
-            // Remember the lease: the command may run until its end, even if the connection breaks.
-            self.may_run = true;
-            self.lease_end = deadline.until;
-            self.lease = deadline.lease;
-            token = self.token;
-        }
-
-        self.status_sender.send_if_modified(|sent| {
-            let is_significant = is_significant_change(sent.lease, status) || sent.token != token;
-            if is_significant {
-                *sent = CommandStatus { lease: status, token };
-            }
-            is_significant
-        });
-    }
-}
-
-/// Returns whether a change has to be sent to a command. Leases are renewed constantly, so small
-/// extensions (under 1/16 of the lease) are skipped. A deadline that moves to an earlier time is
-/// always sent.
-fn is_significant_change(sent: LeaseStatus, current: LeaseStatus) -> bool {
-    use LeaseStatus::{Here, Leaving};
-    let ((Here(sent), Here(current)) | (Leaving(sent), Leaving(current))) = (sent, current) else {
-        return sent != current;
-    };
-    match (sent.until, current.until) {
-        (Some(old), Some(new)) => new.since(old) >= current.lease / 16 || new < old,
-        (old, new) => old != new,
-    }
 }
 
 impl CommandRegistry {
@@ -207,8 +157,8 @@ impl CommandRegistry {
             // The client reports this time. It is capped, so that a wrong one cannot pin the item
             // here.
             lease_end: registration.until.map(|until| until.min(clock::now() + MAX_LEASE_TTL)),
-            lease: Duration::ZERO,
-            first_progress: registration.first,
+            lease_duration: Duration::ZERO,
+            runner_progress: registration.first,
             token: None,
             status_sender,
         });
@@ -220,21 +170,22 @@ impl CommandRegistry {
     /// returns. The event loop calls this after every turn. Returns true if any command may now run
     /// under a lease.
     pub(crate) fn update(&self, status_of: impl Fn(ItemId) -> (LeaseStatus, Option<u64>)) -> bool {
-        let CommandTable { items, first, .. } = &mut *self.lock();
+        let CommandTable { items, prerequisites, .. } = &mut *self.lock();
         let now = clock::now();
-        let mut leased = false;
+        let mut has_leased_commands = false;
 
         for (item, commands) in items {
             let (status, token) = status_of(*item);
-            let first_started = first.get(item).is_some_and(|first| first.is_started);
-            leased |= first_started || matches!(status, LeaseStatus::Here(Deadline { until: Some(_), .. }));
+            let prerequisites_wanted = prerequisites.get(item).is_some_and(|state| state.should_run);
+            has_leased_commands |=
+                prerequisites_wanted || matches!(status, LeaseStatus::Here(Deadline { until: Some(_), .. }));
             for command in commands {
                 command.token = token;
-                command.update_status(status, first_started, now);
+                command.update_status(status, prerequisites_wanted, now);
             }
         }
 
-        leased
+        has_leased_commands
     }
 
     /// Returns the commands that have failed right after their start since the last call.
@@ -303,8 +254,7 @@ impl CommandRegistry {
         running.map(|command| command.grace).max().unwrap_or_default()
     }
 
-    /// Removes a command. `may_still_run` is true if it disconnected without reporting its exit.
-    fn remove(&self, item: ItemId, id: u64, may_still_run: bool) {
+    fn remove(&self, item: ItemId, id: u64, cause: Removal) {
         let mut table = self.lock();
         let Some(commands) = table.items.get_mut(&item) else { return };
         let Some(at) = commands.iter().position(|command| command.id == id) else { return };
@@ -317,12 +267,75 @@ impl CommandRegistry {
 
         let now = clock::now();
         table.disconnected_until.retain(|_, until| *until > now);
-        if may_still_run && let Some(until) = command.lease_end {
+        if cause == Removal::Disconnected
+            && let Some(until) = command.lease_end
+        {
             let last = table.disconnected_until.entry((item, command.kind())).or_insert(until);
             *last = until.max(*last);
         }
 
         self.changed.send_replace(());
+    }
+}
+
+impl RegisteredCommand {
+    const fn kind(&self) -> CommandKind {
+        if self.runner_progress.is_some() { CommandKind::Runner } else { CommandKind::Ordinary }
+    }
+
+    /// Derives the command's status from the status of its item, and sends it.
+    /// `prerequisites_wanted` is true while the item's prerequisites should run.
+    fn update_status(&mut self, item_status: LeaseStatus, prerequisites_wanted: bool, now: Time) {
+        let in_grace_period = self.leaving_since.is_some_and(|since| now < since + self.grace);
+        let status = match self.effective_status(item_status, prerequisites_wanted) {
+            // A command that has not started must not start while its item is leaving.
+            LeaseStatus::Leaving(_) if !self.may_run => LeaseStatus::Away,
+            // After the grace period the lease is no longer renewed, so that a command that does
+            // not stop cannot delay the move forever.
+            LeaseStatus::Leaving(deadline) if !in_grace_period => {
+                LeaseStatus::Leaving(Deadline { until: self.lease_end, ..deadline })
+            }
+            // An ordinary command waits until the item is up. For a runner, `effective_status` has
+            // already replaced `Coming`.
+            LeaseStatus::Coming(_) => LeaseStatus::Away,
+            status => status,
+        };
+
+        // The item is staying or has come back, so the next move gets a whole grace period.
+        if matches!(status, LeaseStatus::Here(_)) {
+            self.leaving_since = None;
+        }
+
+        let mut token = None;
+        if let LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline) = status {
+            // Remember the lease: the command may run until its end, even if the connection breaks.
+            self.may_run = true;
+            self.lease_end = deadline.until;
+            self.lease_duration = deadline.lease;
+            token = self.token;
+        }
+
+        self.status_sender.send_if_modified(|sent| {
+            let is_significant = is_significant_change(sent.lease, status) || sent.token != token;
+            if is_significant {
+                *sent = CommandStatus { lease: status, token };
+            }
+            is_significant
+        });
+    }
+}
+
+/// Returns whether a change has to be sent to a command. Leases are renewed constantly, so small
+/// extensions (under 1/16 of the lease) are skipped. A deadline that moves to an earlier time is
+/// always sent.
+fn is_significant_change(sent: LeaseStatus, current: LeaseStatus) -> bool {
+    use LeaseStatus::{Here, Leaving};
+    let ((Here(sent), Here(current)) | (Leaving(sent), Leaving(current))) = (sent, current) else {
+        return sent != current;
+    };
+    match (sent.until, current.until) {
+        (Some(old), Some(new)) => new.since(old) >= current.lease / 16 || new < old,
+        (old, new) => old != new,
     }
 }
 
@@ -354,14 +367,14 @@ impl CommandHandle {
 
     /// Records that the command and all its child processes have exited.
     pub fn gone(self) {
-        self.commands.remove(self.item, self.id, false);
+        self.commands.remove(self.item, self.id, Removal::Exited);
     }
 }
 
 impl Drop for CommandHandle {
     fn drop(&mut self) {
         // Does nothing after `gone`.
-        self.commands.remove(self.item, self.id, true);
+        self.commands.remove(self.item, self.id, Removal::Disconnected);
     }
 }
 

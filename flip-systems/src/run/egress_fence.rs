@@ -39,92 +39,6 @@ const BPF_CGROUP_INET_EGRESS: u32 = 1;
 /// Others, such as systemd, may have programs there too.
 const BPF_F_ALLOW_MULTI: u32 = 2;
 
-/// `union bpf_attr`, the argument of bpf(2), as 32-bit words.
-#[repr(align(8))]
-struct BpfAttr([u32; 32]);
-
-impl BpfAttr {
-    fn new(words: &[u32]) -> Self {
-        let mut request = [0; 32];
-        request[..words.len()].copy_from_slice(words);
-        Self(request)
-    }
-
-    /// Stores a 64-bit pointer in the words `at` and `at + 1`.
-    fn with_pointer<T: ?Sized>(mut self, at: usize, to: *const T) -> Self {
-        let address = to.cast::<u8>() as u64;
-        let [first_shift, second_shift] = if cfg!(target_endian = "little") { [0, 32] } else { [32, 0] };
-        self.0[at] = (address >> first_shift) as u32;
-        self.0[at + 1] = (address >> second_shift) as u32;
-        self
-    }
-
-    /// Carries out a command. All pointers are to live values.
-    fn syscall(&mut self, command: libc::c_int) -> io::Result<RawFd> {
-        // SAFETY: the kernel reads and writes the request, and what its pointers name.
-        let result =
-            unsafe { libc::syscall(libc::SYS_bpf, command, self.0.as_mut_ptr(), size_of_val(&self.0)) };
-        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as RawFd) }
-    }
-
-    /// Like [`BpfAttr::syscall`], for commands that return a new file.
-    fn syscall_fd(&mut self, command: libc::c_int) -> io::Result<OwnedFd> {
-        let file = self.syscall(command)?;
-        // SAFETY: the file is new, and nobody else has it.
-        Ok(unsafe { OwnedFd::from_raw_fd(file) })
-    }
-}
-
-/// `struct bpf_insn`.
-#[repr(C)]
-struct BpfInstruction {
-    code: u8,
-    registers: u8,
-    offset: i16,
-    immediate: i32,
-}
-
-const fn instruction(code: u8, dst: u8, src: u8, offset: i16, immediate: i32) -> BpfInstruction {
-    let registers = if cfg!(target_endian = "little") { dst | src << 4 } else { dst << 4 | src };
-    BpfInstruction { code, registers, offset, immediate }
-}
-
-/// Returns the program: a packet passes while `CLOCK_BOOTTIME` is below the deadline in the map.
-fn program(map: RawFd) -> [BpfInstruction; 9] {
-    const BPF_FUNC_KTIME_GET_BOOT_NS: i32 = 125;
-    const BPF_PSEUDO_MAP_VALUE: u8 = 2;
-    [
-        // r0 = bpf_ktime_get_boot_ns(); r1 = address of the map's value (two instructions)
-        instruction(0x85, 0, 0, 0, BPF_FUNC_KTIME_GET_BOOT_NS),
-        instruction(0x18, 1, BPF_PSEUDO_MAP_VALUE, 0, map),
-        instruction(0, 0, 0, 0, 0),
-        // r1 = *r1; if r0 < r1 skip two
-        instruction(0x79, 1, 1, 0, 0),
-        instruction(0xad, 0, 1, 2, 0),
-        // return 0, which drops the packet
-        instruction(0xb7, 0, 0, 0, 0),
-        instruction(0x95, 0, 0, 0, 0),
-        // return 1
-        instruction(0xb7, 0, 0, 0, 1),
-        instruction(0x95, 0, 0, 0, 0),
-    ]
-}
-
-/// Loads [`program`] into the kernel.
-fn load_program(map: &OwnedFd) -> io::Result<OwnedFd> {
-    let code = program(map.as_raw_fd());
-    let mut load = BpfAttr::new(&[BPF_PROG_TYPE_CGROUP_SKB, code.len() as u32]);
-
-    // `insns` and `license`, then `prog_name` at word 12 and `expected_attach_type` at word 17.
-    load = load.with_pointer(2, code.as_ptr()).with_pointer(4, c"Apache-2.0".as_ptr());
-    for (word, bytes) in load.0[12..].iter_mut().zip(PROGRAM_NAME.chunks(4)) {
-        *word = u32::from_ne_bytes(bytes.try_into().map_err(io::Error::other)?);
-    }
-    load.0[17] = BPF_CGROUP_INET_EGRESS;
-
-    load.syscall_fd(BPF_PROG_LOAD)
-}
-
 /// The deadline for a command's outgoing traffic. It stays in effect when this is dropped, until
 /// the cgroup is removed.
 #[derive(Debug)]
@@ -225,6 +139,7 @@ fn exclusive_cgroup() -> io::Result<Option<PathBuf>> {
 fn cgroup_dir(groups: &str, mounts: &str) -> Option<PathBuf> {
     let path = groups.lines().find_map(|line| line.strip_prefix("0::")).filter(|path| *path != "/")?;
     mounts.lines().find_map(|line| {
+        // A line is `ID PARENT DEVICE ROOT MOUNT_POINT ... - TYPE ...`, see proc_pid_mountinfo(5).
         let (place, kind) = line.split_once(" - ")?;
         let mut fields = place.split(' ').skip(3);
         let root = fields.next()?;
@@ -232,6 +147,92 @@ fn cgroup_dir(groups: &str, mounts: &str) -> Option<PathBuf> {
         let below = Path::new(path).strip_prefix(root).ok()?;
         kind.starts_with("cgroup2 ").then(|| Path::new(mount).join(below))
     })
+}
+
+/// Loads [`deadline_filter`] into the kernel.
+fn load_program(map: &OwnedFd) -> io::Result<OwnedFd> {
+    let code = deadline_filter(map.as_raw_fd());
+    let mut load = BpfAttr::new(&[BPF_PROG_TYPE_CGROUP_SKB, code.len() as u32]);
+
+    // `insns` and `license`, then `prog_name` at word 12 and `expected_attach_type` at word 17.
+    load = load.with_pointer(2, code.as_ptr()).with_pointer(4, c"Apache-2.0".as_ptr());
+    for (word, bytes) in load.0[12..].iter_mut().zip(PROGRAM_NAME.chunks(4)) {
+        *word = u32::from_ne_bytes(bytes.try_into().map_err(io::Error::other)?);
+    }
+    load.0[17] = BPF_CGROUP_INET_EGRESS;
+
+    load.syscall_fd(BPF_PROG_LOAD)
+}
+
+/// Returns the program: a packet passes while `CLOCK_BOOTTIME` is below the deadline in the map.
+fn deadline_filter(map: RawFd) -> [BpfInstruction; 9] {
+    const BPF_FUNC_KTIME_GET_BOOT_NS: i32 = 125;
+    const BPF_PSEUDO_MAP_VALUE: u8 = 2;
+    [
+        // r0 = bpf_ktime_get_boot_ns(); r1 = address of the map's value (two instructions)
+        instruction(0x85, 0, 0, 0, BPF_FUNC_KTIME_GET_BOOT_NS),
+        instruction(0x18, 1, BPF_PSEUDO_MAP_VALUE, 0, map),
+        instruction(0, 0, 0, 0, 0),
+        // r1 = *r1; if r0 < r1 skip two
+        instruction(0x79, 1, 1, 0, 0),
+        instruction(0xad, 0, 1, 2, 0),
+        // return 0, which drops the packet
+        instruction(0xb7, 0, 0, 0, 0),
+        instruction(0x95, 0, 0, 0, 0),
+        // return 1
+        instruction(0xb7, 0, 0, 0, 1),
+        instruction(0x95, 0, 0, 0, 0),
+    ]
+}
+
+/// `struct bpf_insn`.
+#[repr(C)]
+struct BpfInstruction {
+    code: u8,
+    registers: u8,
+    offset: i16,
+    immediate: i32,
+}
+
+const fn instruction(code: u8, dst: u8, src: u8, offset: i16, immediate: i32) -> BpfInstruction {
+    let registers = if cfg!(target_endian = "little") { dst | src << 4 } else { dst << 4 | src };
+    BpfInstruction { code, registers, offset, immediate }
+}
+
+/// `union bpf_attr`, the argument of bpf(2), as 32-bit words.
+#[repr(align(8))]
+struct BpfAttr([u32; 32]);
+
+impl BpfAttr {
+    fn new(words: &[u32]) -> Self {
+        let mut request = [0; 32];
+        request[..words.len()].copy_from_slice(words);
+        Self(request)
+    }
+
+    /// Stores a 64-bit pointer in the words `at` and `at + 1`.
+    fn with_pointer<T: ?Sized>(mut self, at: usize, to: *const T) -> Self {
+        let address = to.cast::<u8>() as u64;
+        let [first_shift, second_shift] = if cfg!(target_endian = "little") { [0, 32] } else { [32, 0] };
+        self.0[at] = (address >> first_shift) as u32;
+        self.0[at + 1] = (address >> second_shift) as u32;
+        self
+    }
+
+    /// Carries out a command. All pointers are to live values.
+    fn syscall(&mut self, command: libc::c_int) -> io::Result<RawFd> {
+        // SAFETY: the kernel reads and writes the request, and what its pointers name.
+        let result =
+            unsafe { libc::syscall(libc::SYS_bpf, command, self.0.as_mut_ptr(), size_of_val(&self.0)) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as RawFd) }
+    }
+
+    /// Like [`BpfAttr::syscall`], for commands that return a new file.
+    fn syscall_fd(&mut self, command: libc::c_int) -> io::Result<OwnedFd> {
+        let file = self.syscall(command)?;
+        // SAFETY: the file is new, and nobody else has it.
+        Ok(unsafe { OwnedFd::from_raw_fd(file) })
+    }
 }
 
 #[cfg(test)]

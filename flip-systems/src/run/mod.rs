@@ -14,8 +14,9 @@
 //! 4. When the item leaves this server, the daemon waits until the item's commands have stopped,
 //!    and only then runs the `down` hook.
 //!
-//! The module `commands` runs in the daemon. The modules `supervisor`, `first` and `egress_fence`
-//! run in `flip run`.
+//! The module `commands` runs in the daemon. The other modules run in `flip run`: `supervisor`,
+//! `egress_fence` (blocks the command's traffic after the lease), and `first` (runs the item's
+//! *prerequisites*, which the config lists under that key).
 //!
 //! Any item can have commands. An item of the handler `run_up` exists only for its commands: it has
 //! no address or other resource to bring up. `RunSystem` in this file serves such items.
@@ -42,19 +43,15 @@ use flip_runtime::os::lock;
 /// which items this server holds.
 #[derive(Debug, Default)]
 pub(crate) struct RunSystem {
-    here: Arc<Mutex<BTreeSet<usize>>>,
+    held_items: Arc<Mutex<BTreeSet<usize>>>,
 }
 
 impl RunSystem {
-    fn set(&self, item: usize, present: bool) -> HookFuture {
-        let here = Arc::clone(&self.here);
+    /// Returns a hook that applies `change` to the set of items that this server holds.
+    fn hook(&self, change: impl FnOnce(&mut BTreeSet<usize>) -> bool + Send + 'static) -> HookFuture {
+        let held_items = Arc::clone(&self.held_items);
         Box::pin(async move {
-            let mut here = lock(&here);
-            if present {
-                here.insert(item);
-            } else {
-                here.remove(&item);
-            }
+            change(&mut lock(&held_items));
             Ok(())
         })
     }
@@ -62,15 +59,15 @@ impl RunSystem {
 
 impl System for RunSystem {
     fn alive(&self, item: usize, _: &Context) -> HookFuture {
-        self.set(item, true)
+        self.hook(move |held| held.insert(item))
     }
 
     fn down(&self, item: usize, _: &Context) -> HookFuture {
-        self.set(item, false)
+        self.hook(move |held| held.remove(&item))
     }
 
     fn observe(&self) -> ObserveFuture {
-        let here = lock(&self.here);
-        Box::pin(ready(Ok(here.iter().copied().collect())))
+        let held_items = lock(&self.held_items);
+        Box::pin(ready(Ok(held_items.iter().copied().collect())))
     }
 }

@@ -8,6 +8,9 @@
 //! Servers are identified by numbers, initially their positions in the config with which the
 //! systems were opened. A server keeps its number when the config changes, and a new server gets
 //! the next free one: see [`Bus::number`].
+//!
+//! The `Bus` itself does no I/O. It has two queues that systems fill and the event loop empties:
+//! outgoing messages (`send`), and results of takeover checks (`confirm`).
 
 use std::any::Any;
 use std::collections::VecDeque;

@@ -1,4 +1,5 @@
-//! Lets a script's hook tell the event loop when it wants its next call, as after `flip.later`.
+//! Lets a script's hook tell the event loop when it wants its next call. For example, a script that
+//! waits for a cloud provider ends with `flip.later(500)`, to be called again in 500 ms.
 //!
 //! The result of a hook has no room for that, so the delay travels in a task-local variable. The
 //! loop runs each hook inside `collect`, and the hook calls `request`.
@@ -8,11 +9,16 @@ use std::time::Duration;
 
 tokio::task_local!(static DELAY: Cell<Option<Duration>>);
 
-/// Sets the delay of the running hook. Returns false if no event loop has started that hook, so
-/// that nobody would act on the delay.
+/// Returns whether an event loop has started the running hook, and will act on a delay.
 #[cfg(feature = "lua")]
-pub(crate) fn request(delay: Option<Duration>) -> bool {
-    DELAY.try_with(|requested| requested.set(delay)).is_ok()
+pub(crate) fn is_collected() -> bool {
+    DELAY.try_with(|_| ()).is_ok()
+}
+
+/// Sets the delay of the running hook. It has no effect outside of `collect`.
+#[cfg(feature = "lua")]
+pub(crate) fn request(delay: Option<Duration>) {
+    let _ = DELAY.try_with(|requested| requested.set(delay));
 }
 
 /// Runs a hook. Returns its result, and the delay that it has requested.

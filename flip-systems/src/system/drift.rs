@@ -5,30 +5,30 @@
 //! scripts' `preflight`. Any thread may add to it, and the event loop takes the entries out.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use flip_core::id::ItemRef;
 use flip_runtime::os::lock;
 use tokio::sync::Notify;
 
-use super::wait_for;
 #[cfg(doc)]
 use super::{Bus, System};
+use super::{SystemAssignment, wait_for};
 
 /// An unsolicited report of a system about an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SystemReport {
-    /// `None` if the links and other resources that the item needs here are available. Otherwise
-    /// one line for the operator, which says what is missing.
+    /// Whether this server has the links and other resources that the item needs. `Some` means
+    /// that it does not, with one line for the operator that says what is missing.
     Usable(Option<String>),
-    /// The name of the item's interface if announcements reach no neighbour there, because it has
-    /// no ARP; `None` once they do again.
+    /// Announcements of the item reach no neighbour, because its interface, which is named here,
+    /// has no ARP. `None` withdraws this report.
     Quiet(Option<String>),
-    /// Another host that has the MAC address of the item, in one line for the operator; `None` if
-    /// it does not answer any more.
+    /// Another host has the MAC address of the item, as this line for the operator describes.
+    /// `None` withdraws this report.
     SameMac(Option<String>),
-    /// Set if the item is configured on this host outside of flip, with one line for the operator
-    /// that describes it.
+    /// The item is configured on this host outside of flip, as this line for the operator
+    /// describes. `None` withdraws this report.
     HostHas(Option<String>),
     /// A host outside the cluster uses the item, which is here.
     Conflict {
@@ -37,7 +37,7 @@ pub enum SystemReport {
         /// True if the item must leave this server.
         give_up: bool,
     },
-    /// The result of [`System::look`]: the holder of the item; `None` if nobody answered.
+    /// The result of a probe ([`System::look`]): the host that has answered for the item, if any.
     Looked(Option<RespondingHost>),
 }
 
@@ -116,7 +116,7 @@ impl Drift {
 
     /// Queues the result of a script's `preflight`.
     #[cfg(feature = "lua")]
-    pub(crate) fn report_preflight(&self, item: ItemRef, result: Result<(), String>) {
+    fn report_preflight(&self, item: ItemRef, result: Result<(), String>) {
         lock(&self.preflights).insert(item, result);
         self.preflight_ready.notify_one();
     }
@@ -127,5 +127,28 @@ impl Drift {
 
     pub(crate) async fn next_change(&self) -> (ItemRef, bool) {
         wait_for(&self.change_ready, || lock(&self.changes).pop_first()).await
+    }
+}
+
+/// The queue, together with the number by which one system identifies itself in its reports.
+#[derive(Clone)]
+pub(crate) struct Reporter {
+    drift: Arc<Drift>,
+    system: usize,
+}
+
+impl Reporter {
+    pub(crate) fn new(drift: &Arc<Drift>, assigned: &SystemAssignment<'_>) -> Self {
+        Self { drift: Arc::clone(drift), system: assigned.position }
+    }
+
+    /// Reports that an item is on this server although no hook has brought it up.
+    pub(crate) fn report_present(&self, item: usize) {
+        self.drift.put(ItemRef { system: self.system, item }, true);
+    }
+
+    #[cfg(feature = "lua")]
+    pub(crate) fn report_preflight(&self, item: usize, result: Result<(), String>) {
+        self.drift.report_preflight(ItemRef { system: self.system, item }, result);
     }
 }

@@ -28,6 +28,7 @@ use flip_core::event::Reason;
 use tokio::sync::Notify;
 
 pub use self::bus::{Bus, BusMessage, TakeoverCheckResult};
+pub(crate) use self::drift::Reporter;
 pub use self::drift::{Drift, RespondingHost, SystemReport};
 pub use self::error::OpenError;
 pub(crate) use self::error::capability_missing;

@@ -17,6 +17,7 @@ use crate::system::{Context, HookFuture, ObserveFuture, System, fencing_token};
 /// A system whose hooks are programs.
 pub(crate) struct ProgramSystem {
     programs: HookPrograms,
+    /// The id of this server.
     node: String,
     system: Spec,
 }
@@ -58,11 +59,26 @@ impl ProgramSystem {
         Box::pin(async move {
             let last_line =
                 external::run(&path, &args, &environment, &input).await.map_err(CheckFault::text)?;
-            if let Some(said) = last_line {
-                tracing::info!(program = path, said, "a hook succeeded but wrote to standard error");
+            if let Some(line) = last_line {
+                tracing::info!(program = path, said = line, "a hook succeeded but wrote to standard error");
             }
             Ok(())
         })
+    }
+}
+
+impl System for ProgramSystem {
+    fn alive(&self, item: usize, context: &Context) -> HookFuture {
+        self.run_hook("alive", &self.programs.alive, item, context)
+    }
+
+    fn down(&self, item: usize, context: &Context) -> HookFuture {
+        self.run_hook("down", &self.programs.down, item, context)
+    }
+
+    /// Returns no items: there is no program that reports which items are up.
+    fn observe(&self) -> ObserveFuture {
+        Box::pin(ready(Ok(Vec::new())))
     }
 }
 
@@ -83,7 +99,7 @@ pub(crate) fn item_environment(node: &str, system: &str, item: &str) -> Vec<(&'s
     vec![("FLIP_NODE", node.to_owned()), ("FLIP_SYSTEM", system.to_owned()), ("FLIP_ITEM", item.to_owned())]
 }
 
-/// Returns the settings of a system, overridden by those of an item.
+/// Returns the settings of a system, overridden by those in the item's own entry of the config.
 fn merged_settings(config: &Map<String, Value>, item: &Item) -> Map<String, Value> {
     let mut settings = config.clone();
     for (key, value) in item.own.iter().flatten() {
@@ -94,19 +110,4 @@ fn merged_settings(config: &Map<String, Value>, item: &Item) -> Map<String, Valu
         }
     }
     settings
-}
-
-impl System for ProgramSystem {
-    fn alive(&self, item: usize, context: &Context) -> HookFuture {
-        self.run_hook("alive", &self.programs.alive, item, context)
-    }
-
-    fn down(&self, item: usize, context: &Context) -> HookFuture {
-        self.run_hook("down", &self.programs.down, item, context)
-    }
-
-    /// Returns no items: there is no program that reports which items are up.
-    fn observe(&self) -> ObserveFuture {
-        Box::pin(ready(Ok(Vec::new())))
-    }
 }

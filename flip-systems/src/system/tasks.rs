@@ -66,11 +66,42 @@ pub(crate) fn system_factory<F: Future<Output = ()> + Send + 'static>(
 }
 
 pub(crate) struct TaskSystem {
+    /// The number by which this system identifies itself in `drift`.
     position: usize,
     tasks: Vec<Task>,
     factory: Arc<TaskFactory>,
+    /// The queue for reporting to the node that a task has ended by itself.
     drift: Arc<Drift>,
     running: Arc<RunningTasks>,
+}
+
+impl System for TaskSystem {
+    fn alive(&self, item: usize, _: &Context) -> HookFuture {
+        let Some(task) = self.tasks.get(item).cloned() else {
+            return Box::pin(ready(Err(format!("no item {item}"))));
+        };
+
+        let factory = Arc::clone(&self.factory);
+        let running = Arc::clone(&self.running);
+        let drift = Arc::clone(&self.drift);
+        let at = ItemRef { system: self.position, item };
+
+        Box::pin(async move { running.start(factory, task, drift, at) })
+    }
+
+    fn down(&self, item: usize, _: &Context) -> HookFuture {
+        let running = Arc::clone(&self.running);
+        Box::pin(async move {
+            running.stop(item).await;
+            Ok(())
+        })
+    }
+
+    fn observe(&self) -> ObserveFuture {
+        let running = lock(&self.running.0);
+        let here = running.iter().filter(|(_, task)| !task.abort.is_finished()).map(|(item, _)| *item);
+        Box::pin(ready(Ok(here.collect())))
+    }
 }
 
 /// The running tasks, by position of their items. Dropping this aborts them.
@@ -87,6 +118,37 @@ struct RunningTask {
 }
 
 impl RunningTasks {
+    /// Spawns the task of the item `at`, unless it is running.
+    fn start(
+        self: &Arc<Self>,
+        factory: Arc<TaskFactory>,
+        task: Task,
+        drift: Arc<Drift>,
+        at: ItemRef,
+    ) -> Result<(), String> {
+        let mut tasks = lock(&self.0);
+        // `alive` is idempotent, so a task that runs is a success. But a task that was aborted
+        // is about to end, and no second one may start before it has.
+        if let Some(previous) = tasks.get(&at.item)
+            && !previous.abort.is_finished()
+        {
+            if previous.is_stopping {
+                return Err("the previous task is still stopping".to_owned());
+            }
+            return Ok(());
+        }
+
+        // A report that an earlier task has ended is out of date now.
+        drift.forget(at);
+
+        let supervised = supervise_task(factory, task, drift, at, Arc::downgrade(self));
+        let handle = tokio::spawn(with_token(fencing_token(), supervised));
+        let abort = handle.abort_handle();
+        let join_handle = Arc::new(tokio::sync::Mutex::new(Some(handle)));
+        tasks.insert(at.item, RunningTask { abort, is_stopping: false, join_handle });
+        Ok(())
+    }
+
     /// Aborts the task of an item, and waits until its future is dropped.
     async fn stop(&self, item: usize) {
         let join_handle = {
@@ -112,58 +174,6 @@ impl Drop for RunningTasks {
         for task in lock(&self.0).values() {
             task.abort.abort();
         }
-    }
-}
-
-impl System for TaskSystem {
-    fn alive(&self, item: usize, _: &Context) -> HookFuture {
-        let Some(task) = self.tasks.get(item).cloned() else {
-            return Box::pin(ready(Err(format!("no item {item}"))));
-        };
-
-        let factory = Arc::clone(&self.factory);
-        let running = Arc::clone(&self.running);
-        let drift = Arc::clone(&self.drift);
-        let at = ItemRef { system: self.position, item };
-
-        Box::pin(async move {
-            let all_tasks = Arc::downgrade(&running);
-            let mut tasks = lock(&running.0);
-            // `alive` is idempotent, so a task that runs is a success. But a task that was aborted
-            // is about to end, and no second one may start before it has.
-            if let Some(previous) = tasks.get(&item)
-                && !previous.abort.is_finished()
-            {
-                if previous.is_stopping {
-                    return Err("the previous task is still stopping".to_owned());
-                }
-                return Ok(());
-            }
-
-            // A report that an earlier task has ended is out of date now.
-            drift.forget(at);
-
-            let supervised = supervise_task(factory, task, drift, at, all_tasks);
-            let handle = tokio::spawn(with_token(fencing_token(), supervised));
-            let abort = handle.abort_handle();
-            let join_handle = Arc::new(tokio::sync::Mutex::new(Some(handle)));
-            tasks.insert(item, RunningTask { abort, is_stopping: false, join_handle });
-            Ok(())
-        })
-    }
-
-    fn down(&self, item: usize, _: &Context) -> HookFuture {
-        let running = Arc::clone(&self.running);
-        Box::pin(async move {
-            running.stop(item).await;
-            Ok(())
-        })
-    }
-
-    fn observe(&self) -> ObserveFuture {
-        let running = lock(&self.running.0);
-        let here = running.iter().filter(|(_, task)| !task.abort.is_finished()).map(|(item, _)| *item);
-        Box::pin(ready(Ok(here.collect())))
     }
 }
 

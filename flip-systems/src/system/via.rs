@@ -2,23 +2,23 @@
 //!
 //! In a cloud, adding an address to an interface is not enough: the provider also has to route it
 //! to this server. So each hook first changes the address on the host, and then runs the script,
-//! which tells the provider.
+//! which tells the provider. Methods that concern only the local network, such as `hush` (stop
+//! announcing) and `look` (probe for another holder), go to the addresses alone.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flip_core::Lifetime;
 use flip_core::config::Item;
-use flip_core::id::ItemRef;
 
-use super::{Context, Drift, HookFuture, ObserveFuture, PresenceFuture, System, SystemAssignment};
+use super::{Context, HookFuture, ObserveFuture, PresenceFuture, Reporter, System, SystemAssignment};
 
 pub(crate) struct ViaSystem {
     pub(crate) addresses: Arc<dyn System>,
     pub(crate) script: Arc<dyn System>,
-    /// The queue for reporting items that only the script finds here at the start, and the number
-    /// of this system in such reports. None if these leftovers are not to be taken down.
-    pub(crate) drift: Option<(Arc<Drift>, usize)>,
+    /// Reports the *leftovers*: items that the provider still routes here from an earlier run.
+    /// `None` if those are not to be taken down.
+    pub(crate) leftover_reporter: Option<Reporter>,
 }
 
 /// The address comes first in both directions: it must be there when the provider sends traffic,
@@ -57,34 +57,25 @@ impl System for ViaSystem {
 
     /// Returns the items whose address is on this host. The node may adopt those.
     ///
-    /// An item that only the script finds is still routed here by the provider. It is reported
-    /// as *drift*, an unexpected presence, instead: adopting it would add an address that another
-    /// server may hold.
+    /// An item that only the script finds is reported as a leftover instead: adopting it would add
+    /// an address that another server may hold.
     fn observe(&self) -> ObserveFuture {
-        let addresses = self.addresses.observe();
-        let Some((drift, system)) = self.drift.clone() else { return addresses };
-        let script = self.script.observe();
+        let on_host = self.addresses.observe();
+        let Some(reporter) = self.leftover_reporter.clone() else { return on_host };
+        let routed_here = self.script.observe();
 
         Box::pin(async move {
-            let here = addresses.await?;
-            let adopted = BTreeSet::from_iter(here.clone());
-            let report = async move {
-                // The script logs its own failures.
-                for item in script.await.unwrap_or_default() {
-                    if !adopted.contains(&item) {
-                        drift.put(ItemRef { system, item }, true);
-                    }
-                }
-            };
+            let on_host = on_host.await?;
+            let report = report_leftovers(routed_here, BTreeSet::from_iter(on_host.clone()), reporter);
 
-            if here.is_empty() {
+            if on_host.is_empty() {
                 report.await;
             } else {
                 // This server has restarted while it held addresses. It must be back before the
                 // others miss it, so it does not wait for the script.
                 tokio::spawn(report);
             }
-            Ok(here)
+            Ok(on_host)
         })
     }
 
@@ -105,5 +96,15 @@ impl System for ViaSystem {
 
     fn heard(&self, from: usize, topic: u8, data: &[u8]) {
         self.addresses.heard(from, topic, data);
+    }
+}
+
+/// Reports each item that the provider routes here although its address is not on this host.
+async fn report_leftovers(routed_here: ObserveFuture, on_host: BTreeSet<usize>, reporter: Reporter) {
+    // The script logs its own failures.
+    for item in routed_here.await.unwrap_or_default() {
+        if !on_host.contains(&item) {
+            reporter.report_present(item);
+        }
     }
 }

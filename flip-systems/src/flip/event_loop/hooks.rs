@@ -1,18 +1,20 @@
 //! Runs each hook that the node asks for in a task of its own, and passes its result to the node.
 //!
-//! An item may have commands of `flip run`, whose steps are part of the same task. Ordinary
-//! commands use the item, so they stop before it goes. The commands under the item's key `first`
-//! provide the service behind an address, so they start before it comes and stop after it has gone:
+//! A *hook* is a call of the item's system that brings the item up (`alive`), takes it down
+//! (`down`) or announces it. Two kinds of `flip run` processes add steps to a hook. *Commands* use
+//! the item, so they stop before it goes. *Prerequisites* (config key `first`) provide the service
+//! behind the item, so they start before it comes and stop after it has gone:
 //!
 //! ```text
-//! alive:  start the `first` commands -> the system's `alive`
-//! down:   stop the ordinary commands -> the system's `down` -> stop the `first` commands
+//! alive:  start the prerequisites -> the system's `alive`
+//! down:   stop the commands -> the system's `down` -> stop the prerequisites
 //! ```
 
 use std::time::Duration;
 
 use flip_core::config::ReleaseMechanism;
 use flip_core::event::Reason;
+use flip_core::id::ItemId;
 use flip_core::internal::NodeInput;
 use flip_core::{HookAction, HookCall, Node, PostCall};
 use flip_runtime::driver::Driver;
@@ -20,6 +22,7 @@ use tokio::sync::oneshot;
 
 use super::EventLoop;
 use crate::linux::clock;
+use crate::run::commands::PrerequisiteStop;
 use crate::system::delay;
 use crate::system::token::with_token;
 
@@ -27,10 +30,13 @@ use crate::system::token::with_token;
 /// together.
 const MAX_HOOK_RESULTS_PER_TURN: usize = 64;
 
+/// `Err` carries one line for the operator.
+type HookResult = Result<(), String>;
+
 /// The result of a hook, sent from its task to the loop.
 pub(in crate::flip) struct HookCompletion {
     hook: u64,
-    result: Result<(), String>,
+    result: HookResult,
     /// The time after which a script wants its next call: of `alive` again after an error
     /// (`flip.later`), or of `observe` after a success.
     delay: Option<Duration>,
@@ -40,61 +46,45 @@ impl EventLoop {
     /// Starts a hook, together with the steps that the item's commands need before and after it.
     pub(super) fn start_hook(&mut self, node: &Node, call: HookCall) {
         let hook = call.id;
+        let is_lease_lost = call.reason == Reason::LeaseLost;
         let system = &self.config.systems[call.item.system];
         let item = system.items[call.item.item].id;
-        let is_lease_lost = call.reason == Reason::LeaseLost;
         self.metrics.hook_started(hook, &system.name, Some(call.action), clock::now());
 
-        let (cancel, cancelled) = oneshot::channel::<()>();
+        let (cancel, cancelled) = oneshot::channel();
         self.running_hooks.insert(hook, cancel);
 
+        // These calls tell the `flip run` processes at once to stop or to start. Their futures only
+        // wait for the result.
         let commands_stopped = match call.action {
             HookAction::Down => Some(self.commands.stop_commands(item)),
             HookAction::Alive | HookAction::Announce => None,
         };
-        let start_first = self.commands.before_hook(item, &call);
-        let stop_first = self.commands.stop_after_hook(item, &call);
+        let prerequisites_ready = self.commands.start_prerequisites_for(item, &call);
 
-        // Only hooks that can use a fencing token get one; those of addresses and of `flip run`
-        // cannot. Issuing the token fixes it for this lease. While none is issued, a command that
-        // has survived a restart of the daemon may keep its old token.
-        let token = match node.fencing_token(item) {
-            Some(token) if system.release == ReleaseMechanism::Hook => {
-                Some(self.commands.issue_token(item, token, None))
-            }
-            _ => None,
+        let prerequisite_stop = self.commands.prerequisite_stop_for(item, &call);
+        let token = self.issue_hook_token(node, item, system.release);
+        let steps = HookSteps {
+            commands_stopped,
+            system_hook: with_token(token, self.systems.run_after(call, prerequisites_ready)),
+            prerequisite_stop,
+            is_lease_lost,
         };
-
-        let system_hook = with_token(token, self.systems.run_after(call, start_first));
-        let hook_and_stop = async move {
-            match stop_first {
-                Some(stop) => stop.after(system_hook).await,
-                None => system_hook.await,
-            }
-        };
-        let all_steps = async move {
-            let Some(commands_stopped) = commands_stopped else { return hook_and_stop.await };
-            if is_lease_lost {
-                // The lease is running out, so `down` does not wait for the commands to stop. They
-                // are killed when the lease expires.
-                let (_, result) = tokio::join!(commands_stopped, hook_and_stop);
-                return result;
-            }
-
-            commands_stopped.await;
-            hook_and_stop.await
-        };
-
-        self.spawn_hook(hook, async move {
-            tokio::select! {
-                biased;
-                result = all_steps => result,
-                // Dropping the hook's future cancels it.
-                _ = cancelled => Err("hook cancelled: the item's lease is expiring".to_owned()),
-            }
-        });
+        self.spawn_hook(hook, run_unless_cancelled(steps.run(), cancelled));
     }
 
+    /// Returns the fencing token for a hook: the number of the item's lease, by which other
+    /// services can reject a former holder.
+    ///
+    /// The hooks of addresses and of `flip run` cannot use a token, and get none. Issuing one would
+    /// fix it for this lease, whereas until then a command that has survived a restart of the
+    /// daemon may keep its old token.
+    fn issue_hook_token(&self, node: &Node, item: ItemId, release: ReleaseMechanism) -> Option<u64> {
+        let token = node.fencing_token(item)?;
+        (release == ReleaseMechanism::Hook).then(|| self.commands.issue_token(item, token, None))
+    }
+
+    /// Starts a system's `post` hook, which runs once after a batch of moves.
     pub(super) fn start_post_hook(&mut self, call: PostCall) {
         let system = &self.config.systems[call.system].name;
         self.metrics.hook_started(call.id, system, None, clock::now());
@@ -109,7 +99,7 @@ impl EventLoop {
     }
 
     /// Runs a hook in its own task, for at most as long as the loop runs.
-    fn spawn_hook(&self, hook: u64, run: impl Future<Output = Result<(), String>> + Send + 'static) {
+    fn spawn_hook(&self, hook: u64, run: impl Future<Output = HookResult> + Send + 'static) {
         let results = self.hook_sender.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -145,5 +135,59 @@ impl EventLoop {
         let is_ok = result.is_ok() || delay.is_some();
         self.metrics.hook_ended(hook, is_ok, clock::now());
         driver.deliver(self, NodeInput::HookDone { hook, result, delay });
+    }
+}
+
+/// The steps of one hook, in the order in which they run.
+struct HookSteps<C, H> {
+    /// For `down`: completes when no command of the item can run any more.
+    commands_stopped: Option<C>,
+    /// The call of the system. For `alive`, it first waits until the prerequisites are ready.
+    system_hook: H,
+    /// For `down` of an item with prerequisites.
+    prerequisite_stop: Option<PrerequisiteStop>,
+    /// True if the item goes down because this server's lease on it is running out.
+    is_lease_lost: bool,
+}
+
+impl<C: Future<Output = ()>, H: Future<Output = HookResult>> HookSteps<C, H> {
+    async fn run(self) -> HookResult {
+        let remaining_steps = run_then_stop_prerequisites(self.system_hook, self.prerequisite_stop);
+
+        match self.commands_stopped {
+            None => remaining_steps.await,
+            // There is no time to wait for the commands, so `down` runs while they stop. They are
+            // killed when the lease expires.
+            Some(commands_stopped) if self.is_lease_lost => {
+                let ((), result) = tokio::join!(commands_stopped, remaining_steps);
+                result
+            }
+            Some(commands_stopped) => {
+                commands_stopped.await;
+                remaining_steps.await
+            }
+        }
+    }
+}
+
+async fn run_then_stop_prerequisites(
+    system_hook: impl Future<Output = HookResult>,
+    stop: Option<PrerequisiteStop>,
+) -> HookResult {
+    match stop {
+        Some(stop) => stop.after(system_hook).await,
+        None => system_hook.await,
+    }
+}
+
+/// Runs a hook until it completes or `cancel_hook` is called, which drops the hook's future.
+async fn run_unless_cancelled(
+    hook: impl Future<Output = HookResult>,
+    cancelled: oneshot::Receiver<()>,
+) -> HookResult {
+    tokio::select! {
+        biased;
+        result = hook => result,
+        _ = cancelled => Err("hook cancelled: the item's lease is expiring".to_owned()),
     }
 }

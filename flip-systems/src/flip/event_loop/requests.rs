@@ -24,7 +24,7 @@ const STATUS_CACHE_TTL: Duration = Duration::from_millis(50);
 
 impl EventLoop {
     /// Passes a command of an operator or a script to the node, which answers to `reply`.
-    pub(in crate::flip) fn command<E: From<CommandFailure> + Send + 'static>(
+    pub(in crate::flip) fn submit_command<E: From<CommandFailure> + Send + 'static>(
         &mut self,
         driver: &mut Driver,
         origin: RequestOrigin,
@@ -52,8 +52,9 @@ impl EventLoop {
         driver.replace_config(self, command, reply);
     }
 
-    /// Adds an event of the embedding program to the history.
-    pub(in crate::flip) fn report(&mut self, mut record: Record) {
+    /// Numbers an event of the embedding program, shows it to that program, and adds it to the
+    /// history.
+    pub(in crate::flip) fn add_program_event(&mut self, mut record: Record) {
         record.seq = self.inbox.history.next_seq();
         record.wall_ms = clock::wall_millis();
         self.program.told(&record, clock::now());
@@ -61,7 +62,7 @@ impl EventLoop {
     }
 
     /// Registers a process of `flip run` for an item. It either runs a command of the user, or is
-    /// the *runner* for the commands that the config lists under the item's key `first`.
+    /// the *runner* of the item's prerequisites, which the config lists under the key `first`.
     pub(in crate::flip) fn register_command(
         &mut self,
         node: &Node,
@@ -72,22 +73,24 @@ impl EventLoop {
         // dashes too. The error is that for the name as given.
         let id = node.find(item).or_else(|why| node.find(&item.replace('/', "-")).map_err(|_| why))?;
 
-        if registration.first.is_some() {
+        let is_runner = registration.first.is_some();
+        if is_runner {
             let quoted = shell_quote(item);
-            if !self.commands.has_first(id) {
+            if !self.commands.has_prerequisites(id) {
                 return Err(format!(
                     "`first` is not set for {item}: specify a command, as in `flip run {quoted} -- COMMAND`"
                 ));
             }
             // A second runner would start the commands twice. The exception is a runner whose
             // commands run already, because the daemon allowed them before its restart.
-            if !registration.runs && self.commands.has_first_runner(id) {
+            if !registration.runs && self.commands.has_runner(id) {
                 return Err(format!("`flip run {quoted}` is already running on this server"));
             }
         }
         Ok(self.commands.register(id, registration))
     }
 
+    /// Resets the TCP connections that `server` still serves for addresses that have moved away.
     pub(in crate::flip) fn reset_draining(&self, server: &str) {
         if let Some(server) = self.config.servers.iter().position(|known| known.id == server) {
             self.systems.reset_draining(server);
@@ -95,7 +98,7 @@ impl EventLoop {
     }
 
     pub(in crate::flip) fn encode_metrics(&self, node: &Node) -> String {
-        let completions = self.hook_results.len() + self.check_results.len();
+        let completions = self.hook_results.len() + self.query_results.len();
         self.metrics.encode(node, self.inbox.requests.len(), completions, clock::now())
     }
 
@@ -111,6 +114,7 @@ impl EventLoop {
 
         let mut status = node.status(now);
         status.fence = self.systems.fence();
+        // The embedding program adds the details that only it knows.
         self.program.picture(&mut status);
 
         let status = Arc::new(status);

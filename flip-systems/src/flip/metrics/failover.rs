@@ -63,7 +63,7 @@ pub(super) struct ClosedCase {
 }
 
 #[derive(Clone, Copy)]
-struct Death {
+struct ServerFailure {
     /// The time of the server's last message.
     last_seen: Time,
     verdict_at: Time,
@@ -72,14 +72,14 @@ struct Death {
 pub(super) struct FailoverMetrics {
     phases: HistogramFamily,
     /// The open cases by server, with the time at which this node cast a ballot in each.
-    cases: BTreeMap<String, Option<Time>>,
+    open_cases: BTreeMap<String, Option<Time>>,
     /// The items that are being taken over, each with its start time.
     acquiring: BTreeMap<SystemAndItem, Time>,
     /// The items that were taken over and not confirmed yet, each with the time at which it became
     /// active.
     unconfirmed: BTreeMap<SystemAndItem, Time>,
-    /// By the id of the server.
-    deaths: BTreeMap<String, Death>,
+    /// The last failure of each server, by its id.
+    failures: BTreeMap<String, ServerFailure>,
 }
 
 impl FailoverMetrics {
@@ -98,10 +98,10 @@ impl FailoverMetrics {
 
         Self {
             phases,
-            cases: BTreeMap::new(),
+            open_cases: BTreeMap::new(),
             acquiring: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
-            deaths: BTreeMap::new(),
+            failures: BTreeMap::new(),
         }
     }
 
@@ -120,7 +120,7 @@ impl FailoverMetrics {
         let server_id = record.server.as_deref().unwrap_or_default();
         match event {
             Event::CaseOpened { .. } => {
-                self.cases.insert(server_id.to_owned(), None);
+                self.open_cases.insert(server_id.to_owned(), None);
                 None
             }
             Event::BallotCast { server, .. } => {
@@ -138,7 +138,7 @@ impl FailoverMetrics {
 
     /// Only the first ballot of a case ends the phase of detection.
     fn record_ballot(&mut self, server_id: &str, last_seen: Option<Time>, now: Time) {
-        let ballot_at = self.cases.entry(server_id.to_owned()).or_default();
+        let ballot_at = self.open_cases.entry(server_id.to_owned()).or_default();
         if ballot_at.is_some() {
             return;
         }
@@ -151,7 +151,7 @@ impl FailoverMetrics {
 
     fn record_verdict(&mut self, server_id: &str, last_seen: Option<Time>, now: Time) -> Option<ClosedCase> {
         if let Some(last_seen) = last_seen {
-            self.deaths.insert(server_id.to_owned(), Death { last_seen, verdict_at: now });
+            self.failures.insert(server_id.to_owned(), ServerFailure { last_seen, verdict_at: now });
         }
 
         let case = self.close_case(server_id, CaseOutcome::Verdict)?;
@@ -162,7 +162,7 @@ impl FailoverMetrics {
     }
 
     fn close_case(&mut self, server_id: &str, outcome: CaseOutcome) -> Option<ClosedCase> {
-        let ballot_at = self.cases.remove(server_id)?;
+        let ballot_at = self.open_cases.remove(server_id)?;
         Some(ClosedCase { outcome, ballot_at })
     }
 
@@ -215,12 +215,12 @@ impl FailoverMetrics {
         self.unconfirmed.insert(name, now);
 
         let former_holder = node.died_with(item)?;
-        let death = *self.deaths.get(&node.config().servers[former_holder].id)?;
-        if acquiring_since.since(death.verdict_at) >= FAILOVER_WINDOW {
+        let failure = *self.failures.get(&node.config().servers[former_holder].id)?;
+        if acquiring_since.since(failure.verdict_at) >= FAILOVER_WINDOW {
             return None;
         }
 
-        let outage = now.since(death.last_seen);
+        let outage = now.since(failure.last_seen);
         self.observe("total", outage);
         Some(outage)
     }

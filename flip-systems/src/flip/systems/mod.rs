@@ -4,10 +4,9 @@
 //!
 //! A *system* brings items of one kind up and down. Positions in the config shift when it is
 //! edited, so systems know items and servers by *numbers* that stay; `table.rs` and the bus
-//! translate. The *bus* carries messages between the systems of different servers. A *draining
-//! connection* is a TCP connection that stays with the former holder of an address after a planned
-//! move.
+//! translate. The *bus* carries messages between the systems of different servers.
 
+mod addresses;
 mod open;
 mod table;
 #[cfg(test)]
@@ -15,14 +14,11 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use flip_core::id::ItemRef;
-use flip_core::{DrainingConnections, HookAction, HookCall, Lifetime, PostCall, RefreshCall};
+use flip_core::{HookAction, HookCall, Lifetime, PostCall, RefreshCall};
 
 use self::table::SystemTable;
-#[cfg(feature = "ip")]
-use crate::ip::IpManager;
 use crate::process::external;
 use crate::system::bus::{Bus, BusMessage, TakeoverCheckResult};
 use crate::system::post::SystemPostHook;
@@ -46,67 +42,6 @@ pub struct Systems {
 }
 
 impl Systems {
-    /// Returns, for the operator, the mechanism that removes leased addresses if this process does
-    /// not run: `nftables`, or why it is their lifetime alone. `None` if no lease is needed.
-    #[must_use]
-    pub fn fence(&self) -> Option<String> {
-        #[cfg(feature = "ip")]
-        return IpManager::on_bus(&self.bus)?.describe_fence();
-        #[cfg(not(feature = "ip"))]
-        None
-    }
-
-    /// Returns the connections that former holders are draining, for
-    /// `Node::set_draining_connections`, if they have changed since the last call.
-    pub(crate) fn draining_connections(&self) -> Option<Vec<DrainingConnections>> {
-        #[cfg(feature = "ip")]
-        if self.bus.draining_changed.swap(false, Ordering::Relaxed) {
-            let manager = IpManager::on_bus(&self.bus)?;
-            let mut located = Vec::new();
-            for (item, number, connections, until) in manager.draining_connections() {
-                // No number means this server.
-                let server = match number {
-                    Some(number) => self.position_of(number),
-                    None => Some(self.me),
-                };
-                // The config may have lost the server or the item meanwhile.
-                if let Some(server) = server
-                    && let Some(item) = self.locate(item)
-                {
-                    located.push(DrainingConnections { item, server, connections, until });
-                }
-            }
-            return Some(located);
-        }
-        None
-    }
-
-    /// Notifies the other servers that this daemon is about to stop, and that its draining
-    /// connections stay open.
-    pub(crate) fn announce_shutdown(&self) {
-        #[cfg(feature = "ip")]
-        if let Some(manager) = IpManager::on_bus(&self.bus) {
-            manager.notify_drain_shutdown();
-        }
-    }
-
-    /// Resets the connections that the server at this position is draining.
-    pub(crate) fn reset_draining(&self, server: usize) {
-        #[cfg(feature = "ip")]
-        if let Some(manager) = IpManager::on_bus(&self.bus) {
-            manager.terminate_draining((server != self.me).then(|| self.bus.number(server)));
-        }
-        #[cfg(not(feature = "ip"))]
-        let _ = server;
-    }
-
-    /// Returns whether a fence in the kernel blocks this server's addresses exactly when their
-    /// lease expires, for `Node::set_fenced`.
-    #[must_use]
-    pub fn is_fenced(&self) -> bool {
-        self.bus.fenced.load(Ordering::Relaxed)
-    }
-
     /// Returns everything that an earlier run of the daemon had left when this was opened.
     #[must_use]
     pub fn leftovers(&self) -> &[Leftover] {
@@ -123,29 +58,29 @@ impl Systems {
         self.run_after(call, lifetime)
     }
 
-    /// Like [`Systems::run`], but waits for `first` to succeed before the hook and its timeout
-    /// begin. `first` yields the lifetime of the item, in place of `call.lifetime`.
+    /// Like [`Systems::run`], but waits for `precondition` to succeed before the hook and its
+    /// timeout begin. That future yields the lifetime of the item, in place of `call.lifetime`.
     pub(crate) fn run_after<F>(
         &self,
         call: HookCall,
-        first: F,
+        precondition: F,
     ) -> impl Future<Output = Result<(), String>> + Send + use<F>
     where
         F: Future<Output = Result<Lifetime, String>> + Send,
     {
         let served = self.table.find(call.item);
         async move {
-            let lifetime = first.await?;
-            let Some((instance, position)) = served else {
+            let lifetime = precondition.await?;
+            let Some((instance, index)) = served else {
                 let ItemRef { system, item } = call.item;
                 return Err(format!("item {item} of system {system} does not exist on this server"));
             };
 
             let context = Context { reason: call.reason, timeout: call.timeout, lifetime };
             let (name, hook) = match call.action {
-                HookAction::Alive => ("alive", instance.alive(position, &context)),
-                HookAction::Down => ("down", instance.down(position, &context)),
-                HookAction::Announce => ("announce", instance.announce(position, &context)),
+                HookAction::Alive => ("alive", instance.alive(index, &context)),
+                HookAction::Down => ("down", instance.down(index, &context)),
+                HookAction::Announce => ("announce", instance.announce(index, &context)),
             };
 
             let timeout_message = format!("{name} timed out after {:?}", call.timeout);

@@ -77,7 +77,7 @@ impl Systems {
         self.me = config.me;
 
         let failed_before = self.table.failed_systems();
-        let InstanceChanges { to_open, finished } = self.table.apply_config(config);
+        let InstanceChanges { to_open, obsolete } = self.table.apply_config(config);
         for (position, instance) in self.table.instances_with_position() {
             let spec = &config.systems[position];
             let items = instance.served_items(spec);
@@ -99,9 +99,9 @@ impl Systems {
             }
         }
 
-        // Finished instances are dropped only after the new ones are opened, because they may
+        // Obsolete instances are dropped only after the new ones are opened, because they may
         // share resources of their handler.
-        drop(finished);
+        drop(obsolete);
 
         errors.extend(self.replace_post_hooks(registry, config));
         errors
@@ -139,7 +139,7 @@ impl Systems {
         let mut opened: Vec<(&InstanceSpec, Arc<dyn System>)> = Vec::new();
         for pending in to_open {
             let assigned = self.assignment(pending.number, &pending.system, config);
-            match registry.external_system(&assigned, &self.drift) {
+            match registry.open_external_system(&assigned, &self.drift) {
                 Some(result) => opened.push((pending, result?)),
                 None => by_handler.entry(registry.handler_index(&pending.system)?).or_default().push(pending),
             }
@@ -158,7 +158,7 @@ impl Systems {
 
         for (pending, object) in opened {
             let assigned = self.assignment(pending.number, &pending.system, config);
-            let wrapped = registry.wrap(object, &assigned, &self.drift)?;
+            let wrapped = registry.apply_wrappers(object, &assigned, &self.drift)?;
             self.table.insert(pending, wrapped, &config.systems[pending.position]);
         }
         Ok(leftovers)

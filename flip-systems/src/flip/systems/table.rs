@@ -53,7 +53,7 @@ pub(super) struct SystemInstance {
     pub(super) system: Arc<dyn System>,
     pub(super) number: usize,
     /// The position of each of its items in the config; `None` for those that are no longer served.
-    items: Vec<Option<usize>>,
+    item_positions: Vec<Option<usize>>,
 }
 
 #[derive(Clone, Copy)]
@@ -106,7 +106,7 @@ pub(super) struct InstanceSpec {
 pub(super) struct InstanceChanges {
     pub(super) to_open: Vec<InstanceSpec>,
     /// The instances that serve no item any more.
-    pub(super) finished: Vec<SystemInstance>,
+    pub(super) obsolete: Vec<SystemInstance>,
 }
 
 impl SystemTable {
@@ -115,7 +115,7 @@ impl SystemTable {
         Self { next_number: config.systems.len(), server_numbers: servers.collect(), ..Self::default() }
     }
 
-    /// Returns the object that serves an item, and the item's position there.
+    /// Returns the object that serves an item, and the item's index in that object.
     pub(crate) fn find(&self, at: ItemRef) -> Option<(Arc<dyn System>, usize)> {
         let served = self.systems.get(&at.system)?;
         let location = served.location_of(at.item)?;
@@ -176,7 +176,7 @@ impl SystemTable {
         for (&system, served) in &self.systems {
             for instance in &served.instances {
                 let here = instance.system.observe().await?;
-                for (index, position) in instance.items.iter().enumerate() {
+                for (index, position) in instance.item_positions.iter().enumerate() {
                     if let Some(item) = *position {
                         all.insert(ItemRef { system, item }, here.contains(&index));
                     }
@@ -204,7 +204,11 @@ impl SystemTable {
 
         self.instances_by_number
             .insert(pending.number, InstanceLocation { system: pending.position, instance });
-        served.instances.push(SystemInstance { system: object, number: pending.number, items });
+        served.instances.push(SystemInstance {
+            system: object,
+            number: pending.number,
+            item_positions: items,
+        });
     }
 
     /// Adds a stand-in for an instance that could not be opened. Its `alive` hooks fail with `why`.
@@ -223,7 +227,7 @@ impl SystemTable {
         self.instances_by_number.clear();
 
         let mut to_open = Vec::new();
-        let mut finished = Vec::new();
+        let mut obsolete = Vec::new();
         for (position, spec) in config.systems.iter().enumerate() {
             let known = match previous.remove(&spec.name) {
                 // A system stays open after this server has left it, because its items may still be
@@ -232,7 +236,7 @@ impl SystemTable {
                 None if config.my().systems.contains(&position) => ServedSystem::new(spec),
                 None => continue,
             };
-            let served = known.apply_config(spec, &mut finished);
+            let served = known.apply_config(spec, &mut obsolete);
 
             let items = served.unserved_items();
             if !items.is_empty() || served.instances.is_empty() {
@@ -251,9 +255,9 @@ impl SystemTable {
         // The systems that are left are not in the new config.
         for instance in previous.into_values().flat_map(|served| served.instances) {
             instance.forget_all();
-            finished.push(instance);
+            obsolete.push(instance);
         }
-        InstanceChanges { to_open, finished }
+        InstanceChanges { to_open, obsolete }
     }
 
     /// Returns the bus numbers of the servers of a config, and assigns numbers to new ones.
@@ -283,15 +287,18 @@ impl ServedSystem {
         located.filter(|(_, location)| location.is_none()).map(|(item, _)| item).collect()
     }
 
-    /// Switches to another version of the system. The instances that keep no item go to `finished`.
-    fn apply_config(self, spec: &Spec, finished: &mut Vec<SystemInstance>) -> Self {
-        // `looks_like` compares the settings of the system that its hooks see. If those differ, no
-        // item keeps its instance.
-        let is_unchanged = self.spec.looks_like(spec);
-        let kept_items =
-            if is_unchanged { self.kept_items(spec) } else { vec![BTreeMap::new(); self.instances.len()] };
-        // An instance without items is finished, but an unchanged system without items keeps one.
-        let keeps_empty_instance = is_unchanged && spec.items.is_empty() && self.unopened.is_empty();
+    /// Switches to another version of the system. The instances that keep no item go to `obsolete`.
+    fn apply_config(self, spec: &Spec, obsolete: &mut Vec<SystemInstance>) -> Self {
+        // If the settings of the system that its hooks see differ, no item keeps its instance.
+        let has_same_hook_settings = self.spec.looks_like(spec);
+        let kept_items = if has_same_hook_settings {
+            self.kept_items(spec)
+        } else {
+            vec![BTreeMap::new(); self.instances.len()]
+        };
+        // An instance without items is obsolete, but an unchanged system without items keeps one.
+        let keeps_empty_instance =
+            has_same_hook_settings && spec.items.is_empty() && self.unopened.is_empty();
 
         let mut next = Self::new(spec);
         for (mut instance, kept) in self.instances.into_iter().zip(kept_items) {
@@ -299,7 +306,7 @@ impl ServedSystem {
 
             let stays = !kept.is_empty() || (keeps_empty_instance && next.instances.is_empty());
             if !stays {
-                finished.push(instance);
+                obsolete.push(instance);
                 continue;
             }
 
@@ -313,7 +320,7 @@ impl ServedSystem {
 
     /// Returns one map for each instance, with the items that it goes on serving: from the item's
     /// index in the instance to its position in `spec`. An item is kept if its hooks see no
-    /// difference (`sees_as_one`), and its instance is no stand-in.
+    /// difference, and its instance is no stand-in.
     fn kept_items(&self, spec: &Spec) -> Vec<BTreeMap<usize, usize>> {
         let mut served: BTreeMap<ItemId, (&Item, ItemLocation)> = BTreeMap::new();
         for (item, location) in self.spec.items.iter().zip(&self.item_locations) {
@@ -339,18 +346,18 @@ impl ServedSystem {
 impl SystemInstance {
     /// Returns the position in the config of the item with this index.
     fn position_of(&self, index: usize) -> Option<usize> {
-        self.items.get(index).copied().flatten()
+        self.item_positions.get(index).copied().flatten()
     }
 
     /// Returns the items that it still serves: the index of each, and its entry in `spec`.
     pub(super) fn served_items<'a>(&self, spec: &'a Spec) -> Vec<(usize, &'a Item)> {
-        let positions = self.items.iter().enumerate();
+        let positions = self.item_positions.iter().enumerate();
         positions.filter_map(|(index, position)| Some((index, &spec.items[(*position)?]))).collect()
     }
 
     /// Gives the items in `kept` their new positions, and makes the system forget the others.
     fn keep_only(&mut self, kept: &BTreeMap<usize, usize>) {
-        for (index, position) in self.items.iter_mut().enumerate() {
+        for (index, position) in self.item_positions.iter_mut().enumerate() {
             let new_position = kept.get(&index).copied();
             if position.is_some() && new_position.is_none() {
                 self.system.forget(index);
@@ -360,7 +367,7 @@ impl SystemInstance {
     }
 
     fn forget_all(&self) {
-        for (index, position) in self.items.iter().enumerate() {
+        for (index, position) in self.item_positions.iter().enumerate() {
             if position.is_some() {
                 self.system.forget(index);
             }

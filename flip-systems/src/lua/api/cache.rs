@@ -20,82 +20,6 @@ use super::state::size_in_memory;
 use super::{ApiContext, ApiResult, NativeLookup, asynchronous, synchronous, to_lua_result};
 use crate::lua::{json, limits};
 
-struct CachedValue {
-    value: serde_json::Value,
-    made_at: Instant,
-}
-
-type CacheEntry = Option<CachedValue>;
-type SharedEntry = Arc<tokio::sync::Mutex<CacheEntry>>;
-
-/// The entries of all scripts by name.
-#[derive(Default)]
-pub(in crate::lua) struct Cache(Mutex<Slots>);
-
-#[derive(Default)]
-struct Slots {
-    by_name: BTreeMap<String, Slot>,
-    bytes: usize,
-}
-
-struct Slot {
-    entry: SharedEntry,
-    used_at: Instant,
-    /// The size of its name and its value.
-    bytes: usize,
-}
-
-/// The entries that one call has locked.
-#[derive(Default)]
-pub(in crate::lua) struct CacheLocks(Mutex<BTreeMap<String, OwnedMutexGuard<CacheEntry>>>);
-
-impl CacheLocks {
-    pub(in crate::lua) fn release_all(&self) {
-        lock(&self.0).clear();
-    }
-}
-
-impl Cache {
-    fn entry(&self, name: &str) -> SharedEntry {
-        let mut slots = lock(&self.0);
-        if let Some(slot) = slots.by_name.get_mut(name) {
-            slot.used_at = Instant::now();
-            return Arc::clone(&slot.entry);
-        }
-
-        let entry = SharedEntry::default();
-        let slot = Slot { entry: Arc::clone(&entry), used_at: Instant::now(), bytes: name.len() };
-        slots.bytes += slot.bytes;
-        slots.by_name.insert(name.to_owned(), slot);
-        slots.evict();
-        entry
-    }
-
-    /// Records the size of an entry's new value.
-    fn resize(&self, name: &str, value: Option<&serde_json::Value>) {
-        let slots = &mut *lock(&self.0);
-        let Some(slot) = slots.by_name.get_mut(name) else { return };
-
-        slots.bytes -= slot.bytes;
-        slot.bytes = name.len() + value.map_or(0, size_in_memory);
-        slots.bytes += slot.bytes;
-        slots.evict();
-    }
-}
-
-impl Slots {
-    /// Drops the least recently used entries until the rest is within the limits.
-    fn evict(&mut self) {
-        while self.by_name.len() > limits::MAX_CACHE_ENTRIES || self.bytes > limits::MAX_CACHE_BYTES {
-            let oldest = self.by_name.iter().min_by_key(|(_, slot)| slot.used_at);
-            let Some(name) = oldest.map(|(name, _)| name.clone()) else { return };
-            if let Some(slot) = self.by_name.remove(&name) {
-                self.bytes -= slot.bytes;
-            }
-        }
-    }
-}
-
 pub(super) fn create_lookup(lua: &Lua, context: Arc<ApiContext>) -> NativeLookup {
     asynchronous(lua.create_async_function(move |lua, (name, seconds): (Value, Value)| {
         lookup(lua, Arc::clone(&context), name, seconds)
@@ -140,8 +64,86 @@ fn store(lua: &Lua, context: &ApiContext, name: &str, value: &Value) -> ApiResul
     };
 
     if let Some(mut entry) = locked_entry {
-        context.shared.cache.resize(name, json.as_ref());
+        context.shared.cache.record_size(name, json.as_ref());
         *entry = json.map(|value| CachedValue { value, made_at: Instant::now() });
     }
     Ok(())
+}
+
+struct CachedValue {
+    value: serde_json::Value,
+    made_at: Instant,
+}
+
+/// `None` until a value is stored, and after nil was stored.
+type CacheEntry = Option<CachedValue>;
+/// An entry with the lock of its name, which a call holds from `lookup` to `store`.
+type SharedEntry = Arc<tokio::sync::Mutex<CacheEntry>>;
+
+/// The entries of all scripts by name.
+#[derive(Default)]
+pub(in crate::lua) struct Cache(Mutex<LruTable>);
+
+#[derive(Default)]
+struct LruTable {
+    by_name: BTreeMap<String, LruSlot>,
+    bytes: usize,
+}
+
+struct LruSlot {
+    entry: SharedEntry,
+    used_at: Instant,
+    /// The size of its name and its value.
+    bytes: usize,
+}
+
+/// The entries that one call has locked.
+#[derive(Default)]
+pub(in crate::lua) struct CacheLocks(Mutex<BTreeMap<String, OwnedMutexGuard<CacheEntry>>>);
+
+impl CacheLocks {
+    pub(in crate::lua) fn release_all(&self) {
+        lock(&self.0).clear();
+    }
+}
+
+impl Cache {
+    fn entry(&self, name: &str) -> SharedEntry {
+        let mut slots = lock(&self.0);
+        if let Some(slot) = slots.by_name.get_mut(name) {
+            slot.used_at = Instant::now();
+            return Arc::clone(&slot.entry);
+        }
+
+        let entry = SharedEntry::default();
+        let slot = LruSlot { entry: Arc::clone(&entry), used_at: Instant::now(), bytes: name.len() };
+        slots.bytes += slot.bytes;
+        slots.by_name.insert(name.to_owned(), slot);
+        slots.evict();
+        entry
+    }
+
+    /// Records the size of an entry's new value.
+    fn record_size(&self, name: &str, value: Option<&serde_json::Value>) {
+        let slots = &mut *lock(&self.0);
+        let Some(slot) = slots.by_name.get_mut(name) else { return };
+
+        slots.bytes -= slot.bytes;
+        slot.bytes = name.len() + value.map_or(0, size_in_memory);
+        slots.bytes += slot.bytes;
+        slots.evict();
+    }
+}
+
+impl LruTable {
+    /// Drops the least recently used entries until the rest is within the limits.
+    fn evict(&mut self) {
+        while self.by_name.len() > limits::MAX_CACHE_ENTRIES || self.bytes > limits::MAX_CACHE_BYTES {
+            let oldest = self.by_name.iter().min_by_key(|(_, slot)| slot.used_at);
+            let Some(name) = oldest.map(|(name, _)| name.clone()) else { return };
+            if let Some(slot) = self.by_name.remove(&name) {
+                self.bytes -= slot.bytes;
+            }
+        }
+    }
 }

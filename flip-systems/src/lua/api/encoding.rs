@@ -6,15 +6,14 @@ use std::sync::Arc;
 use mlua::{Lua, LuaString, Table, Value};
 
 use super::arguments::bytes;
-use super::{ApiResult, NativeLookup, synchronous, to_lua_result};
+use super::{ApiResult, NativeLookup, NativeValue, synchronous, to_lua_result};
 use crate::lua::json;
 use crate::lua::limits::MAX_TEXT_BYTES;
 use crate::lua::meter::Meter;
 
 pub(super) fn create_function(lua: &Lua, name: &str, meter: Arc<Meter>) -> NativeLookup {
     let function = match name {
-        // This is a constant, not a function. `false` means that it is not asynchronous.
-        "json.null" => return Ok(Some((Value::NULL, false))),
+        "json.null" => return Ok(Some(NativeValue::Constant(Value::NULL))),
         "json.array" => lua.create_function(|lua, table| to_lua_result(lua, as_array(lua, table)))?,
         "json.encode" => {
             lua.create_function(move |lua, value: Value| to_lua_result(lua, encode(lua, &value, &meter)))?

@@ -35,7 +35,9 @@ use super::{limits, sandbox};
 
 /// The context that the functions of one Lua state share.
 pub(super) struct ApiContext {
+    /// The state that all calls of the engine share.
     pub(super) shared: Arc<EngineContext>,
+    /// Counts the time and the steps of the script.
     pub(super) meter: Arc<Meter>,
     /// The script's file.
     pub(super) file: String,
@@ -52,10 +54,10 @@ pub(super) struct ApiContext {
     pub(super) plugin: Option<Arc<PluginRegistry>>,
     pub(super) modules: Arc<Modules>,
     pub(super) cache_locks: cache::CacheLocks,
-    pub(super) deferral: Deferral,
+    pub(super) retry_signal: RetrySignal,
 }
 
-/// The arguments of `flip.later`, which ends the call.
+/// The arguments of `flip.later`, by which a script ends its call and asks for another one.
 #[derive(Clone, Default)]
 pub(super) struct RetryRequest {
     pub(super) delay: Duration,
@@ -64,9 +66,9 @@ pub(super) struct RetryRequest {
 
 /// Carries a [`RetryRequest`] from the script to the code that runs its call.
 #[derive(Default)]
-pub(super) struct Deferral(tokio::sync::watch::Sender<Option<RetryRequest>>);
+pub(super) struct RetrySignal(tokio::sync::watch::Sender<Option<RetryRequest>>);
 
-impl Deferral {
+impl RetrySignal {
     /// Waits until the script calls `flip.later`.
     pub(super) async fn wait(&self) -> RetryRequest {
         // The sender is alive, so this does not fail.
@@ -90,7 +92,7 @@ impl ApiContext {
             plugin: None,
             modules: Arc::clone(&script.modules),
             cache_locks: cache::CacheLocks::default(),
-            deferral: Deferral::default(),
+            retry_signal: RetrySignal::default(),
         }
     }
 
@@ -107,7 +109,16 @@ impl ApiContext {
 /// and whether it is asynchronous.
 pub(super) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua::Result<Function> {
     lua.create_function(move |lua, name: String| {
-        Ok(create_function(lua, &name, &context)?.unwrap_or((Value::Nil, false)))
+        let found = create_function(lua, &name, &context)?;
+        let is_async = matches!(found, Some(NativeValue::Asynchronous(_)));
+        let value = match found {
+            Some(NativeValue::Synchronous(function) | NativeValue::Asynchronous(function)) => {
+                Value::Function(function)
+            }
+            Some(NativeValue::Constant(value)) => value,
+            None => Value::Nil,
+        };
+        Ok((value, is_async))
     })
 }
 
@@ -165,9 +176,15 @@ const PURE_FUNCTIONS: [&str; 11] = [
 /// The result of a function: its values, or one line for the operator.
 pub(super) type ApiResult<T> = Result<T, String>;
 
-/// The value of a name in the table `flip`, and whether it is an asynchronous function; `None` if
-/// there is no such name.
-pub(super) type NativeLookup = mlua::Result<Option<(Value, bool)>>;
+/// A value of the table `flip`. The prelude wraps each function, and has to know whether it waits.
+pub(super) enum NativeValue {
+    Constant(Value),
+    Synchronous(Function),
+    Asynchronous(Function),
+}
+
+/// The value of a name in the table `flip`; `None` if there is no such name.
+pub(super) type NativeLookup = mlua::Result<Option<NativeValue>>;
 
 /// Converts a result to the values that the prelude expects.
 pub(super) fn to_lua_result<T: IntoLuaMulti>(lua: &Lua, result: ApiResult<T>) -> mlua::Result<MultiValue> {
@@ -183,12 +200,12 @@ pub(super) fn to_lua_result<T: IntoLuaMulti>(lua: &Lua, result: ApiResult<T>) ->
 
 /// Returns a function that never waits, as the prelude expects it.
 pub(super) fn synchronous(function: Function) -> NativeLookup {
-    Ok(Some((Value::Function(function), false)))
+    Ok(Some(NativeValue::Synchronous(function)))
 }
 
 /// Returns a function that may wait, as the prelude expects it.
 fn asynchronous(function: Function) -> NativeLookup {
-    Ok(Some((Value::Function(function), true)))
+    Ok(Some(NativeValue::Asynchronous(function)))
 }
 
 /// Creates the value of a name such as `http` or `log.info`.
@@ -238,7 +255,7 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
             state::create_function(lua, name, context)
         }
         _ if name.starts_with("ip.") && context.shared.replay().is_some() => {
-            create_skipped(lua, name, context)
+            create_replay_stub(lua, name, context)
         }
         _ if name.starts_with("ip.") => address::create_function(lua, name, &context),
         _ => cluster::create_function(lua, name, &context),
@@ -246,7 +263,7 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
 }
 
 /// Creates a stand-in that only logs, for a function that must not act while answers are replayed.
-fn create_skipped(lua: &Lua, name: &str, context: Arc<ApiContext>) -> NativeLookup {
+fn create_replay_stub(lua: &Lua, name: &str, context: Arc<ApiContext>) -> NativeLookup {
     let note = format!("flip.{name} is skipped with --answers").into_lua_multi(lua)?;
     synchronous(lua.create_function(move |lua, ()| {
         log::write(lua, &context, ScriptLogLevel::Info, &note);
@@ -289,6 +306,6 @@ async fn later(context: Arc<ApiContext>, (ms, why): (Value, Value)) -> ApiResult
     let delay = millis("later", &ms)?.max(limits::MIN_TIMER_INTERVAL);
 
     // The script is never resumed: the receiver of the request drops its call.
-    context.deferral.0.send_replace(Some(RetryRequest { delay, why }));
+    context.retry_signal.0.send_replace(Some(RetryRequest { delay, why }));
     std::future::pending().await
 }

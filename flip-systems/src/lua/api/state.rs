@@ -19,6 +19,100 @@ use crate::lua::limits::MAX_STATE_BYTES;
 
 type Json = serde_json::Value;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Get,
+    Set,
+    Add,
+    Incr,
+}
+
+/// Creates a function such as `state.get` or `item_state.set`.
+pub(super) fn create_function(lua: &Lua, name: &str, context: Arc<ApiContext>) -> NativeLookup {
+    let Some((store, operation)) = name.split_once('.') else { return Ok(None) };
+    let operation = match operation {
+        "get" => Operation::Get,
+        "set" => Operation::Set,
+        "add" => Operation::Add,
+        "incr" => Operation::Incr,
+        _ => return Ok(None),
+    };
+    // All values share one map. A key of `item_state` is `SYSTEM\nITEM\nADDRESS\nNAME`, so each
+    // address of a group has its own values. A key of `state` is `\nNAME`.
+    let prefix = match store {
+        "item_state" => format!("{}{}\n", item_prefix(&context.system, &context.item), context.address),
+        _ => "\n".to_owned(),
+    };
+
+    let name = name.to_owned();
+    let function = lua.create_function(move |lua, (key, value, seconds): (Value, Value, Value)| {
+        let result = text("name", &key).and_then(|key| {
+            let value = json::from_lua(lua, &value, &context.meter)?;
+            let lifetime = parse_lifetime(lua, seconds)?;
+            apply(&context, operation, format!("{prefix}{key}"), value, lifetime)
+        });
+
+        match result {
+            Ok(Some(value)) => to_lua_result(lua, Ok(json::to_lua(lua, &value, &context.meter)?)),
+            Ok(None) => to_lua_result(lua, Ok(Value::Nil)),
+            Err(error) => to_lua_result::<()>(lua, Err(format!("{name}: {error}"))),
+        }
+    })?;
+    synchronous(function)
+}
+
+/// Parses the lifetime of a value. Returns none if the value never expires: for nil, and for a
+/// number that is too large for a `Duration`.
+fn parse_lifetime(lua: &Lua, seconds: Value) -> ApiResult<Option<Duration>> {
+    match lua.unpack::<Option<f64>>(seconds) {
+        Ok(None) => Ok(None),
+        Ok(Some(seconds)) if seconds >= 0.0 => Ok(Duration::try_from_secs_f64(seconds).ok()),
+        Ok(Some(_)) | Err(_) => Err("expected a number of seconds, at least 0".to_owned()),
+    }
+}
+
+fn apply(
+    context: &ApiContext,
+    operation: Operation,
+    key: String,
+    value: Json,
+    lifetime: Option<Duration>,
+) -> ApiResult<Option<Json>> {
+    let now = context.shared.now();
+    let expires = lifetime.and_then(|lifetime| now.checked_add(lifetime));
+    let mut entries = lock(&context.shared.state.0);
+    let existing = entries.get(&key, now);
+
+    match operation {
+        Operation::Get => Ok(existing.map(|entry| entry.value.clone())),
+        Operation::Set if value.is_null() => {
+            entries.remove(&key);
+            Ok(None)
+        }
+        Operation::Set => {
+            entries.insert(key, value, expires, now)?;
+            Ok(None)
+        }
+        Operation::Add if existing.is_some() => Ok(Some(false.into())),
+        Operation::Add => {
+            entries.insert(key, value, expires, now)?;
+            Ok(Some(true.into()))
+        }
+        Operation::Incr => {
+            // A counter keeps the lifetime that it got first, so that it counts within a window.
+            let expires = existing.map_or(expires, |entry| entry.expires);
+            let count = existing.map_or(Some(0.0), |entry| entry.value.as_f64());
+            let (Some(count), Some(step)) = (count, value.as_f64()) else {
+                return Err("expected numbers, as the step and in the state".to_owned());
+            };
+
+            let sum = Json::from(count + step);
+            entries.insert(key, sum.clone(), expires, now)?;
+            Ok(Some(sum))
+        }
+    }
+}
+
 /// The values of all scripts.
 #[derive(Default)]
 pub(in crate::lua) struct StateStore(Mutex<Entries>);
@@ -105,99 +199,5 @@ impl Entries {
         self.bytes = self.bytes - replaced + bytes;
         self.by_key.insert(key, Entry { value, bytes, expires });
         Ok(())
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Operation {
-    Get,
-    Set,
-    Add,
-    Incr,
-}
-
-/// Creates a function such as `state.get` or `item_state.set`.
-pub(super) fn create_function(lua: &Lua, name: &str, context: Arc<ApiContext>) -> NativeLookup {
-    let Some((store, operation)) = name.split_once('.') else { return Ok(None) };
-    let operation = match operation {
-        "get" => Operation::Get,
-        "set" => Operation::Set,
-        "add" => Operation::Add,
-        "incr" => Operation::Incr,
-        _ => return Ok(None),
-    };
-    // All values share one map. A key of `item_state` is `SYSTEM\nITEM\nADDRESS\nNAME`, so each
-    // address of a group has its own values. A key of `state` is `\nNAME`.
-    let prefix = match store {
-        "item_state" => format!("{}{}\n", item_prefix(&context.system, &context.item), context.address),
-        _ => "\n".to_owned(),
-    };
-
-    let name = name.to_owned();
-    let function = lua.create_function(move |lua, (key, value, seconds): (Value, Value, Value)| {
-        let result = text("name", &key).and_then(|key| {
-            let value = json::from_lua(lua, &value, &context.meter)?;
-            let lifetime = parse_lifetime(lua, seconds)?;
-            apply(&context, operation, format!("{prefix}{key}"), value, lifetime)
-        });
-
-        match result {
-            Ok(Some(value)) => to_lua_result(lua, Ok(json::to_lua(lua, &value, &context.meter)?)),
-            Ok(None) => to_lua_result(lua, Ok(Value::Nil)),
-            Err(error) => to_lua_result::<()>(lua, Err(format!("{name}: {error}"))),
-        }
-    })?;
-    synchronous(function)
-}
-
-/// Parses the lifetime of a value. Returns none if the value never expires: for nil, and for a
-/// number that is too large for a `Duration`.
-fn parse_lifetime(lua: &Lua, seconds: Value) -> ApiResult<Option<Duration>> {
-    match lua.unpack::<Option<f64>>(seconds) {
-        Ok(None) => Ok(None),
-        Ok(Some(seconds)) if seconds >= 0.0 => Ok(Duration::try_from_secs_f64(seconds).ok()),
-        Ok(Some(_)) | Err(_) => Err("expected a number of seconds, at least 0".to_owned()),
-    }
-}
-
-fn apply(
-    context: &ApiContext,
-    operation: Operation,
-    key: String,
-    value: Json,
-    lifetime: Option<Duration>,
-) -> ApiResult<Option<Json>> {
-    let now = context.shared.now();
-    let expires = lifetime.and_then(|lifetime| now.checked_add(lifetime));
-    let mut entries = lock(&context.shared.state.0);
-    let present = entries.get(&key, now);
-
-    match operation {
-        Operation::Get => Ok(present.map(|entry| entry.value.clone())),
-        Operation::Set if value.is_null() => {
-            entries.remove(&key);
-            Ok(None)
-        }
-        Operation::Set => {
-            entries.insert(key, value, expires, now)?;
-            Ok(None)
-        }
-        Operation::Add if present.is_some() => Ok(Some(false.into())),
-        Operation::Add => {
-            entries.insert(key, value, expires, now)?;
-            Ok(Some(true.into()))
-        }
-        Operation::Incr => {
-            // A counter keeps the lifetime that it got first, so that it counts within a window.
-            let expires = present.map_or(expires, |entry| entry.expires);
-            let count = present.map_or(Some(0.0), |entry| entry.value.as_f64());
-            let (Some(count), Some(step)) = (count, value.as_f64()) else {
-                return Err("expected numbers, as the step and in the state".to_owned());
-            };
-
-            let sum = Json::from(count + step);
-            entries.insert(key, sum.clone(), expires, now)?;
-            Ok(Some(sum))
-        }
     }
 }

@@ -35,7 +35,7 @@ impl Plugin {
         timeout: Duration,
     ) -> Result<Self, String> {
         let registry = Arc::new(PluginRegistry::default());
-        let meter = Arc::new(Meter::new(shared.limits.steps, false));
+        let meter = Arc::new(Meter::new(shared.limits.steps));
         let context = Arc::new(ApiContext {
             plugin: Some(Arc::clone(&registry)),
             ..ApiContext::new(&shared, meter, script)

@@ -21,26 +21,26 @@ use super::{CommandHandle, CommandRegistry};
 /// The tokens of an item's first lease for which a command or a hook has asked since the daemon
 /// started.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct InitialToken {
+pub(super) struct InitialTokens {
     /// The token that the node has for that lease.
-    of_node: u64,
+    node_token: u64,
     /// The token that the commands and hooks of that lease get.
     issued: u64,
 }
 
 impl CommandRegistry {
-    /// Returns the token to give to a command or a hook. `of_node` is the node's token for the
-    /// current lease. `running` is the token of a command that is already running, under a lease
-    /// that has not ended.
-    pub(crate) fn issue_token(&self, item: ItemId, of_node: u64, running: Option<u64>) -> u64 {
+    /// Returns the token to give to a command or a hook. `node_token` is the node's token for the
+    /// current lease. `running_token` is the token of a command that is already running, under a
+    /// lease that has not ended.
+    pub(crate) fn issue_token(&self, item: ItemId, node_token: u64, running_token: Option<u64>) -> u64 {
         let mut table = self.lock();
-        let candidate = InitialToken { of_node, issued: running.unwrap_or(of_node) };
+        let candidate = InitialTokens { node_token, issued: running_token.unwrap_or(node_token) };
         let initial = *table.tokens.entry(item).or_insert(candidate);
 
         // Only this daemon's first lease can follow the command's lease without a gap, so any later
         // lease uses the node's token. `min` keeps a command from claiming a token above the
         // node's.
-        if initial.of_node == of_node { initial.issued.min(of_node) } else { of_node }
+        if initial.node_token == node_token { initial.issued.min(node_token) } else { node_token }
     }
 }
 

@@ -1,0 +1,60 @@
+//! Distributes each event of the node: to the metrics, the items' `notify` programs, the embedding
+//! program, the history, and the subscribers of `Handle::events`.
+//!
+//! An `Event` names servers and items by their positions in the config. Its `Record` has their
+//! names instead, with a sequence number and a time, so it stays readable after a config change.
+
+use std::sync::Arc;
+
+use flip_core::Node;
+use flip_core::event::{Event, ItemState, Reason};
+use flip_core::record::Record;
+
+use super::EventLoop;
+use crate::flip::handle::NodeEvent;
+use crate::linux::clock;
+
+impl EventLoop {
+    pub(super) fn emit_event(&mut self, node: &Node, event: Event) {
+        if matches!(event, Event::MemberUp { .. } | Event::MemberDown { .. } | Event::MemberLeft { .. }) {
+            self.sync_members(node);
+        }
+
+        let now = clock::now();
+        let seq = self.inbox.history.next_seq();
+        let mut record = Record::new(&event, &self.config, seq, clock::wall_millis());
+        let root_cause = self.causes.add(&mut record, &event, &self.config);
+        self.refine_failover_cause(node, &event);
+
+        // An event that completes a failover to this server yields the time without a holder.
+        let outage = self.metrics.record_event(&event, &record, node, now);
+        if let Some(outage) = outage {
+            record.after_ms = Some((outage.as_secs_f64() * 1000.0).round());
+        }
+
+        self.notifier.handle_event(&event, root_cause, outage, &self.config);
+        self.program.event(&event, &self.config, now);
+        self.program.record(&event, &record, now);
+        self.inbox.history.push(record);
+        self.broadcast_event(event);
+    }
+
+    /// Replaces the cause "failover" of a takeover by a more precise one, for the later events of
+    /// that move. The node has one if the item's *home*, the server that it belongs to when all is
+    /// well, is up and merely unfit for the item.
+    fn refine_failover_cause(&mut self, node: &Node, event: &Event) {
+        if let Event::Item { item, to: ItemState::Acquiring, reason: Reason::Failover, .. } = event
+            && let Some(cause) = node.unfit_home(*item)
+        {
+            self.causes.correct(self.config.systems[item.system].items[item.item].id, cause);
+        }
+    }
+
+    fn broadcast_event(&self, event: Event) {
+        let events = &self.inbox.events;
+        if events.receiver_count() > 0 {
+            // The last receiver may have gone just now.
+            let _ = events.send(NodeEvent { event, config: Arc::clone(&self.config) });
+        }
+    }
+}

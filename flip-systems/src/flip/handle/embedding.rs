@@ -1,0 +1,69 @@
+//! The methods of a `Handle` by which the embedding program, such as flip's daemon, adds its own
+//! features to a node. Their names are released API, and short for the following:
+//!
+//! | method | job |
+//! | --- | --- |
+//! | `report` | adds an event of the program to the node's history |
+//! | `reloaded` | emits the event "scripts were reloaded" |
+//! | `asked` | emits the audit event "a client asked for a change" |
+//! | `answer` | replies to a request that another program has sent through the node |
+//! | `seat` | registers a process of `flip run`, which then waits for its item |
+
+use flip_core::Command;
+use flip_core::internal::NodeInput;
+use flip_core::record::Record;
+use flip_runtime::driver::CommandError;
+
+use super::{Handle, RequestOrigin};
+use crate::flip::ProgramRequest;
+use crate::run::{CommandHandle, CommandRegistration};
+
+impl Handle {
+    /// Adds an event of the embedding program to the node's history, with the next sequence number.
+    pub async fn report(&self, record: Record) {
+        // A node that has ended reports nothing.
+        self.send(move |event_loop, _| event_loop.add_program_event(record)).await;
+    }
+
+    /// Emits the event that scripts were reloaded, with the result, and returns that result.
+    ///
+    /// # Errors
+    /// The result's own error, or that the node has ended.
+    pub async fn reloaded(&self, result: Result<String, String>) -> Result<String, CommandError> {
+        self.command_from(RequestOrigin::Script, Command::Reloaded { result }).await
+    }
+
+    /// Emits an audit event: who asked the embedding program for which change, from where, and with
+    /// what result.
+    pub async fn asked(&self, by: String, from: String, what: String, result: Result<String, String>) {
+        // A node that has ended reports nothing.
+        let _ = self.command_from(RequestOrigin::Script, Command::Asked { by, from, what, result }).await;
+    }
+
+    /// Answers a request that [`Program::asked`](crate::flip::Program::asked) received.
+    pub async fn answer(&self, request: &ProgramRequest, text: String) {
+        let id = request.id;
+        // Without a node, nobody waits for the answer.
+        self.send(move |event_loop, driver| {
+            driver.deliver(event_loop, NodeInput::QueryAnswered { id, text })
+        })
+        .await;
+    }
+
+    /// Registers a command that is to run only while this server holds an item, named as in
+    /// [`Handle::why`]. The returned handle reports when it may run.
+    ///
+    /// # Errors
+    /// As [`Handle::why`].
+    pub async fn seat(
+        &self,
+        item: &str,
+        registration: CommandRegistration,
+    ) -> Result<CommandHandle, CommandError> {
+        let item = item.to_owned();
+        let response = self
+            .request(move |event_loop, driver| event_loop.register_command(&driver.node, &item, registration))
+            .await;
+        response.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
+    }
+}

@@ -1,0 +1,134 @@
+//! Turns a hook for one item into calls of the system's script, with the current settings.
+//!
+//! A `LuaSystem` shares its `ScriptCaller` with its running hooks and its preflight tasks. An item
+//! with several addresses gets one call for each. `preflight` is the optional function of a script
+//! that tests whether this server could take an item over.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use flip_core::config::{Interface, Item};
+use flip_runtime::os::lock;
+use serde_json::{Map, Value};
+
+use super::hook_result;
+use crate::lua::call::EntryPoint;
+use crate::lua::engine::{Engine, ScriptCall, ScriptHook};
+use crate::system::SystemAssignment;
+
+/// Makes the calls of a system's scripts.
+pub(in crate::lua) struct ScriptCaller {
+    pub(in crate::lua) engine: Arc<Engine>,
+    /// Names of scripts: each call uses the script that has the name at that time.
+    pub(super) alive: String,
+    pub(super) down: String,
+    pub(super) system: String,
+    pub(super) settings: Mutex<CallSettings>,
+}
+
+/// The parts of the config that may change while items are up.
+pub(super) struct CallSettings {
+    pub(super) config: Arc<Map<String, Value>>,
+    pub(super) items: Vec<Item>,
+    /// The items that this server may not hold.
+    pub(super) ineligible: BTreeSet<usize>,
+    /// The time limit of `observe` and `preflight`.
+    pub(super) timeout: Duration,
+    /// The entry point for `observe` and `check`, which decides what it means to return nothing.
+    pub(super) query_entry: EntryPoint,
+}
+
+impl ScriptCaller {
+    /// Returns the calls of a hook for an item; none if the item or the script does not exist. All
+    /// hooks but `down` use the script under `alive`.
+    pub(super) fn calls(
+        &self,
+        hook: ScriptHook,
+        item: usize,
+        reason: &str,
+        timeout: Duration,
+    ) -> Vec<ScriptCall> {
+        let settings = lock(&self.settings);
+        let name = if hook == ScriptHook::Down { &self.down } else { &self.alive };
+        let Some(script) = self.engine.script(name) else { return Vec::new() };
+        let Some(spec) = settings.items.get(item) else { return Vec::new() };
+
+        item_arguments(spec)
+            .into_iter()
+            .map(|item_argument| ScriptCall {
+                own: item_argument,
+                config: Arc::clone(&settings.config),
+                reason: reason.to_owned(),
+                timeout,
+                ..ScriptCall::new(&script, hook, &self.system, &spec.name)
+            })
+            .collect()
+    }
+
+    /// Runs calls one after the other, up to the first failure.
+    pub(super) async fn run_in_order(&self, calls: Vec<ScriptCall>) -> Result<(), String> {
+        for call in calls {
+            hook_result(self.engine.call(call).await)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn clear_item_state(&self, item: usize) {
+        self.engine.clear_item_state(&self.system, &self.item_name(item));
+    }
+
+    pub(in crate::lua) fn item_count(&self) -> usize {
+        lock(&self.settings).items.len()
+    }
+
+    pub(in crate::lua) fn item_name(&self, item: usize) -> String {
+        lock(&self.settings).items.get(item).map(|item| item.name.clone()).unwrap_or_default()
+    }
+
+    pub(in crate::lua) fn needs_preflight(&self, item: usize) -> bool {
+        let has_hook = self.engine.script(&self.alive).is_some_and(|script| script.has_function("preflight"));
+        has_hook && !lock(&self.settings).ineligible.contains(&item)
+    }
+
+    pub(in crate::lua) fn preflight_interval(&self) -> Option<Duration> {
+        self.engine.script(&self.alive)?.declarations.preflight_interval
+    }
+
+    /// Calls `preflight` for each address of an item, up to the first failure.
+    pub(in crate::lua) async fn preflight(&self, item: usize) -> Result<(), String> {
+        let timeout = lock(&self.settings).timeout;
+        // The hook `Observe` only selects the engine's separate permits for observations, so that a
+        // slow `preflight` holds up no hook that moves an item.
+        for call in self.calls(ScriptHook::Observe, item, "preflight", timeout) {
+            hook_result(self.engine.call_entry_point(call, EntryPoint::Preflight).await)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the argument `item` of each call that a hook makes for an item. An item with addresses
+/// has one entry per address. Any other item has a single entry, which is `None` if the item has no
+/// settings for its hooks.
+pub(in crate::lua) fn item_arguments(item: &Item) -> Vec<Option<Map<String, Value>>> {
+    let Some(ip) = &item.ip else { return vec![item.own.clone()] };
+
+    let mut entries = Vec::new();
+    for part in &ip.parts {
+        let mut entry = item.own.clone().unwrap_or_default();
+        entry.insert("name".into(), item.name.clone().into());
+        entry.insert("ip".into(), part.net.addr().to_string().into());
+        if let Interface::Name(name) = &part.interface {
+            entry.insert("interface".into(), name.to_string().into());
+        }
+        entries.push(Some(entry));
+    }
+    entries
+}
+
+/// Returns whether the config lets this server hold an item.
+pub(super) fn is_eligible(assigned: &SystemAssignment<'_>, item: &Item) -> bool {
+    let config = assigned.config;
+    let takes_part = config.my().systems.iter().any(|at| config.systems[*at].name == assigned.system.name);
+    takes_part && item.may_be_on(config.me) && !item.retired
+}

@@ -1,0 +1,60 @@
+//! Runs a command as the leader of a new process group, so that one signal reaches the command and
+//! the processes that it starts.
+//!
+//! This is the weakest containment: a process may leave the group, and only the leader dies with
+//! its parent. In return it needs no privileges, and the command sees the processes of the host.
+
+use std::ffi::OsString;
+use std::io;
+
+use super::child::{ChildMain, CommandExit, fork_and_run, send_signal, set_parent_death_signal, try_wait};
+use super::exec::{CommandSpec, exec_command};
+
+#[derive(Debug)]
+pub(super) struct ProcessGroup {
+    leader: libc::pid_t,
+}
+
+impl ProcessGroup {
+    pub(super) fn start(main: ChildMain<'_>) -> io::Result<Self> {
+        let leader = fork_and_run(|| {
+            set_parent_death_signal();
+            // SAFETY: takes no pointer.
+            unsafe { libc::setpgid(0, 0) };
+            main()
+        })?;
+        Ok(Self { leader })
+    }
+
+    /// Sends a signal to the whole group, which kill(2) addresses by a negative PID.
+    pub(super) fn signal(&self, signal: i32) {
+        send_signal(-self.leader, signal);
+    }
+
+    /// Returns how the leader ended; `None` if it is still running.
+    pub(super) fn try_wait(&self) -> io::Result<Option<CommandExit>> {
+        try_wait(self.leader)
+    }
+}
+
+/// A command line that `/bin/sh` runs, in a process group of its own.
+pub(in crate::run) struct ShellProcess(ProcessGroup);
+
+impl ShellProcess {
+    pub(in crate::run) fn start(text: &str) -> io::Result<Self> {
+        let spec = CommandSpec { command: ["/bin/sh", "-c", text].map(OsString::from).into(), user: None };
+        ProcessGroup::start(&|| exec_command(&spec)).map(Self)
+    }
+
+    /// Returns how the shell ended; `None` if it is still running.
+    pub(in crate::run) fn try_wait(&self) -> io::Result<Option<CommandExit>> {
+        self.0.try_wait()
+    }
+
+    /// Kills the shell and its group.
+    pub(in crate::run) fn kill(&self) {
+        self.0.signal(libc::SIGKILL);
+        // A shell that was forked just now may not have created its group yet.
+        send_signal(self.0.leader, libc::SIGKILL);
+    }
+}

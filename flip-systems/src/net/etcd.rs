@@ -18,11 +18,12 @@
 //! version 3 while both versions are available.
 
 mod listing;
+mod marks;
+mod transport;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -32,18 +33,10 @@ use serde_json::{Value, json};
 
 use self::listing::SyncStep;
 pub use self::listing::{PoolListing, Revision};
-use crate::net::http::{self, HttpRequest, HttpResponse};
-use crate::net::one_line;
+use self::transport::{EtcdCredentials, describe_unexpected};
 
-/// The time limit for one request. For version 2, etcd hashes the password on each request, which
-/// is slow on a busy server.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum size of a response, in bytes.
-const MAX_RESPONSE_LEN: usize = 16 << 20;
 /// The error code of version 2 for a missing key.
 const ECODE_KEY_NOT_FOUND: u64 = 100;
-/// The error code of version 2 for a key that is not a directory.
-const ECODE_NOT_DIR: u64 = 104;
 /// The value of an entry of version 3 that was copied from version 2.
 const V2_COPY_MARKER: &str = "from version 2";
 
@@ -55,15 +48,6 @@ pub struct Etcd {
     /// The index in `pool.etcd` of the etcd member to try first.
     member: usize,
     credentials: Option<EtcdCredentials>,
-}
-
-/// The credentials for both versions of the API. Each version has users of its own.
-#[derive(Clone, Debug)]
-struct EtcdCredentials {
-    /// `None` if authentication is disabled for version 3.
-    token: Option<String>,
-    /// The `Authorization` header for version 2.
-    basic: String,
 }
 
 /// The response of version 3 to a range request.
@@ -128,7 +112,7 @@ impl Etcd {
     /// # Errors
     /// As [`Etcd::list`].
     pub async fn get_or_create(&mut self, name: &str, value: &str) -> Result<String, String> {
-        let key = self.key(name);
+        let key = self.encode_key(name);
         let body = json!({
             "compare": [{ "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0" }],
             "success": [{ "request_put": { "key": key, "value": STANDARD.encode(value) } }],
@@ -143,7 +127,7 @@ impl Etcd {
         }
         let entries = done.responses.into_iter().filter_map(|response| response.response_range);
         let entry = entries.flat_map(|found| found.kvs).next();
-        decode(&entry.ok_or("the etcd response does not contain the requested key")?.value)
+        decode_base64(&entry.ok_or("the etcd response does not contain the requested key")?.value)
     }
 
     /// Creates an entry, or replaces its value.
@@ -151,7 +135,7 @@ impl Etcd {
     /// # Errors
     /// As [`Etcd::list`].
     pub async fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
-        let body = json!({ "key": self.key(name), "value": STANDARD.encode(value) }).to_string();
+        let body = json!({ "key": self.encode_key(name), "value": STANDARD.encode(value) }).to_string();
         self.try_members(async |etcd| etcd.request_v3::<Value>("/v3/kv/put", &body).await.map(drop)).await
     }
 
@@ -165,41 +149,16 @@ impl Etcd {
 
         let mut entries = BTreeMap::new();
         for entry in range.kvs {
-            let key = decode(&entry.key)?;
+            let key = decode_base64(&entry.key)?;
             let name = key.strip_prefix(&folder).unwrap_or(&key).to_owned();
-            entries.insert(name, decode(&entry.value)?);
+            entries.insert(name, decode_base64(&entry.value)?);
         }
         Ok(entries)
     }
 
     /// Returns the full key of an entry in base64, as the JSON gateway of version 3 expects it.
-    fn key(&self, name: &str) -> String {
+    fn encode_key(&self, name: &str) -> String {
         STANDARD.encode(format!("{}{name}", self.pool.service))
-    }
-
-    /// Tries the request on one member after the other, until it succeeds.
-    async fn try_members<T>(
-        &mut self,
-        request: impl AsyncFn(&Self) -> Result<T, String>,
-    ) -> Result<T, String> {
-        let mut why = "no etcd endpoint is configured".to_owned();
-        for _ in 0..self.pool.etcd.len() {
-            let attempt = async {
-                if self.pool.login.is_some() && self.credentials.is_none() {
-                    self.credentials = Some(self.log_in().await?);
-                }
-                request(self).await
-            };
-            match attempt.await {
-                Ok(result) => return Ok(result),
-                Err(error) => why = error,
-            }
-
-            self.member = (self.member + 1) % self.pool.etcd.len();
-            // The failure may be an expired token, so the next attempt logs in again.
-            self.credentials = None;
-        }
-        Err(why)
     }
 
     /// Gets all entries whose keys begin with `folder`, which ends with a slash.
@@ -209,11 +168,6 @@ impl Etcd {
         let end = format!("{}0", folder.trim_end_matches('/'));
         let body = json!({ "key": STANDARD.encode(folder), "range_end": STANDARD.encode(end) });
         self.request_v3("/v3/kv/range", &body.to_string()).await
-    }
-
-    /// Sends a request of version 3.
-    async fn request_v3<T: serde::de::DeserializeOwned>(&self, path: &str, body: &str) -> Result<T, String> {
-        parse_response(&self.request("POST", path, body.to_owned()).await?)
     }
 
     async fn list_from_member(&self) -> Result<PoolListing, String> {
@@ -232,12 +186,12 @@ impl Etcd {
 
         let mut listing = PoolListing { at, ..PoolListing::default() };
         for entry in range.kvs {
-            let key = decode(&entry.key)?;
-            let value = decode(&entry.value)?;
+            let key = decode_base64(&entry.key)?;
+            let value = decode_base64(&entry.value)?;
 
             let path = key.strip_prefix(folder).unwrap_or_default();
             let is_copy = value == V2_COPY_MARKER;
-            if let Some(address) = listing.add(path, Some(value)) {
+            if let Some(address) = listing.add_entry(path, Some(value)) {
                 listing.in_3.insert(address, is_copy);
             }
         }
@@ -259,6 +213,7 @@ impl Etcd {
             (404, Some(_)) if is_empty => {}
             _ => return Err(describe_unexpected(&response)),
         }
+        // Marks need version 2, which this server has.
         listing.has_marks = true;
         Ok(())
     }
@@ -302,123 +257,6 @@ impl Etcd {
         let response = self.request("DELETE", &path, String::new()).await?;
         if matches!(response.status, 200 | 404) { Ok(()) } else { Err(describe_unexpected(&response)) }
     }
-
-    /// Publishes that a server is healthy, and which addresses of the pool it holds. The entries
-    /// expire after `seconds`. The mark of another server is never overwritten.
-    ///
-    /// # Errors
-    /// The reason, if an entry could not be written.
-    pub async fn mark(
-        &self,
-        server: &str,
-        held: &[IpAddr],
-        listing: &PoolListing,
-        seconds: u64,
-    ) -> Result<(), String> {
-        let node = format!("/v2/keys{}nodes/{server}", self.pool.service);
-        self.put_v2(&node, &format!("value=healthy&ttl={seconds}")).await?;
-        self.mark_held(server, held, listing, seconds).await
-    }
-
-    /// Like [`Etcd::mark`], for a server that is not healthy: publishes only which addresses it
-    /// holds.
-    ///
-    /// # Errors
-    /// As [`Etcd::mark`].
-    pub async fn mark_held(
-        &self,
-        server: &str,
-        held: &[IpAddr],
-        listing: &PoolListing,
-        seconds: u64,
-    ) -> Result<(), String> {
-        // An earlier mark of this server has recreated the folder of an address that had just been
-        // removed. The folder is deleted again.
-        for (address, _) in listing.remains.iter().filter(|(_, by)| *by == server) {
-            self.delete_v2(*address).await?;
-        }
-
-        for address in held {
-            let Some(condition) = listing.mark_condition(*address, server) else { continue };
-            let path = format!("/v2/keys{}ips/{address}/marked?{condition}", self.pool.service);
-            self.put_v2(&path, &format!("value={server}&ttl={seconds}")).await?;
-        }
-        Ok(())
-    }
-
-    /// Writes an entry of version 2. It is not an error if its condition does not hold, or if its
-    /// parent is a plain key, which cannot hold a mark.
-    async fn put_v2(&self, path: &str, body: &str) -> Result<(), String> {
-        let response = self.request("PUT", path, body.to_owned()).await?;
-        let code = serde_json::from_slice::<Value>(&response.body).map(|json| json["errorCode"].clone());
-        match response.status {
-            // etcd answers 404 or 412 if the condition (`prevValue`, `prevExist`) does not hold.
-            200 | 201 | 404 | 412 => Ok(()),
-            _ if code.is_ok_and(|code| code == ECODE_NOT_DIR) => Ok(()),
-            _ => Err(describe_unexpected(&response)),
-        }
-    }
-
-    async fn log_in(&self) -> Result<EtcdCredentials, String> {
-        #[derive(Deserialize)]
-        struct AuthenticateResponse {
-            token: String,
-        }
-
-        let Some([user, file]) = self.pool.login.clone() else {
-            return Err("no etcd user is configured".to_owned());
-        };
-        let path = file.clone();
-        let content = tokio::task::spawn_blocking(|| std::fs::read_to_string(path)).await;
-        let content = content.map_err(|error| error.to_string())?;
-        let password = content.map_err(|error| format!("cannot read the password file {file}: {error}"))?;
-        let password = password.trim_end_matches(['\r', '\n']);
-
-        let body = json!({ "name": user, "password": password });
-        let response = self.request("POST", "/v3/auth/authenticate", body.to_string()).await?;
-        // Version 2 may need a login even if version 3 has none.
-        let token = if is_authentication_disabled(response.status, &response.body) {
-            None
-        } else {
-            Some(parse_response::<AuthenticateResponse>(&response)?.token)
-        };
-
-        let basic = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
-        Ok(EtcdCredentials { token, basic })
-    }
-
-    async fn request(&self, method: &str, path: &str, body: String) -> Result<HttpResponse, String> {
-        let is_v2 = path.starts_with("/v2/");
-        let content_type = if is_v2 { "application/x-www-form-urlencoded" } else { "application/json" };
-        let mut headers = vec![("Content-Type".to_owned(), content_type.as_bytes().to_vec())];
-        if let Some(credentials) = &self.credentials {
-            let authorization = if is_v2 { Some(&credentials.basic) } else { credentials.token.as_ref() };
-            if let Some(value) = authorization {
-                headers.push(("Authorization".to_owned(), value.as_bytes().to_vec()));
-            }
-        }
-
-        http::send(HttpRequest {
-            method: method.to_owned(),
-            url: format!("{}{path}", self.pool.etcd[self.member]),
-            headers,
-            body: body.into_bytes(),
-            timeout: REQUEST_TIMEOUT,
-            ca_file: self.pool.ca_file.clone(),
-            identity: self.pool.identity.clone(),
-            max_response_len: MAX_RESPONSE_LEN,
-            ..HttpRequest::default()
-        })
-        .await
-        .map_err(String::from)
-    }
-}
-
-fn parse_response<T: serde::de::DeserializeOwned>(response: &HttpResponse) -> Result<T, String> {
-    if response.status != 200 {
-        return Err(describe_unexpected(response));
-    }
-    serde_json::from_slice(&response.body).map_err(|_| describe_unexpected(response))
 }
 
 /// Parses a number of version 3, which the JSON gateway sends as a string.
@@ -426,44 +264,8 @@ fn parse_number(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| format!("etcd returned {text}, expected a number"))
 }
 
-/// Returns whether the response to a login says that version 3 has no authentication. The HTTP
-/// status for that is 412 or 400, depending on the build of etcd.
-fn is_authentication_disabled(status: u16, body: &[u8]) -> bool {
-    const GRPC_FAILED_PRECONDITION: u64 = 9;
-    let json = serde_json::from_slice::<Value>(body);
-    status == 412 || json.is_ok_and(|json| json["code"] == GRPC_FAILED_PRECONDITION)
-}
-
 /// Returns a key or value of version 3 as text.
-fn decode(encoded: &str) -> Result<String, String> {
+fn decode_base64(encoded: &str) -> Result<String, String> {
     let bytes = STANDARD.decode(encoded).map_err(|_| "etcd returned invalid base64".to_owned())?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
-}
-
-/// Describes an unexpected response.
-fn describe_unexpected(response: &HttpResponse) -> String {
-    let body = String::from_utf8_lossy(&response.body);
-    let excerpt: String = body.trim().chars().take(100).collect();
-    let help = match (response.status, serde_json::from_slice::<Value>(&response.body)) {
-        // Without the JSON gateway, etcd responds with a plain 404 page.
-        (404, Err(_)) => {
-            "; the etcd JSON gateway is not available: set `enable-grpc-gateway: true` in the etcd config \
-             file, and use etcd 3.4 or later"
-        }
-        _ => "",
-    };
-    format!("etcd returned HTTP {}: {}{help}", response.status, one_line(&excerpt))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_missing_authentication_is_known_by_its_grpc_code() {
-        assert!(is_authentication_disabled(400, br#"{"code": 9}"#));
-        assert!(is_authentication_disabled(412, br#"{"code": 9}"#));
-        assert!(!is_authentication_disabled(400, br#"{"code": 3}"#), "a wrong password");
-        assert!(!is_authentication_disabled(200, br#"{"token": "t"}"#));
-    }
 }

@@ -122,7 +122,7 @@ pub fn explain(error: &io::Error) -> String {
         ),
         InvalidCertificate(NotValidForNameContext { expected, presented }) => match presented.as_slice() {
             [] => format!("the certificate has no subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"),
-            names => wrong_name(names.iter().map(|name| bare_name(name)), expected),
+            names => describe_wrong_name(names.iter().map(|name| bare_name(name)), expected),
         },
         InvalidCertificate(CertificateError::Other(OtherError(other))) => {
             match other.downcast_ref::<CertificateRejection>() {
@@ -141,7 +141,7 @@ fn bare_name(name: &str) -> &str {
     inner.unwrap_or(name).trim_matches('"')
 }
 
-fn wrong_name<'a>(names: impl Iterator<Item = &'a str>, expected: &ServerName<'_>) -> String {
+fn describe_wrong_name<'a>(names: impl Iterator<Item = &'a str>, expected: &ServerName<'_>) -> String {
     let names = names.take(3).collect::<Vec<_>>().join(", ");
     let expected = expected.to_str();
     format!(

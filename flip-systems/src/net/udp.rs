@@ -47,7 +47,7 @@ pub(crate) fn bind_local(addr: SocketAddr) -> Result<UdpPort, BindError> {
 
     #[cfg(feature = "ip")]
     if bound.as_ref().is_err_and(|error| error.source.kind() == io::ErrorKind::AddrNotAvailable)
-        && let Some(why) = crate::linux::host::why_unusable(addr.ip())
+        && let Some(why) = crate::linux::host::describe_dad_problem(addr.ip())
     {
         return Err(BindError { addr, source: io::Error::new(io::ErrorKind::AddrNotAvailable, why) });
     }

@@ -66,11 +66,11 @@ impl Witness {
         Ok(Self { addr, socket, cookie, includes_ip_header: is_raw && addr.is_ipv4() })
     }
 
-    /// Sends one echo request, without waiting and without failing. A request that can't be sent
-    /// simply gets no answer.
+    /// Sends one echo request, without waiting and without failing. A request that cannot be sent
+    /// gets no answer. `nonce` is its sequence number, which the answer repeats.
     pub fn ping(&self, nonce: u16) {
         let mut message = [0; HEADER_LEN + COOKIE_LEN];
-        message[0] = self.types().request;
+        message[0] = self.echo_types().request;
         message[4..6].copy_from_slice(&self.cookie[..2]);
         message[6..8].copy_from_slice(&nonce.to_be_bytes());
         message[HEADER_LEN..].copy_from_slice(&self.cookie);
@@ -102,14 +102,14 @@ impl Witness {
             // it.
             let Ok((length, from)) = self.socket.try_recv_from(&mut buffer) else { continue };
             if from.ip() == self.addr
-                && let Some(nonce) = self.nonce(&buffer[..length])
+                && let Some(nonce) = self.parse_reply(&buffer[..length])
             {
                 return Ok(nonce);
             }
         }
     }
 
-    const fn types(&self) -> EchoTypes {
+    const fn echo_types(&self) -> EchoTypes {
         match self.addr {
             IpAddr::V4(_) => ICMP_ECHO_TYPES,
             IpAddr::V6(_) => ICMPV6_ECHO_TYPES,
@@ -117,7 +117,7 @@ impl Witness {
     }
 
     /// Returns the nonce of a packet if it answers this socket.
-    fn nonce(&self, packet: &[u8]) -> Option<u16> {
+    fn parse_reply(&self, packet: &[u8]) -> Option<u16> {
         let message = if self.includes_ip_header {
             // The low half of the first byte is the header's length in words of four bytes (RFC 791
             // §3.1).
@@ -128,7 +128,7 @@ impl Witness {
         };
 
         let is_reply =
-            message.first() == Some(&self.types().reply) && message.get(HEADER_LEN..)? == self.cookie;
+            message.first() == Some(&self.echo_types().reply) && message.get(HEADER_LEN..)? == self.cookie;
 
         let nonce = message.get(6..HEADER_LEN)?.try_into().ok()?;
         is_reply.then_some(u16::from_be_bytes(nonce))
@@ -183,7 +183,7 @@ mod tests {
             };
             let mut wrong = witness.cookie;
             wrong[7] ^= 1;
-            assert_eq!(witness.nonce(&answer(0, witness.cookie, &[])), Some(0x1234));
+            assert_eq!(witness.parse_reply(&answer(0, witness.cookie, &[])), Some(0x1234));
             for packet in [
                 answer(8, witness.cookie, &[]),
                 answer(0, wrong, &[]),
@@ -192,7 +192,7 @@ mod tests {
                 vec![0x4f],
                 vec![0],
             ] {
-                assert_eq!(witness.nonce(&packet), None, "{packet:?}");
+                assert_eq!(witness.parse_reply(&packet), None, "{packet:?}");
             }
         });
     }

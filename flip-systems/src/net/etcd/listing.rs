@@ -67,7 +67,8 @@ impl PoolListing {
     /// Without this proof, the gap may come from a restored backup or from lost data, so nothing is
     /// deleted. An address that somebody created only in version 3 is left alone.
     pub(super) fn sync_steps(&self, before: Option<&Self>) -> Vec<(IpAddr, SyncStep)> {
-        if !self.has_marks {
+        let has_version_2 = self.has_marks;
+        if !has_version_2 {
             return Vec::new();
         }
 
@@ -91,7 +92,7 @@ impl PoolListing {
     }
 
     /// Adds an entry of the folder: `10.0.0.9`, or something below it. Returns its address.
-    pub(super) fn add(&mut self, path: &str, value: Option<String>) -> Option<IpAddr> {
+    pub(super) fn add_entry(&mut self, path: &str, value: Option<String>) -> Option<IpAddr> {
         let (name, below) = path.split_once('/').unwrap_or((path, ""));
         let Ok(address) = name.parse::<IpAddr>() else {
             if !name.is_empty() && !self.strange.iter().any(|known| known == name) {
@@ -125,19 +126,14 @@ impl PoolListing {
     pub(super) fn add_v2_tree(&mut self, node: &Value, folder: &str) {
         let children = node["nodes"].as_array().map_or(&[][..], Vec::as_slice);
         if let Some(path) = node["key"].as_str().and_then(|key| key.strip_prefix(folder)) {
-            // A folder with the same `createdIndex` as the mark in it was created by writing that
-            // mark, and does not count as an entry.
-            let created_index = &node["createdIndex"];
-            let mark =
-                children.iter().find(|mark| created_index.is_u64() && mark["createdIndex"] == *created_index);
-            if let Some(by) = mark.and_then(|mark| mark["value"].as_str())
+            if let Some(server) = creating_mark(node, children)
                 && let Ok(address) = path.parse()
             {
-                self.remains.insert(address, by.to_owned());
+                self.remains.insert(address, server.to_owned());
                 return;
             }
 
-            if let Some(address) = self.add(path, node["value"].as_str().map(str::to_owned)) {
+            if let Some(address) = self.add_entry(path, node["value"].as_str().map(str::to_owned)) {
                 self.in_2.insert(address);
             }
         }
@@ -146,6 +142,16 @@ impl PoolListing {
             self.add_v2_tree(child, folder);
         }
     }
+}
+
+/// Returns the server whose mark created a folder of version 2, if a mark did. etcd creates a
+/// missing folder together with a key in it, so both then have the same `createdIndex`. Such a
+/// folder does not count as an entry of the pool.
+fn creating_mark<'a>(folder: &Value, children: &'a [Value]) -> Option<&'a str> {
+    let created_index = &folder["createdIndex"];
+    let mark =
+        children.iter().find(|mark| created_index.is_u64() && mark["createdIndex"] == *created_index)?;
+    mark["value"].as_str()
 }
 
 #[cfg(test)]
@@ -161,7 +167,7 @@ mod tests {
         for (path, value) in
             [("10.0.0.1", ""), ("10.0.0.2/marked", "db1"), ("web", "x"), ("web/marked", "x"), ("", "")]
         {
-            listing.add(path, Some(value.to_owned()));
+            listing.add_entry(path, Some(value.to_owned()));
         }
         let node = json!({"key": "/yaim_service/ips", "dir": true, "nodes": [
             {"key": "/yaim_service/ips/10.0.0.3", "dir": true, "nodes": [

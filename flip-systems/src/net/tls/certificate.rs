@@ -192,13 +192,13 @@ impl<'a> DerElement<'a> {
 
         let [month, day, hour, minute, second] =
             [0, 2, 4, 6, 8].map(|at| rest.get(at..at + 2)?.parse::<i64>().ok());
-        let days = days(year, month?, day?);
+        let days = days_since_epoch(year, month?, day?);
         Some(((days * 24 + hour?) * 60 + minute?) * 60 + second?)
     }
 }
 
 /// Returns the days from 1970-01-01 to a date of the Gregorian calendar.
-fn days(year: i64, month: i64, day: i64) -> i64 {
+fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
     // With years that start in March, the leap day comes last.
     let (year, month) = if month < 3 { (year - 1, month + 9) } else { (year, month - 3) };
     let leaps = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);

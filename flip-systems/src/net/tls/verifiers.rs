@@ -21,7 +21,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
 
 use super::certificate::Certificate;
-use super::{CA_FILE_HINT, REISSUE_HINT, provider, wrong_name};
+use super::{CA_FILE_HINT, REISSUE_HINT, describe_wrong_name, provider};
 
 type Der<'a> = CertificateDer<'a>;
 type Signature = DigitallySignedStruct;
@@ -63,7 +63,7 @@ impl TrustStoreVerifier {
         if parsed.matches_common_name(&name.to_str()) {
             return Ok(());
         }
-        Err(rejection(wrong_name(parsed.common_name.into_iter(), name)))
+        Err(rejection(describe_wrong_name(parsed.common_name.into_iter(), name)))
     }
 }
 

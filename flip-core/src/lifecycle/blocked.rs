@@ -35,12 +35,12 @@ pub(super) struct Blocked {
 
 enum Fetch {
     Pausing(Time),
-    Asking(Box<Attempt>),
+    Running(Box<Attempt>),
 }
 
 impl Blocked {
     pub(super) fn start(cx: &mut Context, blocker: StartBlocker) -> Self {
-        cx.wait(blocker.reason);
+        cx.report_waiting(blocker.reason);
         Self {
             addresses: blocker.addresses,
             next_address_poll: cx.now + ADDRESS_POLL_INTERVAL,
@@ -53,13 +53,13 @@ impl Blocked {
     pub(super) fn timeout(&self) -> Option<Time> {
         let fetch = match &self.fetch {
             Fetch::Pausing(until) => Some(*until),
-            Fetch::Asking(attempt) => attempt.timeout(),
+            Fetch::Running(attempt) => attempt.timeout(),
         };
         let poll = (!self.addresses.is_empty()).then_some(self.next_address_poll);
         [fetch, poll].into_iter().flatten().min()
     }
 
-    /// Returns whether the server can start now.
+    /// Handles one input. Returns whether the server can start now.
     pub(super) fn handle(
         &mut self,
         cx: &mut Context,
@@ -67,22 +67,14 @@ impl Blocked {
         input: LifecycleInput,
         is_local: IsLocal<'_>,
     ) -> bool {
-        let mut has_address = false;
-        if self.next_address_poll <= cx.now {
-            self.next_address_poll = cx.now + ADDRESS_POLL_INTERVAL;
-            has_address = self.addresses.iter().copied().any(is_local);
-        }
-
-        if let Some(current) = self.continue_fetch(cx, server, input) {
-            let known = server.stored.catalog.take().unwrap_or_default();
-            server.stored.catalog = Some(merge_catalogs(&known, &current));
-            self.has_fetched = true;
-        } else if !has_address {
+        let has_address = self.poll_addresses(cx.now, is_local);
+        let has_new_catalog = self.fetch_and_merge(cx, server, input);
+        if !has_address && !has_new_catalog {
             return false;
         }
 
         if let Some(blocker) = server.blocker(is_local) {
-            cx.wait(blocker.reason);
+            cx.report_waiting(blocker.reason);
             self.addresses = blocker.addresses;
             return false;
         }
@@ -92,6 +84,26 @@ impl Blocked {
         {
             cx.emit(LifecycleOutput::StoreCatalog(Box::new(catalog.clone())));
         }
+        true
+    }
+
+    /// Checks the host's addresses if that is due. Returns whether it has found one of the
+    /// server's.
+    fn poll_addresses(&mut self, now: Time, is_local: IsLocal<'_>) -> bool {
+        if now < self.next_address_poll {
+            return false;
+        }
+        self.next_address_poll = now + ADDRESS_POLL_INTERVAL;
+        self.addresses.iter().copied().any(is_local)
+    }
+
+    /// Continues the fetch. Returns whether a catalog has arrived, which is then merged into the
+    /// stored one.
+    fn fetch_and_merge(&mut self, cx: &mut Context, server: &mut Server, input: LifecycleInput) -> bool {
+        let Some(fetched) = self.continue_fetch(cx, server, input) else { return false };
+        let stored = server.stored.catalog.take().unwrap_or_default();
+        server.stored.catalog = Some(merge_catalogs(&stored, &fetched));
+        self.has_fetched = true;
         true
     }
 
@@ -109,7 +121,7 @@ impl Blocked {
                 }
                 None
             }
-            Fetch::Asking(attempt) => {
+            Fetch::Running(attempt) => {
                 let end = attempt.handle(cx, input)?;
                 self.fetch = Fetch::Pausing(cx.now + FETCH_INTERVAL);
                 match end {
@@ -134,23 +146,23 @@ impl Blocked {
         self.fetch_count += 1;
         let joiner = Joiner::of_member(&server.file.config, cx.rng.random());
         let deadline = cx.now + FETCH_TIMEOUT;
-        self.fetch = Fetch::Asking(Box::new(Attempt::start(cx, joiner, member, Some(deadline))));
+        self.fetch = Fetch::Running(Box::new(Attempt::start(cx, joiner, member, Some(deadline))));
     }
 }
 
-/// Merges a member's catalog (`current`) with the stored one (`known`).
+/// Merges a member's catalog with the stored one.
 ///
 /// A catalog's *floor* is the stamp up to which it has purged the tombstones of removed entries.
 /// The catalog with the higher floor is the base, so that the other one cannot bring such an entry
 /// back. No other entry is dropped, because this server may be part of the majority that
 /// acknowledged it.
-pub(super) fn merge_catalogs(known: &Catalog, current: &Catalog) -> Catalog {
-    let (base, other) = if current.floor() > known.floor() { (current, known) } else { (known, current) };
-    let file = if current.file().rank() > known.file().rank() { current.file() } else { known.file() };
+pub(super) fn merge_catalogs(stored: &Catalog, fetched: &Catalog) -> Catalog {
+    let (base, other) = if fetched.floor() > stored.floor() { (fetched, stored) } else { (stored, fetched) };
+    let file = if fetched.file().rank() > stored.file().rank() { fetched.file() } else { stored.file() };
 
     let mut merged = base.clone();
     merged.set_file(file.clone());
-    merged.set_complete(known.is_complete());
+    merged.set_complete(stored.is_complete());
     for (key, record) in other.records() {
         merged.merge(key.clone(), record.clone());
     }

@@ -9,7 +9,7 @@
 //! 3. `Joining`: if a seed may be a member of an existing cluster, ask it to admit this server.
 //! 4. `Pausing`: after a round without a result, wait a random time and begin again.
 //!
-//! In every step, this server also answers the requests of other seeds. At first it listens for
+//! In every state, this server also answers the requests of other seeds. At first it listens for
 //! *beacons*, the datagrams by which an existing cluster shows itself (`listener`).
 
 use std::collections::BTreeMap;
@@ -44,10 +44,10 @@ pub(super) struct BootstrapRounds {
     silent_since: BTreeMap<SocketAddr, Time>,
     /// Since when the seeds have lacked most of the founders for which this server has voted.
     lacks_founders_since: Option<Time>,
-    step: Step,
+    state: State,
 }
 
-enum Step {
+enum State {
     /// The seeds are being looked up, under this id.
     Resolving(u64),
     /// The seeds that have not answered, by the id of the exchange, and the frames of the others.
@@ -77,7 +77,7 @@ impl BootstrapRounds {
             listener: None,
             silent_since: BTreeMap::new(),
             lacks_founders_since: None,
-            step: Step::Pausing(cx.now),
+            state: State::Pausing(cx.now),
         }
     }
 
@@ -92,12 +92,12 @@ impl BootstrapRounds {
     }
 
     pub(super) fn timeout(&self) -> Option<Time> {
-        let step = match &self.step {
-            Step::Resolving(_) | Step::Querying { .. } => None,
-            Step::Joining(attempt) => attempt.timeout(),
-            Step::Pausing(until) => Some(*until),
+        let state = match &self.state {
+            State::Resolving(_) | State::Querying { .. } => None,
+            State::Joining(attempt) => attempt.timeout(),
+            State::Pausing(until) => Some(*until),
         };
-        [step, self.deadline].into_iter().flatten().min()
+        [state, self.deadline].into_iter().flatten().min()
     }
 
     /// Handles one input. Returns the catalog (the cluster's config) or an error once the rounds
@@ -112,27 +112,24 @@ impl BootstrapRounds {
         }
         self.bootstrap.set_listening(self.listening_end(cx.now).is_some());
 
-        match (&mut self.step, input) {
+        match (&mut self.state, input) {
             (_, LifecycleInput::Request { data }) => {
                 self.serve(cx, &data);
                 None
             }
-            (Step::Pausing(until), LifecycleInput::Timeout) if *until <= cx.now => self.begin_round(cx),
-            (Step::Pausing(_), LifecycleInput::Datagram { .. }) => {
+            (State::Pausing(until), LifecycleInput::Timeout) if *until <= cx.now => self.begin_round(cx),
+            // The datagram may be the beacon of an existing cluster, so its sender is asked.
+            (State::Pausing(_), LifecycleInput::Datagram { .. }) => {
                 let sender = self.listener.as_mut()?.take_due_sender(cx.now)?;
-                self.take_step(cx, BootstrapStep::Join(sender))
+                self.carry_out(cx, BootstrapStep::Join(sender))
             }
-            (Step::Resolving(asked), LifecycleInput::Resolved { id, result }) if id == *asked => {
+            (State::Resolving(lookup_id), LifecycleInput::Resolved { id, result }) if id == *lookup_id => {
                 self.on_resolved(cx, result)
             }
-            (Step::Querying { pending, frames }, LifecycleInput::Response { id, result }) => {
+            (State::Querying { pending, frames }, LifecycleInput::Response { id, result }) => {
                 let seed = pending.remove(&id)?;
-                match result {
-                    Ok(frame) => frames.push((seed, frame)),
-                    // Anything that accepts a connection may be a member: a running node closes the
-                    // connection on these requests. An empty frame stands for that.
-                    Err(ExchangeError::Closed | ExchangeError::Stuck(_)) => frames.push((seed, Vec::new())),
-                    Err(ExchangeError::ConnectionRefused(_) | ExchangeError::Unreachable(_)) => {}
+                if let Some(frame) = response_frame(result) {
+                    frames.push((seed, frame));
                 }
 
                 if !pending.is_empty() {
@@ -141,12 +138,31 @@ impl BootstrapRounds {
                 let frames = std::mem::take(frames);
                 self.on_responses(cx, &frames)
             }
-            (Step::Joining(attempt), input) => {
+            (State::Joining(attempt), input) => {
                 let end = attempt.handle(cx, input)?;
                 let peer = attempt.member();
                 self.on_attempt_end(cx, peer, end)
             }
             _ => None,
+        }
+    }
+
+    /// Answers the request of another seed. A changed vote is stored before the answer leaves.
+    fn serve(&mut self, cx: &mut Context, request: &[u8]) {
+        let Some((response, vote)) = self.bootstrap.serve(request) else { return };
+        if !vote.is_empty() {
+            cx.emit(LifecycleOutput::StoreVote(vote));
+        }
+        cx.emit(LifecycleOutput::Reply { data: response });
+    }
+
+    fn begin_round(&mut self, cx: &mut Context) -> Option<JoinResult> {
+        match cx.resolve(&self.bootstrap.file().members) {
+            SeedLookup::Done(seeds) => self.query_seeds(cx, &seeds),
+            SeedLookup::Pending(id) => {
+                self.state = State::Resolving(id);
+                None
+            }
         }
     }
 
@@ -156,9 +172,85 @@ impl BootstrapRounds {
         result: Result<Vec<SocketAddr>, String>,
     ) -> Option<JoinResult> {
         match result {
-            Ok(seeds) => self.query(cx, &seeds),
-            Err(why) => self.take_step(cx, BootstrapStep::Wait(why)),
+            Ok(seeds) => self.query_seeds(cx, &seeds),
+            Err(why) => self.carry_out(cx, BootstrapStep::Wait(why)),
         }
+    }
+
+    fn query_seeds(&mut self, cx: &mut Context, seeds: &[SocketAddr]) -> Option<JoinResult> {
+        self.silent_since.retain(|seed, _| seeds.contains(seed));
+        for seed in seeds {
+            self.silent_since.entry(*seed).or_insert(cx.now);
+        }
+
+        let next = self.bootstrap.begin_round(seeds);
+        self.carry_out(cx, next)
+    }
+
+    fn on_responses(&mut self, cx: &mut Context, frames: &[(SocketAddr, Vec<u8>)]) -> Option<JoinResult> {
+        for (seed, _) in frames {
+            self.silent_since.remove(seed);
+        }
+        let dead = self.silent_since.iter().filter(|(_, since)| cx.now.since(**since) >= DEAD_SEED_TIMEOUT);
+        self.bootstrap.set_dead(dead.map(|(seed, _)| *seed).collect());
+
+        let next = self.bootstrap.on_responses(frames);
+        self.forget_missing_founders(cx.now);
+
+        if matches!(next, BootstrapStep::Wait(_))
+            && let Some(end) = self.listening_end(cx.now)
+        {
+            // Listening is part of each start, so it is not reported. Seeds that have started
+            // together must not propose at the same time.
+            self.state = State::Pausing(end + cx.rng.random_range(Duration::ZERO..RETRY_DELAY / 4));
+            return None;
+        }
+        self.carry_out(cx, next)
+    }
+
+    /// Forgets the founders for which this server has voted, if the seeds have long lacked most of
+    /// them.
+    fn forget_missing_founders(&mut self, now: Time) {
+        if !self.bootstrap.lacks_founders() {
+            self.lacks_founders_since = None;
+            return;
+        }
+
+        let since = *self.lacks_founders_since.get_or_insert(now);
+        if now.since(since) >= DEAD_SEED_TIMEOUT {
+            self.bootstrap.forget_founders();
+            self.lacks_founders_since = None;
+        }
+    }
+
+    /// Does what the rules have decided, and enters the state that waits for the result.
+    fn carry_out(&mut self, cx: &mut Context, next: BootstrapStep) -> Option<JoinResult> {
+        self.state = match next {
+            // This server is one of the founders of a new cluster.
+            BootstrapStep::Found(catalog) => return Some(Ok(catalog)),
+            BootstrapStep::Ask(requests) if requests.is_empty() => return self.on_responses(cx, &[]),
+            BootstrapStep::Ask(requests) => {
+                let mut pending = BTreeMap::new();
+                for (seed, frame) in requests {
+                    let id = cx.exchange(seed, frame);
+                    pending.insert(id, seed);
+                }
+                State::Querying { pending, frames: Vec::new() }
+            }
+            BootstrapStep::Join(member) => {
+                let JoinConfig { config, entry, .. } = self.bootstrap.file();
+                let joiner = Joiner::new(config, entry, cx.rng.random());
+                let deadline = cx.now + limits::STREAM_TIMEOUT * 3;
+                State::Joining(Box::new(Attempt::start(cx, joiner, member, Some(deadline))))
+            }
+            BootstrapStep::Wait(why) => {
+                cx.report_waiting(WaitReason::Joining(why));
+                // The pause is random, so that competing proposers do not try again at the same
+                // time.
+                State::Pausing(cx.now + cx.rng.random_range(RETRY_DELAY / 2..RETRY_DELAY * 3 / 2))
+            }
+        };
+        None
     }
 
     fn on_attempt_end(&mut self, cx: &mut Context, peer: SocketAddr, end: AttemptEnd) -> Option<JoinResult> {
@@ -174,101 +266,20 @@ impl BootstrapRounds {
         };
 
         if is_stranger && let Some(listener) = &mut self.listener {
-            listener.on_stranger(peer, cx.now);
+            listener.mark_as_stranger(peer, cx.now);
         }
-        self.take_step(cx, BootstrapStep::Wait(why))
+        self.carry_out(cx, BootstrapStep::Wait(why))
     }
+}
 
-    /// Answers the request of another seed. A changed vote is stored before the answer leaves.
-    fn serve(&mut self, cx: &mut Context, request: &[u8]) {
-        let Some((response, vote)) = self.bootstrap.serve(request) else { return };
-        if !vote.is_empty() {
-            cx.emit(LifecycleOutput::StoreVote(vote));
-        }
-        cx.emit(LifecycleOutput::Reply { data: response });
-    }
-
-    fn begin_round(&mut self, cx: &mut Context) -> Option<JoinResult> {
-        match cx.resolve(&self.bootstrap.file().members) {
-            SeedLookup::Done(seeds) => self.query(cx, &seeds),
-            SeedLookup::Pending(id) => {
-                self.step = Step::Resolving(id);
-                None
-            }
-        }
-    }
-
-    fn query(&mut self, cx: &mut Context, seeds: &[SocketAddr]) -> Option<JoinResult> {
-        self.silent_since.retain(|seed, _| seeds.contains(seed));
-        for seed in seeds {
-            self.silent_since.entry(*seed).or_insert(cx.now);
-        }
-
-        let next = self.bootstrap.begin_round(seeds);
-        self.take_step(cx, next)
-    }
-
-    fn on_responses(&mut self, cx: &mut Context, frames: &[(SocketAddr, Vec<u8>)]) -> Option<JoinResult> {
-        for (seed, _) in frames {
-            self.silent_since.remove(seed);
-        }
-        let dead = self.silent_since.iter().filter(|(_, since)| cx.now.since(**since) >= DEAD_SEED_TIMEOUT);
-        self.bootstrap.set_dead(dead.map(|(seed, _)| *seed).collect());
-
-        let next = self.bootstrap.on_responses(frames);
-        self.watch_founders(cx.now);
-
-        if matches!(next, BootstrapStep::Wait(_))
-            && let Some(end) = self.listening_end(cx.now)
-        {
-            // Listening is part of each start, so it is not reported. Seeds that have started
-            // together must not propose at the same time.
-            self.step = Step::Pausing(end + cx.rng.random_range(Duration::ZERO..RETRY_DELAY / 4));
-            return None;
-        }
-        self.take_step(cx, next)
-    }
-
-    /// Forgets the founders for which this server has voted, if the seeds have long lacked most of
-    /// them.
-    fn watch_founders(&mut self, now: Time) {
-        if !self.bootstrap.lacks_founders() {
-            self.lacks_founders_since = None;
-            return;
-        }
-
-        let since = *self.lacks_founders_since.get_or_insert(now);
-        if now.since(since) >= DEAD_SEED_TIMEOUT {
-            self.bootstrap.forget_founders();
-            self.lacks_founders_since = None;
-        }
-    }
-
-    fn take_step(&mut self, cx: &mut Context, next: BootstrapStep) -> Option<JoinResult> {
-        self.step = match next {
-            BootstrapStep::Found(catalog) => return Some(Ok(catalog)),
-            BootstrapStep::Ask(requests) if requests.is_empty() => return self.on_responses(cx, &[]),
-            BootstrapStep::Ask(requests) => {
-                let mut pending = BTreeMap::new();
-                for (seed, frame) in requests {
-                    let id = cx.exchange(seed, frame);
-                    pending.insert(id, seed);
-                }
-                Step::Querying { pending, frames: Vec::new() }
-            }
-            BootstrapStep::Join(member) => {
-                let JoinConfig { config, entry, .. } = self.bootstrap.file();
-                let joiner = Joiner::new(config, entry, cx.rng.random());
-                let deadline = cx.now + limits::STREAM_TIMEOUT * 3;
-                Step::Joining(Box::new(Attempt::start(cx, joiner, member, Some(deadline))))
-            }
-            BootstrapStep::Wait(why) => {
-                cx.wait(WaitReason::Joining(why));
-                // The pause is random, so that competing proposers do not try again at the same
-                // time.
-                Step::Pausing(cx.now + cx.rng.random_range(RETRY_DELAY / 2..RETRY_DELAY * 3 / 2))
-            }
-        };
-        None
+/// Returns the frame that stands for a seed's response; none if the seed has accepted no
+/// connection.
+fn response_frame(result: Result<Vec<u8>, ExchangeError>) -> Option<Vec<u8>> {
+    match result {
+        Ok(frame) => Some(frame),
+        // Anything that accepts a connection may be a member: a running node closes the connection
+        // on these requests. An empty frame stands for that.
+        Err(ExchangeError::Closed | ExchangeError::Stuck(_)) => Some(Vec::new()),
+        Err(ExchangeError::ConnectionRefused(_) | ExchangeError::Unreachable(_)) => None,
     }
 }

@@ -167,7 +167,7 @@ impl Context {
     }
 
     /// Reports why the server waits, unless that was the last report.
-    pub(super) fn wait(&mut self, reason: WaitReason) {
+    pub(super) fn report_waiting(&mut self, reason: WaitReason) {
         if self.last_reason.as_ref() != Some(&reason) {
             self.last_reason = Some(reason.clone());
             self.emit(LifecycleOutput::Waiting(reason));

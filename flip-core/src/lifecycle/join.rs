@@ -49,14 +49,14 @@ pub(super) struct JoinRounds {
     /// The members that this round has not asked yet.
     remaining: VecDeque<SocketAddr>,
     /// True once a member has answered in this round.
-    has_answer: bool,
+    round_has_answer: bool,
     last_round_was_silent: bool,
-    step: Step,
+    state: State,
 }
 
-enum Step {
+enum State {
     Resolving(u64),
-    Asking(Box<Attempt>),
+    Attempting(Box<Attempt>),
     Pausing(Time),
 }
 
@@ -67,35 +67,35 @@ impl JoinRounds {
             target,
             remaining: VecDeque::new(),
             // The first round does not follow a silent one.
-            has_answer: true,
+            round_has_answer: true,
             last_round_was_silent: false,
-            step: Step::Pausing(now),
+            state: State::Pausing(now),
         }
     }
 
     pub(super) fn timeout(&self) -> Option<Time> {
-        match &self.step {
-            Step::Resolving(_) => self.target.deadline,
-            Step::Asking(attempt) => attempt.timeout(),
-            Step::Pausing(until) => Some(*until),
+        match &self.state {
+            State::Resolving(_) => self.target.deadline,
+            State::Attempting(attempt) => attempt.timeout(),
+            State::Pausing(until) => Some(*until),
         }
     }
 
     /// Handles one input. Returns the catalog or an error once the rounds have ended.
     pub(super) fn handle(&mut self, cx: &mut Context, input: LifecycleInput) -> Option<JoinResult> {
         let is_due = self.timeout().is_some_and(|due| due <= cx.now);
-        match (&mut self.step, input) {
-            (Step::Pausing(_), LifecycleInput::Timeout) if is_due => match self.remaining.pop_front() {
-                Some(member) => self.ask(cx, member),
+        match (&mut self.state, input) {
+            (State::Pausing(_), LifecycleInput::Timeout) if is_due => match self.remaining.pop_front() {
+                Some(member) => self.start_attempt(cx, member),
                 None => self.begin_round(cx),
             },
-            (Step::Resolving(asked), LifecycleInput::Resolved { id, result }) if id == *asked => {
+            (State::Resolving(lookup_id), LifecycleInput::Resolved { id, result }) if id == *lookup_id => {
                 self.on_resolved(cx, result)
             }
-            (Step::Resolving(_), LifecycleInput::Timeout) if is_due => {
+            (State::Resolving(_), LifecycleInput::Timeout) if is_due => {
                 Some(Err(JoinError::Failed("the DNS lookup timed out".into())))
             }
-            (Step::Asking(attempt), input) => {
+            (State::Attempting(attempt), input) => {
                 let end = attempt.handle(cx, input)?;
                 self.on_attempt_end(cx, end)
             }
@@ -104,13 +104,13 @@ impl JoinRounds {
     }
 
     fn begin_round(&mut self, cx: &mut Context) -> Option<JoinResult> {
-        self.last_round_was_silent = !self.has_answer;
-        self.has_answer = false;
+        self.last_round_was_silent = !self.round_has_answer;
+        self.round_has_answer = false;
 
         match cx.resolve(&self.target.seeds) {
             SeedLookup::Done(addresses) => self.on_resolved(cx, Ok(addresses)),
             SeedLookup::Pending(id) => {
-                self.step = Step::Resolving(id);
+                self.state = State::Resolving(id);
                 None
             }
         }
@@ -122,8 +122,8 @@ impl JoinRounds {
         result: Result<Vec<SocketAddr>, String>,
     ) -> Option<JoinResult> {
         let seeds = result.as_deref().unwrap_or_default();
-        let further = self.target.known.iter().filter(|addr| !seeds.contains(addr));
-        self.remaining = seeds.iter().chain(further).copied().collect();
+        let other_members = self.target.known.iter().filter(|addr| !seeds.contains(addr));
+        self.remaining = seeds.iter().chain(other_members).copied().collect();
 
         // Servers that share one list of seeds find themselves in it. This server skips its own
         // address, unless it has no other.
@@ -133,19 +133,19 @@ impl JoinRounds {
         }
 
         match (self.remaining.pop_front(), result) {
-            (Some(member), _) => self.ask(cx, member),
+            (Some(member), _) => self.start_attempt(cx, member),
             (None, Ok(_)) => Some(Err(JoinError::NoSeeds)),
-            (None, Err(why)) => self.retry(cx, why),
+            (None, Err(why)) => self.pause_or_give_up(cx, why),
         }
     }
 
-    fn ask(&mut self, cx: &mut Context, member: SocketAddr) -> Option<JoinResult> {
+    fn start_attempt(&mut self, cx: &mut Context, member: SocketAddr) -> Option<JoinResult> {
         let JoinTarget { config, entry, deadline, .. } = &self.target;
         let joiner = match entry {
             Some(entry) => Joiner::new(config, entry, cx.rng.random()),
             None => Joiner::of_member(config, cx.rng.random()),
         };
-        self.step = Step::Asking(Box::new(Attempt::start(cx, joiner, member, *deadline)));
+        self.state = State::Attempting(Box::new(Attempt::start(cx, joiner, member, *deadline)));
         None
     }
 
@@ -154,9 +154,9 @@ impl JoinRounds {
             AttemptEnd::Joined(catalog) => Some(Ok(catalog)),
             AttemptEnd::Refused(why) => Some(Err(JoinError::Failed(why))),
             AttemptEnd::Postponed(why) | AttemptEnd::Unauthenticated(why) => {
-                self.has_answer = true;
+                self.round_has_answer = true;
                 self.last_round_was_silent = false;
-                self.retry(cx, why)
+                self.pause_or_give_up(cx, why)
             }
             AttemptEnd::Unreachable { mut why, is_refused } => {
                 if is_refused && !cx.is_library {
@@ -165,20 +165,20 @@ impl JoinRounds {
                 if self.last_round_was_silent && !cx.is_library {
                     why.push_str(NO_CLUSTER_HINT);
                 }
-                self.retry(cx, why)
+                self.pause_or_give_up(cx, why)
             }
         }
     }
 
     /// Pauses after a failure, or gives up if the deadline would pass meanwhile.
-    fn retry(&mut self, cx: &mut Context, why: String) -> Option<JoinResult> {
+    fn pause_or_give_up(&mut self, cx: &mut Context, why: String) -> Option<JoinResult> {
         let retry_at = cx.now + RETRY_DELAY;
         if self.target.deadline.is_some_and(|deadline| deadline <= retry_at) {
             return Some(Err(JoinError::Failed(why)));
         }
 
-        cx.wait(WaitReason::Joining(why));
-        self.step = Step::Pausing(retry_at);
+        cx.report_waiting(WaitReason::Joining(why));
+        self.state = State::Pausing(retry_at);
         None
     }
 }

@@ -34,8 +34,8 @@ pub(super) struct BeaconListener {
 
 struct Sender {
     heard_at: Time,
-    /// When it may be asked again.
-    ask_at: Time,
+    /// When the sender may be asked again. For a stranger, that is when it is forgotten.
+    next_attempt_at: Time,
     /// True if the sender has turned out to be no member of this cluster.
     is_stranger: bool,
 }
@@ -43,12 +43,12 @@ struct Sender {
 impl Sender {
     /// Returns when the sender is forgotten.
     fn expires_at(&self) -> Time {
-        if self.is_stranger { self.ask_at } else { self.heard_at + SILENCE_PERIOD }
+        if self.is_stranger { self.next_attempt_at } else { self.heard_at + SILENCE_PERIOD }
     }
 
     /// Returns whether the sender may be a member, and may be asked now.
-    fn is_due(&self, now: Time) -> bool {
-        !self.is_stranger && self.ask_at <= now && now < self.expires_at()
+    fn may_be_asked(&self, now: Time) -> bool {
+        !self.is_stranger && self.next_attempt_at <= now && now < self.expires_at()
     }
 }
 
@@ -66,7 +66,7 @@ impl BeaconListener {
         if let Some(sender) = self.senders.get_mut(&from) {
             sender.heard_at = now;
         } else if self.senders.len() < MAX_SENDERS {
-            self.senders.insert(from, Sender { heard_at: now, ask_at: now, is_stranger: false });
+            self.senders.insert(from, Sender { heard_at: now, next_attempt_at: now, is_stranger: false });
         }
     }
 
@@ -78,18 +78,18 @@ impl BeaconListener {
 
     /// Returns the sender to ask now, if there is one.
     pub(super) fn take_due_sender(&mut self, now: Time) -> Option<SocketAddr> {
-        let due = self.senders.iter_mut().filter(|(_, sender)| sender.is_due(now));
-        let (addr, sender) = due.min_by_key(|(_, sender)| sender.ask_at)?;
+        let due = self.senders.iter_mut().filter(|(_, sender)| sender.may_be_asked(now));
+        let (addr, sender) = due.min_by_key(|(_, sender)| sender.next_attempt_at)?;
 
-        sender.ask_at = now + RETRY_DELAY;
+        sender.next_attempt_at = now + RETRY_DELAY;
         Some(*addr)
     }
 
     /// Records that an address has no member of this cluster.
-    pub(super) fn on_stranger(&mut self, addr: SocketAddr, now: Time) {
+    pub(super) fn mark_as_stranger(&mut self, addr: SocketAddr, now: Time) {
         if let Some(sender) = self.senders.get_mut(&addr) {
             sender.is_stranger = true;
-            sender.ask_at = now + STRANGER_TTL;
+            sender.next_attempt_at = now + STRANGER_TTL;
         }
     }
 }

@@ -121,15 +121,15 @@ impl Lifecycle {
     fn decide(&mut self, is_local: IsLocal<'_>) {
         if !self.server.needs_catalog() {
             self.start_unless_blocked(is_local);
-        } else if self.server.file.seeds.is_empty() && self.server.forgotten_entry().is_none() {
+        } else if self.server.file.seeds.is_empty() && self.server.rejoin_entry_if_forgotten().is_none() {
             self.finish(Err(JoinError::NoSeeds));
         } else {
-            self.join();
+            self.begin_join_or_bootstrap();
         }
     }
 
     /// Begins to get a catalog.
-    fn join(&mut self) {
+    fn begin_join_or_bootstrap(&mut self) {
         let Server { file, stored } = &self.server;
         let ServerFile { config, entry, seeds, .. } = file.clone();
         let knows_cluster = stored.catalog.is_some();
@@ -145,7 +145,7 @@ impl Lifecycle {
             (_, entry) => {
                 // The seeds may be gone by the time that a forgotten member returns.
                 let known = if knows_cluster { self.server.known_members() } else { Vec::new() };
-                let entry = entry.or_else(|| self.server.forgotten_entry());
+                let entry = entry.or_else(|| self.server.rejoin_entry_if_forgotten());
                 let target = JoinTarget { config, entry, seeds, known, deadline: self.deadline };
                 Rounds::Join(Box::new(JoinRounds::new(target, self.cx.now)))
             }

@@ -128,14 +128,18 @@ impl Server {
     #[must_use]
     pub fn needs_catalog(&self) -> bool {
         let ServerFile { config, entry, seeds, .. } = &self.file;
-        match entry {
-            Some(_) => self.stored.catalog.is_none() || self.is_removed(),
-            None if self.forgotten_entry().is_some() => true,
-            // By its file, this server is the only voter, and could start alone. But seeds in the
-            // file mean that a cluster exists, so the missing catalog is a lost disk, not a first
-            // start.
-            None => self.stored.catalog.is_none() && !seeds.is_empty() && config.voters == [config.me],
+        let is_file_for_joining = entry.is_some();
+        if is_file_for_joining {
+            return self.stored.catalog.is_none() || self.is_removed();
         }
+        if self.rejoin_entry_if_forgotten().is_some() {
+            return true;
+        }
+
+        // The only voter of a file could start alone. But seeds in the file mean that a cluster
+        // exists, so the missing catalog is a lost disk, not a first start.
+        let is_only_voter = config.voters == [config.me];
+        self.stored.catalog.is_none() && !seeds.is_empty() && is_only_voter
     }
 
     /// Returns whether neither the file nor the stored catalog names this server any more.
@@ -147,7 +151,7 @@ impl Server {
 
     /// Returns the entry with which a server that its file lists joins again, if `forget_after` has
     /// removed it.
-    pub(super) fn forgotten_entry(&self) -> Option<Map<String, Value>> {
+    pub(super) fn rejoin_entry_if_forgotten(&self) -> Option<Map<String, Value>> {
         let ServerFile { config, layer, local, .. } = &self.file;
         let key = CatalogKey::Server(local.id.clone());
         let record = self.stored.catalog.as_ref()?.get(&key)?;
@@ -162,7 +166,7 @@ impl Server {
         let ServerFile { config, layer, local, .. } = &self.file;
         let own = config.my();
         if self.is_removed() {
-            let reason = WaitReason::Removed { id: own.id.clone(), command: add_command(config) };
+            let reason = WaitReason::Removed { id: own.id.clone(), command: server_add_command(config) };
             return Some(StartBlocker { reason, addresses: Vec::new() });
         }
 
@@ -190,11 +194,11 @@ impl Server {
 
     /// Returns the addresses of the other servers in the file and in the stored catalog.
     pub(super) fn known_members(&self) -> Vec<SocketAddr> {
-        let mut members = self.others_in(&self.file.config);
+        let mut members = self.other_addresses_in(&self.file.config);
         if let Some(stored) = &self.stored.catalog
             && let Ok(config) = catalog::config(stored, &self.file.local)
         {
-            members.extend(self.others_in(&config));
+            members.extend(self.other_addresses_in(&config));
         }
 
         members.sort_unstable();
@@ -202,7 +206,7 @@ impl Server {
         members
     }
 
-    fn others_in(&self, config: &Config) -> Vec<SocketAddr> {
+    fn other_addresses_in(&self, config: &Config) -> Vec<SocketAddr> {
         let others = config.servers.iter().filter(|server| server.id != self.file.local.id);
         others.filter(|server| server.is_resolved()).map(|server| server.addr).collect()
     }
@@ -224,17 +228,20 @@ impl Server {
         }
         let mut startup = catalog::load_at_start(&self.file.layer, local, stored)?;
 
-        let known = startup.config.my().addr;
-        let own = self.file.config.my().addr;
-        if known != own && is_local(own) && moves_to(own, &startup.catalog, local) {
+        let catalog_addr = startup.config.my().addr;
+        let file_addr = self.file.config.my().addr;
+        if catalog_addr != file_addr
+            && is_local(file_addr)
+            && unmerged_file_gives_address(file_addr, &startup.catalog, local)
+        {
             // The file gives this server a new address, which the catalog gets only when the
             // running node merges the file. A daemon cannot change its address then, so it listens
-            // there from the start.
+            // there from the start. The notes for the operator that this call adds are dropped.
             let note_count = startup.notes.len();
-            startup.listen(local, own, None, |addr| addr == own);
+            startup.listen(local, file_addr, None, |addr| addr == file_addr);
             startup.notes.truncate(note_count);
         } else {
-            startup.listen(local, own, self.stored.address, is_local);
+            startup.listen(local, file_addr, self.stored.address, is_local);
         }
         Ok(startup)
     }
@@ -251,7 +258,7 @@ impl Server {
             keys = keys.and_then(|keys| keys.for_library(&startup.config));
         }
 
-        let mut members = self.others_in(&self.file.config);
+        let mut members = self.other_addresses_in(&self.file.config);
         members.extend(&self.stored.members);
         members.extend(seed_addresses);
         let mut local = local.with_members(members);
@@ -272,7 +279,7 @@ impl Server {
 }
 
 /// Returns whether the file that is yet to be merged gives this server an address.
-fn moves_to(addr: SocketAddr, catalog: &Catalog, local: &LocalSettings) -> bool {
+fn unmerged_file_gives_address(addr: SocketAddr, catalog: &Catalog, local: &LocalSettings) -> bool {
     let Some(file) = &catalog.own_files.unmerged else { return false };
     let Ok(MergePreview { config, .. }) = MergePreview::new(file, local, catalog, MergeScope::Changes) else {
         return false;
@@ -281,7 +288,7 @@ fn moves_to(addr: SocketAddr, catalog: &Catalog, local: &LocalSettings) -> bool 
 }
 
 /// Returns the command that adds the server of a config to a cluster.
-fn add_command(config: &Config) -> String {
+fn server_add_command(config: &Config) -> String {
     let own = config.my();
     let mut command = format!("flip server add {} {}", own.id, own.place());
 

@@ -9,7 +9,7 @@
 //! 3. Items whose health checks have no result yet on their holder.
 //! 4. All items, while `flip freeze` pauses the health checks.
 //!
-//! An item of the first group (`named`) is not repeated in the others.
+//! An item of the first group is not repeated in the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,11 +47,11 @@ impl Observer<'_> {
         let without_standby = groups.iter().map(|(reasons, items)| self.describe_exposure(reasons, items));
 
         // The other items have a standby, but it is not certain that it could take over.
-        let named: BTreeSet<_> = groups.values().flatten().map(|exposed| exposed.item).collect();
+        let already_reported: BTreeSet<_> = groups.values().flatten().map(|exposed| exposed.item).collect();
         let uncertain = [
-            self.voter_exposure(&named),
-            self.unproven_exposure(&state, &named),
-            self.unchecked_exposure(&named),
+            self.exposure_by_unready_voters(&already_reported),
+            self.exposure_by_unproven_holder(&state, &already_reported),
+            self.exposure_by_paused_checks(&already_reported),
         ];
         Some(without_standby.chain(uncertain.into_iter().flatten()).collect())
     }
@@ -104,9 +104,9 @@ impl Observer<'_> {
 
         let mut by_server: Vec<_> =
             obstacles.into_iter().map(|(server, obstacle)| (server, obstacle.reason)).collect();
-        let may_be_expected =
-            by_server.iter().any(|(server, _)| self.items.may_be_standby(self.base, *server, at));
-        if may_be_expected && let Some((_, last)) = by_server.last_mut() {
+        let may_be_expected_failure =
+            by_server.iter().any(|(server, _)| self.items.may_fail_checks_as_standby(self.base, *server, at));
+        if may_be_expected_failure && let Some((_, last)) = by_server.last_mut() {
             last.push_str(r#"; if this is expected on a standby, set "passes_on": "one" in the check"#);
         }
         ExposureReasons { cause, by_server }
@@ -122,80 +122,6 @@ impl Observer<'_> {
             }
         }
         absent
-    }
-
-    /// Returns the items beyond those `named` whose checks have no result yet on their holder. The
-    /// holder may turn out to be unfit, and then the standby is needed already.
-    fn unproven_exposure(&self, state: &ClusterState, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
-        let cx = &self.base.cx;
-        let mut names = Vec::new();
-        for at in cx.item_refs().filter(|at| cx.has_health_check(*at) && !named.contains(at)) {
-            let Some(known) = state.present.items.get(&cx.item_id(at)) else { continue };
-            let mut on_holders = known.holds.iter().filter_map(|holder| known.unfit.get(holder));
-            if on_holders.any(|fitness| matches!(fitness, Fitness::Young | Fitness::Unproven)) {
-                names.push(cx.config.item_at(at).name.as_str());
-            }
-        }
-        if names.is_empty() {
-            return None;
-        }
-
-        let text = format!(
-            "the health checks of {} have no result yet on the holder; if that lasts, see `flip why`",
-            join_first_names(&names)
-        );
-        let items = names.into_iter().map(str::to_owned).collect();
-        Some(ExposureStatus { by: ExposureCause::Trouble, text, items })
-    }
-
-    /// Returns the items beyond those `named`, while a freeze pauses the health checks.
-    fn unchecked_exposure(&self, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
-        let config = &self.base.cx.config;
-        if !config.checks_pause {
-            return None;
-        }
-
-        let others = config.item_refs().filter(|at| !named.contains(at));
-        let items: Vec<_> = others.map(|at| config.item_at(at).name.clone()).collect();
-        if items.is_empty() {
-            return None;
-        }
-
-        let text = "health checks are paused until `flip unfreeze`, so an item may go to a server whose service \
-                    is down";
-        Some(ExposureStatus { by: ExposureCause::Operator, text: text.to_owned(), items })
-    }
-
-    /// Returns the leased items beyond those `named`, while the voters change or some cannot grant
-    /// leases. The next step of a rolling update or a downgrade has to wait then.
-    fn voter_exposure(&self, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
-        let config = &self.base.cx.config;
-        let voters = self.voters?;
-        let mut unready = voters.unready_voters(self.base, self.cluster);
-        // The status has a line of its own for this server's quarantine.
-        unready.retain(|name| *name != config.my().id || !voters.is_listening(self.base));
-
-        let problem = if voters.is_changing(self.base, &self.cluster.adoption.wanted) {
-            "the voters are changing: stopping one now".to_owned()
-        } else if !unready.is_empty() {
-            let names = join_first_names(&unready);
-            format!(
-                "{names} cannot grant leases (normal after a start; if it lasts, check the state dir): losing \
-                 another voter"
-            )
-        } else {
-            return None;
-        };
-
-        let leased = config.item_refs().filter(|at| self.base.needs_lease(*at) && !named.contains(at));
-        let names: Vec<_> = leased.map(|at| config.item_at(at).name.as_str()).collect();
-        if names.is_empty() {
-            return None;
-        }
-
-        let text = format!("{problem} may interrupt {}", join_first_names(&names));
-        let items = names.into_iter().map(str::to_owned).collect();
-        Some(ExposureStatus { by: ExposureCause::Trouble, text, items })
     }
 
     /// Returns the running servers that await promotion to voter, while the voter set is too small
@@ -234,5 +160,85 @@ impl Observer<'_> {
             text: format!("{subject} on {}, with no standby ({why})", join_first_names(&holders)),
             items: names.into_iter().map(str::to_owned).collect(),
         }
+    }
+
+    /// Returns the leased items beyond those `already_reported`, while the voters change or some
+    /// cannot grant leases. The next step of a rolling update or a downgrade has to wait then.
+    fn exposure_by_unready_voters(&self, already_reported: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
+        let config = &self.base.cx.config;
+        let voters = self.voters?;
+        let mut unready = voters.unready_voters(self.base, self.cluster);
+        // The status has a line of its own for the time after this server's start in which it
+        // grants nothing.
+        unready.retain(|name| *name != config.my().id || !voters.is_listening(self.base));
+
+        let problem = if voters.is_changing(self.base, &self.cluster.adoption.wanted) {
+            "the voters are changing: stopping one now".to_owned()
+        } else if !unready.is_empty() {
+            let names = join_first_names(&unready);
+            format!(
+                "{names} cannot grant leases (normal after a start; if it lasts, check the state dir): losing \
+                 another voter"
+            )
+        } else {
+            return None;
+        };
+
+        let leased =
+            config.item_refs().filter(|at| self.base.needs_lease(*at) && !already_reported.contains(at));
+        let names: Vec<_> = leased.map(|at| config.item_at(at).name.as_str()).collect();
+        if names.is_empty() {
+            return None;
+        }
+
+        let text = format!("{problem} may interrupt {}", join_first_names(&names));
+        let items = names.into_iter().map(str::to_owned).collect();
+        Some(ExposureStatus { by: ExposureCause::Trouble, text, items })
+    }
+
+    /// Returns the items beyond those `already_reported` whose checks have no result yet on their
+    /// holder. The holder may turn out to be unfit, and then the standby is needed already.
+    fn exposure_by_unproven_holder(
+        &self,
+        state: &ClusterState,
+        already_reported: &BTreeSet<ItemRef>,
+    ) -> Option<ExposureStatus> {
+        let cx = &self.base.cx;
+        let mut names = Vec::new();
+        for at in cx.item_refs().filter(|at| cx.has_health_check(*at) && !already_reported.contains(at)) {
+            let Some(known) = state.present.items.get(&cx.item_id(at)) else { continue };
+            let mut on_holders = known.holds.iter().filter_map(|holder| known.unfit.get(holder));
+            if on_holders.any(|fitness| matches!(fitness, Fitness::Young | Fitness::Unproven)) {
+                names.push(cx.config.item_at(at).name.as_str());
+            }
+        }
+        if names.is_empty() {
+            return None;
+        }
+
+        let text = format!(
+            "the health checks of {} have no result yet on the holder; if that lasts, see `flip why`",
+            join_first_names(&names)
+        );
+        let items = names.into_iter().map(str::to_owned).collect();
+        Some(ExposureStatus { by: ExposureCause::Trouble, text, items })
+    }
+
+    /// Returns the items beyond those `already_reported`, while a freeze pauses the health checks.
+    fn exposure_by_paused_checks(&self, already_reported: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
+        let config = &self.base.cx.config;
+        if !config.checks_pause {
+            return None;
+        }
+
+        let others = config.item_refs().filter(|at| !already_reported.contains(at));
+        let items: Vec<_> = others.map(|at| config.item_at(at).name.clone()).collect();
+        if items.is_empty() {
+            return None;
+        }
+
+        let text = "health checks are paused until `flip unfreeze`, so an item may go to a server whose service \
+                    is down";
+        Some(ExposureStatus { by: ExposureCause::Operator, text: text.to_owned(), items })
     }
 }

@@ -47,33 +47,6 @@ pub struct Gauges {
 }
 
 impl Observer<'_> {
-    /// Returns for how long the digest of some member that is up has differed from this node's;
-    /// zero if all agree.
-    pub(crate) fn diverged_for(&self, now: Time) -> Duration {
-        let LowerLayers { cx, members, .. } = self.base;
-        let mut longest = Duration::ZERO;
-        for (server, since) in &cx.history.diverged {
-            if cx.server_with(*server).is_some_and(|server| members.view.is_up(server)) {
-                longest = longest.max(now.since(*since));
-            }
-        }
-        longest
-    }
-
-    /// Returns the state of a server in the view of this node.
-    pub(crate) fn member_state(&self, server: usize) -> MemberState {
-        match self.base.members.view.get(server).life {
-            Liveness::Unknown => MemberState::Unknown,
-            // A server is suspect after a whole window without an answer, not after one lost ping.
-            Liveness::Up if self.base.members.cases.get(&server).is_some_and(Case::is_silent) => {
-                MemberState::Suspect
-            }
-            Liveness::Up => MemberState::Up,
-            Liveness::Down => MemberState::Down,
-            Liveness::Left => MemberState::Left,
-        }
-    }
-
     pub(crate) fn gauges(&self, now: Time) -> Gauges {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let servers = 0..cx.config.servers.len();
@@ -105,8 +78,7 @@ impl Observer<'_> {
             }
 
             let item = cx.item_id(at);
-            let first = active.partition_point(|other| *other < item);
-            let holders = active[first..].iter().take_while(|other| **other == item).count();
+            let holders = count_in_sorted(&active, item);
             if holders == 0 && self.items.external_owner(self.base, at).is_none() {
                 gauges.unheld += 1;
             }
@@ -139,6 +111,33 @@ impl Observer<'_> {
         census.active.sort();
         census
     }
+
+    /// Returns for how long the state digest of some member that is up has differed from this
+    /// node's; zero if all agree.
+    pub(crate) fn diverged_for(&self, now: Time) -> Duration {
+        let LowerLayers { cx, members, .. } = self.base;
+        let mut longest = Duration::ZERO;
+        for (server, since) in &cx.history.diverged {
+            if cx.server_with(*server).is_some_and(|server| members.view.is_up(server)) {
+                longest = longest.max(now.since(*since));
+            }
+        }
+        longest
+    }
+
+    /// Returns the state of a server in the view of this node.
+    pub(crate) fn member_state(&self, server: usize) -> MemberState {
+        match self.base.members.view.get(server).life {
+            Liveness::Unknown => MemberState::Unknown,
+            // A server is suspect after a whole window without an answer, not after one lost ping.
+            Liveness::Up if self.base.members.cases.get(&server).is_some_and(Case::is_silent) => {
+                MemberState::Suspect
+            }
+            Liveness::Up => MemberState::Up,
+            Liveness::Down => MemberState::Down,
+            Liveness::Left => MemberState::Left,
+        }
+    }
 }
 
 /// The items on this server and on those that are up.
@@ -161,4 +160,9 @@ impl ItemCensus {
         }
         self.states.push(counts);
     }
+}
+
+fn count_in_sorted(items: &[ItemId], item: ItemId) -> usize {
+    let first = items.partition_point(|other| *other < item);
+    items[first..].iter().take_while(|other| **other == item).count()
 }

@@ -14,37 +14,8 @@ use crate::placement::plan::stop::{StopImpact, impact_of_stop};
 use crate::placement::plan::{self, Plan, WhatIf};
 use crate::report::hint::join_first_names;
 
-/// Returns about how often a plan visits each item for an event.
-fn passes_for(config: &Config, event: &WhatIf) -> usize {
-    match event {
-        // A stop runs the placement of all items several times.
-        WhatIf::Stop(_) => 100 * config.servers.len(),
-        WhatIf::AddItem { .. } => 5,
-        WhatIf::Down(_) | WhatIf::Up(_) | WhatIf::Drain(_) | WhatIf::Undrain(_) => 1,
-    }
-}
-
-/// Refuses a plan that would block the event loop for too long. A single event is always allowed.
-fn check_cost(config: &Config, what_if: &[WhatIf]) -> Result<(), String> {
-    let events = what_if.len();
-    if events > MAX_PLAN_EVENTS {
-        return Err(format!("found {events} events in one plan, expected at most {MAX_PLAN_EVENTS}"));
-    }
-
-    let passes: usize = what_if.iter().map(|event| passes_for(config, event)).sum();
-    let added = what_if.iter().filter(|event| matches!(event, WhatIf::AddItem { .. })).count();
-    let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
-    if events > 1 && passes.saturating_mul(items + added) > MAX_PLAN_COST {
-        return Err(format!(
-            "a plan with {events} events and {items} items would block this server for too long; use fewer \
-             events per plan, especially fewer `stop` events"
-        ));
-    }
-    Ok(())
-}
-
 impl Observer<'_> {
-    /// Returns what would become of the items if all of this happened at once.
+    /// Returns where the items would go if all of these events happened at once.
     ///
     /// # Errors
     /// If a server or a system is unknown, an item to be added exists, or there are too many
@@ -57,7 +28,7 @@ impl Observer<'_> {
         for event in what_if {
             if let WhatIf::Stop(id) = event
                 && let Some(server) = cx.config.servers.iter().position(|server| server.id == *id)
-                && let Some(refusal) = self.stop_refusal(server, now)
+                && let Some(refusal) = self.reason_against_stop(server, now)
             {
                 plan.against.push(refusal);
             }
@@ -79,7 +50,7 @@ impl Observer<'_> {
     }
 
     /// Returns why a server should not stop now; none if no item would be missing then.
-    fn stop_refusal(&self, server: usize, now: Time) -> Option<String> {
+    fn reason_against_stop(&self, server: usize, now: Time) -> Option<String> {
         let config = &self.base.cx.config;
         let mut impact = impact_of_stop(config, &self.items.cluster_state(self.base, now), server);
         impact.lost_items.retain(|at| self.items.external_owner(self.base, *at).is_none());
@@ -95,17 +66,19 @@ impl Observer<'_> {
     /// Returns what has to happen before a server can stop without the loss of an item.
     fn stop_advice(&self, server: usize, lost: ItemRef, impact: &StopImpact) -> String {
         let config = &self.base.cx.config;
-        let mut needed: Vec<_> = if impact.has_quorum {
+        // With a quorum left, the item lacks a standby. Without one, the stopped voters are
+        // lacking.
+        let mut required_servers: Vec<_> = if impact.has_quorum {
             config.allowed_servers(lost).collect()
         } else {
             impact.stopped_servers.iter().copied().filter(|other| config.voters.contains(other)).collect()
         };
-        needed.retain(|other| *other != server);
+        required_servers.retain(|other| *other != server);
 
-        if needed.is_empty() && impact.has_quorum {
+        if required_servers.is_empty() && impact.has_quorum {
             return "The config allows no other server to take over".to_owned();
         }
-        if needed.is_empty() {
+        if required_servers.is_empty() {
             return "With this config, the cluster has no quorum without this server".to_owned();
         }
 
@@ -116,7 +89,7 @@ impl Observer<'_> {
             return format!("Switch over first, so that another server has the role that {name} follows");
         }
 
-        let awaited: Vec<_> = needed
+        let awaited: Vec<_> = required_servers
             .into_iter()
             .map(|other| {
                 format!("{} ({})", config.servers[other].id, self.standby_obstacle(lost, other).reason)
@@ -124,5 +97,34 @@ impl Observer<'_> {
             .collect();
         let awaited: Vec<_> = awaited.iter().map(String::as_str).collect();
         format!("Wait for {}", join_first_names(&awaited))
+    }
+}
+
+/// Refuses a plan that would block the event loop for too long. A single event is always allowed.
+fn check_cost(config: &Config, what_if: &[WhatIf]) -> Result<(), String> {
+    let events = what_if.len();
+    if events > MAX_PLAN_EVENTS {
+        return Err(format!("found {events} events in one plan, expected at most {MAX_PLAN_EVENTS}"));
+    }
+
+    let passes: usize = what_if.iter().map(|event| estimated_passes(config, event)).sum();
+    let added = what_if.iter().filter(|event| matches!(event, WhatIf::AddItem { .. })).count();
+    let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
+    if events > 1 && passes.saturating_mul(items + added) > MAX_PLAN_COST {
+        return Err(format!(
+            "a plan with {events} events and {items} items would block this server for too long; use fewer \
+             events per plan, especially fewer `stop` events"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns about how often a plan visits each item for an event.
+fn estimated_passes(config: &Config, event: &WhatIf) -> usize {
+    match event {
+        // A stop runs the placement of all items several times.
+        WhatIf::Stop(_) => 100 * config.servers.len(),
+        WhatIf::AddItem { .. } => 5,
+        WhatIf::Down(_) | WhatIf::Up(_) | WhatIf::Drain(_) | WhatIf::Undrain(_) => 1,
     }
 }

@@ -33,23 +33,7 @@ impl StandbyObstacle {
 }
 
 impl Observer<'_> {
-    /// Returns why a server is absent; none unless it is down or has left.
-    pub(super) fn absence_reason(&self, server: usize) -> Option<StandbyObstacle> {
-        let record = self.base.members.view.get(server);
-        match record.life {
-            Liveness::Down => Some(StandbyObstacle::fault("down")),
-            // Somebody may have forgotten it, or its service does not start at boot.
-            Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => {
-                Some(StandbyObstacle::fault(
-                    "stopped over 15 minutes ago; on that server, run: systemctl enable --now flip",
-                ))
-            }
-            Liveness::Left => Some(StandbyObstacle::planned("stopped")),
-            Liveness::Up | Liveness::Unknown => None,
-        }
-    }
-
-    /// Returns what keeps an item from a server that may have it by the config.
+    /// Returns why a server cannot take an item now, although the config allows it there.
     pub(super) fn standby_obstacle(&self, at: ItemRef, server: usize) -> StandbyObstacle {
         let Self { base, items, .. } = self;
         let LowerLayers { cx, gossip, members, .. } = base;
@@ -69,7 +53,7 @@ impl Observer<'_> {
         }
 
         let reported = self.reported_problem(at, server);
-        if items.may_be_standby(base, server, at) {
+        if items.may_fail_checks_as_standby(base, server, at) {
             return StandbyObstacle::planned(reported.unwrap_or_else(|| "unhealthy".to_owned()));
         }
         if items.has_only_hook_failure(base, server, at) {
@@ -79,7 +63,7 @@ impl Observer<'_> {
         match items.fitness_on(base, server, at) {
             Fitness::Unproven if reported.is_some() => StandbyObstacle::fault(reported.unwrap_or_default()),
             Fitness::Unhealthy => StandbyObstacle::fault(reported.unwrap_or_else(|| "unhealthy".to_owned())),
-            Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
+            Fitness::Young | Fitness::Unproven if self.may_await_notify(at, server) => {
                 StandbyObstacle::fault("waiting for health checks or the `notify` program")
             }
             // Checks without a result count as a fault, because they may yet fail.
@@ -88,6 +72,22 @@ impl Observer<'_> {
                 StandbyObstacle::fault("waiting for health checks")
             }
             Fitness::Fit => StandbyObstacle::fault("not eligible"),
+        }
+    }
+
+    /// Returns why a server is absent; none unless it is down or has left.
+    pub(super) fn absence_reason(&self, server: usize) -> Option<StandbyObstacle> {
+        let record = self.base.members.view.get(server);
+        match record.life {
+            Liveness::Down => Some(StandbyObstacle::fault("down")),
+            // Somebody may have forgotten it, or its service does not start at boot.
+            Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => {
+                Some(StandbyObstacle::fault(
+                    "stopped over 15 minutes ago; on that server, run: systemctl enable --now flip",
+                ))
+            }
+            Liveness::Left => Some(StandbyObstacle::planned("stopped")),
+            Liveness::Up | Liveness::Unknown => None,
         }
     }
 

@@ -1,4 +1,7 @@
 //! Builds the answer to `flip status` ([`Status`]) from this node's view of its members and items.
+//!
+//! `Observer::status` only copies state into the report's types, whose fields are documented in
+//! `report::status`. Servers are positions in the config here, and names in the report.
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
@@ -13,31 +16,6 @@ use crate::report::status::{
 };
 
 impl Observer<'_> {
-    /// Returns the state of the catalog; none in a node without one.
-    pub(crate) fn catalog_status(&self) -> Option<CatalogStatus> {
-        let replica = self.cluster.replica.as_ref()?;
-        let file = replica.catalog.file();
-
-        Some(CatalogStatus {
-            version: file.version,
-            hash: (!file.is_empty()).then(|| format!("{:016x}", file.hash)),
-            edits: replica.catalog.len(),
-            pushes: replica.pushes.len(),
-            complete: replica.catalog.is_complete() || self.cluster.adoption.wanted.servers.len() == 1,
-            conflicts: replica.catalog.file_conflicts().keys().map(|peer| self.peer_name(*peer)).collect(),
-            refuses: replica.write_error.clone(),
-            invalid: replica.config_error.clone().or_else(|| replica.catalog.file_rejection.clone()),
-        })
-    }
-
-    /// Returns the id of a server, or its short id if the config does not have it.
-    fn peer_name(&self, peer: ServerHash) -> String {
-        match self.base.cx.server_with(peer) {
-            Some(server) => self.base.cx.config.servers[server].id.clone(),
-            None => format!("{:?}", peer.first_short_id()),
-        }
-    }
-
     /// Returns the status. It leaves `federation`, `privileges` and `fence` empty, because the node
     /// does not know them.
     pub(crate) fn status(&self, now: Time) -> Status {
@@ -45,6 +23,8 @@ impl Observer<'_> {
         let named = &cx.config.servers[..cx.config.named_servers()];
         let ids: Vec<ShortId> = named.iter().map(|server| server.short).collect();
         let servers = 0..cx.config.servers.len();
+
+        let (sent_datagrams, sent_bytes) = cx.channel.sent;
 
         let mut status = Status {
             summary: String::new(),
@@ -67,8 +47,8 @@ impl Observer<'_> {
             catalog: self.catalog_status(),
             privileges: None,
             fence: None,
-            sent_datagrams: cx.channel.sent.0,
-            sent_bytes: cx.channel.sent.1,
+            sent_datagrams,
+            sent_bytes,
         };
 
         status.summary = status.in_one_line();
@@ -177,13 +157,14 @@ impl Observer<'_> {
             holders,
             silent_on: silent.into_iter().map(name).collect(),
             outside: self.items.external_owner(self.base, at),
-            outside_on: self.items.hosts_with_item(self.base, at).map(name).collect(),
+            outside_on: self.items.servers_with_external_copy(self.base, at).map(name).collect(),
             trial: system.trial,
             both: system.both,
         }
     }
 
-    /// Returns the servers on which an item is not in standby, except for the `silent` ones.
+    /// Returns the servers on which an item is not in standby, except for the `silent` ones, which
+    /// no longer answer.
     fn holder_status(&self, at: ItemRef, silent: &[usize], now: Time) -> Vec<HolderStatus> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let mut holders = Vec::new();
@@ -224,5 +205,30 @@ impl Observer<'_> {
             let up = *server == self.base.cx.config.me || self.base.members.view.is_up(*server);
             up && self.items.fitness_on(self.base, *server, at) == Fitness::Unhealthy
         })
+    }
+
+    /// Returns the state of the catalog (the replicated config); none in a node without one.
+    pub(crate) fn catalog_status(&self) -> Option<CatalogStatus> {
+        let replica = self.cluster.replica.as_ref()?;
+        let file = replica.catalog.file();
+
+        Some(CatalogStatus {
+            version: file.version,
+            hash: (!file.is_empty()).then(|| format!("{:016x}", file.hash)),
+            edits: replica.catalog.len(),
+            pushes: replica.pushes.len(),
+            complete: replica.catalog.is_complete() || self.cluster.adoption.wanted.servers.len() == 1,
+            conflicts: replica.catalog.file_conflicts().keys().map(|peer| self.peer_name(*peer)).collect(),
+            refuses: replica.write_error.clone(),
+            invalid: replica.config_error.clone().or_else(|| replica.catalog.file_rejection.clone()),
+        })
+    }
+
+    /// Returns the id of a server, or its short id if the config does not have it.
+    fn peer_name(&self, peer: ServerHash) -> String {
+        match self.base.cx.server_with(peer) {
+            Some(server) => self.base.cx.config.servers[server].id.clone(),
+            None => format!("{:?}", peer.first_short_id()),
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The reasons why an item is not yet where it belongs, for `flip why`.
 //!
-//! The *wanted* servers are those to which placement assigns the item. For this node, the reasons
-//! come from the functions that the item's state machine uses itself (`take_wait`, `release_wait`).
+//! The *assigned* servers are those that should hold the item. For this node, the reasons come from
+//! the functions that the item's state machine uses itself (`acquire_blocker`, `release_blocker`).
 //! For other servers they are inferred from the published states. A *case* is an open suspicion
 //! that a server is down.
 
@@ -12,28 +12,28 @@ use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
 use crate::config::format_mac;
 use crate::node::explain::Observer;
-use crate::node::items::acquisition::TakeWait;
+use crate::node::items::acquisition::AcquireBlocker;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::handover::ReleaseWait;
+use crate::node::items::handover::ReleaseBlocker;
 use crate::node::items::next::ItemDemand;
 use crate::node::membership::cases::Case;
 use crate::report::why::WaitReason;
 
 impl Observer<'_> {
-    /// Returns everything that keeps an item from being on the `wanted` servers.
-    pub(crate) fn wait_reasons(&self, at: ItemRef, wanted: &[usize], now: Time) -> Vec<WaitReason> {
+    /// Returns everything that keeps an item from being on the `assigned` servers.
+    pub(crate) fn wait_reasons(&self, at: ItemRef, assigned: &[usize], now: Time) -> Vec<WaitReason> {
         let LowerLayers { cx, members, .. } = self.base;
-        let missing: Vec<_> =
-            wanted.iter().copied().filter(|server| !self.is_active_on(*server, at)).collect();
-        let extra: Vec<_> = (0..cx.config.servers.len())
-            .filter(|server| self.is_active_on(*server, at) && !wanted.contains(server))
+        let not_yet_holding: Vec<_> =
+            assigned.iter().copied().filter(|server| !self.is_active_on(*server, at)).collect();
+        let still_holding: Vec<_> = (0..cx.config.servers.len())
+            .filter(|server| self.is_active_on(*server, at) && !assigned.contains(server))
             .collect();
 
-        let is_misplaced = !missing.is_empty() || !extra.is_empty();
-        let mut waits = self.cluster_wait_reasons(at, wanted, is_misplaced);
+        let is_misplaced = !not_yet_holding.is_empty() || !still_holding.is_empty();
+        let mut waits = self.cluster_wait_reasons(at, assigned, is_misplaced);
 
         // The present holder may be the server that does not answer.
-        for server in wanted.iter().chain(&extra).copied().collect::<BTreeSet<_>>() {
+        for server in assigned.iter().chain(&still_holding).copied().collect::<BTreeSet<_>>() {
             if members.cases.get(&server).is_some_and(Case::is_silent) {
                 waits.push(WaitReason::Case {
                     server: cx.server_name(server),
@@ -44,7 +44,7 @@ impl Observer<'_> {
             }
         }
 
-        for server in missing {
+        for server in not_yet_holding {
             if server == cx.config.me {
                 self.add_local_wait_reasons(at, now, &mut waits);
             } else if members.view.is_live(server) {
@@ -53,14 +53,13 @@ impl Observer<'_> {
             }
         }
 
-        if !wanted.is_empty() {
-            for holder in extra {
-                waits.push(self.release_wait_reason(at, holder, wanted, now));
+        if !assigned.is_empty() {
+            for holder in still_holding {
+                waits.push(self.release_wait_reason(at, holder, assigned, now));
             }
         }
 
-        if self.items.item_state(at).0 == ItemState::Releasing && self.items.table.running_hook(at).is_some()
-        {
+        if self.items.local_state(at) == ItemState::Releasing && self.items.table.running_hook(at).is_some() {
             self.add_local_wait_reasons(at, now, &mut waits);
         }
 
@@ -75,14 +74,14 @@ impl Observer<'_> {
     }
 
     /// Returns the reasons that come from the state of the cluster, not from a step of one server.
-    fn cluster_wait_reasons(&self, at: ItemRef, wanted: &[usize], is_misplaced: bool) -> Vec<WaitReason> {
+    fn cluster_wait_reasons(&self, at: ItemRef, assigned: &[usize], is_misplaced: bool) -> Vec<WaitReason> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let mut waits = Vec::new();
         if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
             waits.push(WaitReason::Unclean { on: cx.server_name(on) });
-        } else if let Some(on) = self.items.host_owner(self.base, at) {
+        } else if let Some(on) = self.items.server_with_external_copy(self.base, at) {
             waits.push(WaitReason::HostHas { on: cx.server_name(on) });
-        } else if wanted.is_empty() {
+        } else if assigned.is_empty() {
             waits.push(WaitReason::NobodyMay);
         }
 
@@ -115,15 +114,15 @@ impl Observer<'_> {
 
         // Other servers do not report what they wait for.
         let local_wait =
-            if holder == cx.config.me { self.items.release_wait(self.base, at, now) } else { None };
+            if holder == cx.config.me { self.items.release_blocker(self.base, at, now) } else { None };
         match local_wait {
-            Some(ReleaseWait::SuccessorPong(successor)) => {
+            Some(ReleaseBlocker::SuccessorPong(successor)) => {
                 WaitReason::AsksHolder { holder: cx.server_name(successor) }
             }
-            Some(ReleaseWait::OtherConfig | ReleaseWait::SuccessorConfigs(_)) => {
+            Some(ReleaseBlocker::SuccessorsRunOtherConfig | ReleaseBlocker::UnknownSuccessorConfigs(_)) => {
                 WaitReason::OtherConfig { holder: from }
             }
-            Some(ReleaseWait::VoterSetChange { until }) => {
+            Some(ReleaseBlocker::VoterSetChange { until }) => {
                 WaitReason::VotersChanged { from, in_ms: millis(until.since(now)) }
             }
             _ if releases_first => WaitReason::Releasing { from },
@@ -153,27 +152,33 @@ impl Observer<'_> {
         }
 
         let is_being_taken = self.items.demand(self.base, at) == ItemDemand::Here
-            && matches!(self.items.item_state(at).0, ItemState::Standby | ItemState::Acquiring);
-        if is_being_taken && let Some(wait) = self.take_wait_reason(at, now) {
+            && matches!(self.items.local_state(at), ItemState::Standby | ItemState::Acquiring);
+        if is_being_taken && let Some(wait) = self.acquire_wait_reason(at, now) {
             waits.push(wait);
         }
     }
 
     /// Returns the precondition for taking an item that this node waits for.
-    fn take_wait_reason(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
+    fn acquire_wait_reason(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
         let cx = &self.base.cx;
-        let reason = match self.items.take_wait(self.base, at, now)? {
-            TakeWait::MissingFacts(server) => WaitReason::WordMissing { server: cx.server_name(server) },
-            TakeWait::Holder(holder) | TakeWait::OtherConfig(holder) | TakeWait::FormerLease(holder) => {
+        let reason = match self.items.acquire_blocker(self.base, at, now)? {
+            AcquireBlocker::MissingFacts(server) => {
+                WaitReason::WordMissing { server: cx.server_name(server) }
+            }
+            AcquireBlocker::KeptWithoutQuorum(holder)
+            | AcquireBlocker::KeptByOtherConfig(holder)
+            | AcquireBlocker::FormerLease(holder) => {
                 WaitReason::OtherConfig { holder: cx.server_name(holder) }
             }
-            TakeWait::HolderPong(holder) | TakeWait::Flags(holder) => {
+            AcquireBlocker::HolderPong(holder) | AcquireBlocker::MissingFlags(holder) => {
                 WaitReason::AsksHolder { holder: cx.server_name(holder) }
             }
-            TakeWait::Stop(holder) => WaitReason::Releasing { from: cx.server_name(holder) },
-            TakeWait::Probe(_) => self.arp_witness_wait(at, now)?,
-            TakeWait::Home(_) | TakeWait::OtherVersion => WaitReason::Settling,
-            TakeWait::Lease => {
+            AcquireBlocker::ServiceStillRunning(holder) => {
+                WaitReason::Releasing { from: cx.server_name(holder) }
+            }
+            AcquireBlocker::Probe(_) => self.probe_wait_reason(at, now)?,
+            AcquireBlocker::FirstHome { .. } | AcquireBlocker::OtherVersion => WaitReason::Settling,
+            AcquireBlocker::Lease => {
                 let lease = self.base.leases.explain(cx, at, now);
                 WaitReason::Lease { granted: lease.granted.len(), needed: lease.needed }
             }
@@ -183,7 +188,7 @@ impl Observer<'_> {
 
     /// Returns the wait for another host that answers ARP or NDP probes for an item; none if nobody
     /// has answered yet.
-    fn arp_witness_wait(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
+    fn probe_wait_reason(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
         let responder = self.items.table.responder(at)?;
         if let Some(on) = self.items.external_owner(self.base, at) {
             return Some(WaitReason::HostHas { on });

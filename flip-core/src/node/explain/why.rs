@@ -13,6 +13,7 @@ use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
 use crate::config::{IsolationPolicy, SystemKind};
 use crate::node::explain::Observer;
+use crate::node::explain::obstacles::PlacementScope;
 use crate::node::items::base::LowerLayers;
 use crate::placement;
 use crate::report::why::{
@@ -32,14 +33,16 @@ impl Observer<'_> {
         let spec = &system.items[at.item];
         let status = self.item_status(at, now);
 
-        let isolated = !members.has_quorum && cx.isolation_policy(at) == IsolationPolicy::Take;
-        let wanted = self.items.assigned_holders(self.base, at).to_vec();
+        let is_isolated = !members.has_quorum && cx.isolation_policy(at) == IsolationPolicy::Take;
+        let scope = if is_isolated { PlacementScope::ReachableServers } else { PlacementScope::LiveServers };
+        let assigned = self.items.assigned_holders(self.base, at).to_vec();
         let home = self.items.table.home(at);
-        let because = match &wanted[..] {
+        let because = match &assigned[..] {
             [] => PlacementReason::Nobody,
             _ if system.kind == SystemKind::Replicate => PlacementReason::Replicated,
-            _ if isolated => PlacementReason::InReach,
+            _ if is_isolated => PlacementReason::InReach,
             [one] if home == Some(*one) => PlacementReason::Home,
+            // Away from home, an item goes to the server with the fewest items.
             _ => PlacementReason::Fewest,
         };
 
@@ -60,11 +63,11 @@ impl Observer<'_> {
                 failback: spec.policy.failback.to_string(),
                 home_in_ms: self.items.failback_remaining(self.base, at, now).map(millis),
             }),
-            servers: self.candidate_servers(at, isolated, now),
+            servers: self.candidate_servers(at, scope, now),
             trial: system.trial,
             because,
-            waits: self.wait_reasons(at, &wanted, now),
-            wanted: self.server_names(wanted),
+            waits: self.wait_reasons(at, &assigned, now),
+            wanted: self.server_names(assigned),
             lease: self.base.needs_lease(at).then(|| self.base.leases.explain(cx, at, now)),
             cases: self.explain_cases(at, now),
             moves: self.moves_of(at, now),
@@ -73,31 +76,6 @@ impl Observer<'_> {
             checks: status.checks,
             failure: status.failure,
         })
-    }
-
-    /// Returns every server with the reasons for and against it as the holder of an item.
-    fn candidate_servers(&self, at: ItemRef, isolated: bool, now: Time) -> Vec<CandidateServer> {
-        let LowerLayers { cx, members, .. } = self.base;
-        let usable = members.usable_servers(cx, !isolated);
-        let eligible = self.items.rules_over(self.base, at.system, &usable, now).eligible(at.item);
-        let loads = self.items_per_server(at.system);
-
-        (0..cx.config.servers.len())
-            .map(|server| CandidateServer {
-                server: cx.server_name(server),
-                eligible: eligible[server],
-                against: self.obstacles(at, server, isolated, now),
-                items: loads[server],
-            })
-            .collect()
-    }
-
-    /// Returns why an item is unhealthy on its home server, if that server is up; none otherwise.
-    pub(crate) fn unfit_home_reason(&self, at: ItemRef) -> Option<Reason> {
-        let home = self.items.table.home(at)?;
-        let unfit = self.items.fitness_on(self.base, home, at) == Fitness::Unhealthy;
-        let reason = if self.base.cx.has_health_check(at) { Reason::HealthCheck } else { Reason::Unusable };
-        (self.base.members.view.is_up(home) && unfit).then_some(reason)
     }
 
     /// Returns the item with this name. [`Self::explain`] says which names are possible.
@@ -125,8 +103,21 @@ impl Observer<'_> {
         item.is_called(name) || without_system.is_some_and(|rest| item.is_called(rest))
     }
 
-    pub(super) fn server_names(&self, servers: impl IntoIterator<Item = usize>) -> Vec<String> {
-        servers.into_iter().map(|server| self.base.cx.server_name(server)).collect()
+    /// Returns every server with the reasons for and against it as the holder of an item.
+    fn candidate_servers(&self, at: ItemRef, scope: PlacementScope, now: Time) -> Vec<CandidateServer> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let usable = members.usable_servers(cx, scope == PlacementScope::LiveServers);
+        let eligible = self.items.eligibility_rules(self.base, at.system, &usable, now).eligible(at.item);
+        let loads = self.items_per_server(at.system);
+
+        (0..cx.config.servers.len())
+            .map(|server| CandidateServer {
+                server: cx.server_name(server),
+                eligible: eligible[server],
+                against: self.obstacles(at, server, scope, now),
+                items: loads[server],
+            })
+            .collect()
     }
 
     /// Returns how many items of a system placement gives to each server.
@@ -140,7 +131,8 @@ impl Observer<'_> {
         loads
     }
 
-    /// Returns the open cases about servers that take part in the item's system.
+    /// Returns the open cases (suspicions that a server is down) about servers that take part in
+    /// the item's system.
     pub(crate) fn explain_cases(&self, at: ItemRef, now: Time) -> Vec<CaseExplanation> {
         let LowerLayers { cx, members, .. } = self.base;
         let cases = members.cases.iter().filter(|(server, _)| cx.config.takes_part(**server, at.system));
@@ -153,5 +145,17 @@ impl Observer<'_> {
             abstains: case.abstained,
         });
         explanations.collect()
+    }
+
+    /// Returns why an item is unhealthy on its home server, if that server is up; none otherwise.
+    pub(crate) fn unfit_home_reason(&self, at: ItemRef) -> Option<Reason> {
+        let home = self.items.table.home(at)?;
+        let unfit = self.items.fitness_on(self.base, home, at) == Fitness::Unhealthy;
+        let reason = if self.base.cx.has_health_check(at) { Reason::HealthCheck } else { Reason::Unusable };
+        (self.base.members.view.is_up(home) && unfit).then_some(reason)
+    }
+
+    pub(super) fn server_names(&self, servers: impl IntoIterator<Item = usize>) -> Vec<String> {
+        servers.into_iter().map(|server| self.base.cx.server_name(server)).collect()
     }
 }

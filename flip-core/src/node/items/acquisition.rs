@@ -1,14 +1,12 @@
-//! The preconditions for taking an item that placement has assigned to this server.
+//! The preconditions for acquiring an item (such as an address) that is assigned to this server.
 //!
-//! The step of such an item calls `Items::take_wait`, which returns the first precondition that
-//! is not met, as a `TakeWait`. That function has no side effects, so that `flip why` can use it
-//! too. `Items::wait_to_take` then sends the request or sets the timer that can end the wait.
+//! `Items::acquire_blocker` returns the first precondition that is not met. It has no side effects,
+//! so that `flip why` can use it too. `Items::wait_to_acquire` then sends the request or sets the
+//! timer that can end the wait.
 //!
-//! An item with a *lease* (a majority's grant to hold it until a time) skips most preconditions,
-//! because the lease excludes other holders. For other items, this node relies on the *facts* of
-//! its peers, in which each peer lists the items that it holds. An item's *home* is the server to
-//! which it belongs while all are up. `first` names commands that run before an item's address is
-//! added.
+//! Most preconditions guard against a second holder. An item with a *lease* (a majority's grant to
+//! hold it until a time) skips those, because the lease excludes other holders. For other items,
+//! this node relies on the *facts* of its peers, in which each peer lists the items that it holds.
 
 use std::time::Duration;
 
@@ -21,7 +19,7 @@ use crate::config::SystemKind;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::holder_probe::HolderProbeStep;
+use crate::node::items::holder_probe::ProbeDecision;
 use crate::node::membership::cases::OPPOSING_BALLOT_WINDOWS;
 use crate::wire::items::ITEM_MESSAGE_VERSION;
 use crate::wire::voters::AGREEMENT_VERSION;
@@ -30,150 +28,189 @@ use crate::wire::voters::AGREEMENT_VERSION;
 /// longer than the first voters may take for that.
 const FIRST_HOME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why this node does not yet take an item that is assigned to it.
+/// Why this node does not yet acquire an item that is assigned to it. Each `usize` is a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TakeWait {
-    /// The newest facts of the given server are missing, and that server may have the item.
+pub(crate) enum AcquireBlocker {
+    /// The newest facts of the server are missing, and that server may have the item.
     MissingFacts(usize),
-    /// There is no quorum, and the given server answers and holds the item by another config.
-    Holder(usize),
-    /// The given server holds the item by another config, and keeps it.
-    OtherConfig(usize),
-    /// The given server has to stop the commands of `first` before they start here.
-    Stop(usize),
-    /// The given server holds the item, and has to answer a ping first.
+    /// There is no quorum, and the server answers and holds the item by another config.
+    KeptWithoutQuorum(usize),
+    /// The server holds the item by another config, and keeps it.
+    KeptByOtherConfig(usize),
+    /// The server still runs the item's service (the commands under `first` in the config).
+    ServiceStillRunning(usize),
+    /// The server holds the item, and has to answer a ping first.
     HolderPong(usize),
-    /// The given server holds the item, and this node has not received the cluster's flags yet. An
-    /// operator may have drained this node while it was away.
-    Flags(usize),
-    /// The given server may still have an address of the item, under the lease of a former config.
+    /// The server holds the item, and this node has not received the cluster's flags yet. They may
+    /// say that an operator has drained (emptied) this node while it was away.
+    MissingFlags(usize),
+    /// The server may still have an address of the item, under the lease of a former config.
     FormerLease(usize),
-    /// Another host may answer for the item.
-    Probe(HolderProbeStep),
-    /// The item is about to get its first home, at the latest at this time.
-    Home(Time),
-    /// Another version of its system is in use.
+    /// Another host may answer ARP or NDP probes for the item.
+    Probe(ProbeDecision),
+    /// The item is about to get its first *home*, the server to which it belongs while all are up.
+    FirstHome { deadline: Time },
+    /// The item's system is to replace another one, which is still in use (`versions.rs`).
     OtherVersion,
     /// The lease is missing, or too short.
     Lease,
 }
 
 impl Items {
-    /// Returns what this node waits for before it takes an item; none if it may take it now.
-    pub(crate) fn take_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
-        if let Some(wait) = self.home_wait(base, at, now) {
-            return Some(wait);
+    /// Returns the first reason not to acquire an item now; none if this node may acquire it.
+    pub(crate) fn acquire_blocker(
+        &self,
+        base: &LowerLayers,
+        at: ItemRef,
+        now: Time,
+    ) -> Option<AcquireBlocker> {
+        if let Some(blocker) = self.first_home_blocker(base, at, now) {
+            return Some(blocker);
         }
 
-        let leased = base.needs_lease(at);
         // An item that is `Acquiring` retries a failed hook. It has passed the other checks before,
         // and only repeats the network probe and the check of its lease.
-        let retried = self.item_state(at).0 == ItemState::Acquiring;
-        if !retried && self.waiting_versions.contains(&at.system) {
-            return Some(TakeWait::OtherVersion);
+        let is_retry = self.local_state(at) == ItemState::Acquiring;
+        if !is_retry && self.waiting_versions.contains(&at.system) {
+            return Some(AcquireBlocker::OtherVersion);
         }
 
-        // An item with a lease needs none of this: the lease excludes other holders.
-        if !leased && !retried {
-            let LowerLayers { cx, members, gossip, leases } = base;
-            let is_new = !self.table.slot(at).was_held;
-            if let Some(server) = leases.former_holder(cx, members, gossip, at, is_new, now) {
-                return Some(TakeWait::FormerLease(server));
-            }
-            if let Some(server) = self.possible_holder(base, at, now) {
-                return Some(TakeWait::MissingFacts(server));
-            }
-            if let Some(wait) = self.holder_wait(base, at, now).or_else(|| stop_wait(base, at)) {
-                return Some(wait);
-            }
+        let needs_lease = base.needs_lease(at);
+        if !needs_lease
+            && !is_retry
+            && let Some(blocker) = self.other_server_blocker(base, at, now)
+        {
+            return Some(blocker);
+        }
+        if let Some(decision) = self.probe_blocker(base, at, now) {
+            return Some(AcquireBlocker::Probe(decision));
         }
 
-        if let Some(step) = self.probe_wait(base, at, now) {
-            return Some(TakeWait::Probe(step));
-        }
-        (leased && !base.leases.may_take(&base.cx, &base.members, at, now)).then_some(TakeWait::Lease)
+        let lacks_lease =
+            needs_lease && !base.leases.lease_allows_acquiring(&base.cx, &base.members, at, now);
+        lacks_lease.then_some(AcquireBlocker::Lease)
     }
 
-    /// Returns the wait of a new system until a voter has written the homes of its items. If
-    /// members took the items earlier, they would claim and release most of them at each join.
-    fn home_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
+    /// Blocks the items of a new system until a voter (the *balancer*) has written their homes to
+    /// the config. If members took the items earlier, they would claim and release most of them at
+    /// each join.
+    fn first_home_blocker(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<AcquireBlocker> {
         let slot = self.table.slot(at);
-        let until = slot.known_since + FIRST_HOME_TIMEOUT;
-        let is_new = self.table.awaits_homes[at.system] && !slot.was_held && now < until;
+        let deadline = slot.known_since + FIRST_HOME_TIMEOUT;
+        let awaits_home = self.table.awaits_homes[at.system] && !slot.was_held && now < deadline;
 
-        let expects_round = is_new && base.cx.config.frozen.is_none() && base.expects_balancer();
-        expects_round.then_some(TakeWait::Home(until))
+        let will_get_home = awaits_home && base.cx.config.frozen.is_none() && base.expects_balancer();
+        will_get_home.then_some(AcquireBlocker::FirstHome { deadline })
     }
 
-    /// Returns what this node waits for before it takes an item from its present holder in a
-    /// planned move. A node that was cut off a moment ago still sees a quorum. So the holder first
-    /// has to answer a ping that was sent after the move was decided.
-    fn holder_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
-        // A holder may keep the item if it runs another config, by which the item may be its own.
-        // Such a holder is looked at first.
-        let keeps = |holder: usize| base.gossip.may_keep(&base.cx, &base.members, holder);
-        let holders = base.gossip.other_holders(&base.cx, &base.members, at);
-        let holder = holders.iter().find(|holder| keeps(**holder)).or(holders.first()).copied()?;
-        if !base.members.has_quorum {
-            let is_kept = base.members.is_responsive(holder) && keeps(holder);
-            return is_kept.then_some(TakeWait::Holder(holder));
+    /// Blocks an item without a lease while another server has it, or may have it.
+    fn other_server_blocker(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<AcquireBlocker> {
+        let LowerLayers { cx, members, gossip, leases } = base;
+        let was_never_held = !self.table.slot(at).was_held;
+        if let Some(server) = leases.former_lease_holder(cx, members, gossip, at, was_never_held, now) {
+            return Some(AcquireBlocker::FormerLease(server));
         }
-
-        let must_release = base.gossip.must_release_all(&base.cx, &base.members, holder);
-        if !base.gossip.sync.knows_flags && !must_release {
-            return Some(TakeWait::Flags(holder));
+        if let Some(server) = self.possible_unreported_holder(base, at, now) {
+            return Some(AcquireBlocker::MissingFacts(server));
         }
+        self.planned_move_blocker(base, at, now).or_else(|| running_service_blocker(base, at))
+    }
 
-        let since = self.table.at(at).acquisition.wanted_since.unwrap_or(now);
-        let proven = base.members.last_proven_alive(holder).filter(|proven| *proven >= since);
-        if proven.is_some() && keeps(holder) {
-            return Some(TakeWait::OtherConfig(holder));
-        }
-
-        // `since` may belong to an earlier move that was put off, so the answer has to be recent
-        // too.
-        let recent = now - (base.cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL);
-        // A pong of the same instant as `since` cannot answer a ping that was sent after `since`.
-        let has_answered = proven.is_some_and(|proven| proven >= recent) && since < now;
-        if has_answered || is_drained_behind_others(base, holder, since, now) {
+    /// Returns a server whose facts are missing, and which may therefore hold an item unseen.
+    fn possible_unreported_holder(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<usize> {
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let servers_with_missing_facts = &gossip.missing.0;
+        if servers_with_missing_facts.is_empty() {
             return None;
         }
-        Some(TakeWait::HolderPong(holder))
+        // If the item came here because its previous server is gone, no other server has taken it.
+        if self.is_previous_server_gone(base, at) || gossip.other_holder(cx, members, at).is_some() {
+            return None;
+        }
+
+        servers_with_missing_facts.keys().copied().find(|server| {
+            cx.config.takes_part(*server, at.system) && gossip.has_stale_facts(cx, members, *server, now)
+        })
+    }
+
+    /// Returns whether the server to which an item was assigned before this one is gone.
+    pub(crate) fn is_previous_server_gone(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let Some(former) = self.table.item(at).previously_assigned_to else { return false };
+        base.cx.server_with(former).is_none_or(|server| !base.members.view.is_live(server))
+    }
+
+    /// Blocks an item that another server still holds. A node that was cut off a moment ago still
+    /// sees a quorum, so the holder first has to answer a ping that was sent after the move was
+    /// decided.
+    fn planned_move_blocker(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<AcquireBlocker> {
+        let LowerLayers { cx, members, gossip, .. } = base;
+
+        // A holder may keep the item if it runs another config, by which the item may be its own.
+        // Such a holder is looked at first.
+        let may_keep = |holder: usize| gossip.may_keep(cx, members, holder);
+        let holders = gossip.other_holders(cx, members, at);
+        let holder = holders.iter().find(|holder| may_keep(**holder)).or(holders.first()).copied()?;
+        if !members.has_quorum {
+            let is_kept = members.is_responsive(holder) && may_keep(holder);
+            return is_kept.then_some(AcquireBlocker::KeptWithoutQuorum(holder));
+        }
+
+        let must_release = gossip.must_release_all(cx, members, holder);
+        if !gossip.sync.knows_flags && !must_release {
+            return Some(AcquireBlocker::MissingFlags(holder));
+        }
+
+        let decided_at = self.table.item(at).acquisition.wanted_since.unwrap_or(now);
+        let alive_at = members.last_proven_alive(holder).filter(|alive_at| *alive_at >= decided_at);
+        if alive_at.is_some() && may_keep(holder) {
+            return Some(AcquireBlocker::KeptByOtherConfig(holder));
+        }
+
+        // `decided_at` may belong to an earlier move that was put off, so the answer has to be
+        // recent too. A pong of that very instant cannot answer a ping that was sent after it.
+        let oldest_valid = now - (cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL);
+        let has_answered = alive_at.is_some_and(|alive_at| alive_at >= oldest_valid) && decided_at < now;
+        if has_answered || is_drained_and_heard_by_voters(base, holder, decided_at, now) {
+            return None;
+        }
+        Some(AcquireBlocker::HolderPong(holder))
     }
 
     /// Sends the request that can end the wait, and schedules the next step of the item.
-    pub(crate) fn wait_to_take(&mut self, base: &mut LowerLayers, at: ItemRef, wait: TakeWait) {
-        match wait {
-            TakeWait::Stop(_) => base.retry_step_later(at),
-            TakeWait::MissingFacts(_) => {
+    pub(crate) fn wait_to_acquire(&mut self, base: &mut LowerLayers, at: ItemRef, blocker: AcquireBlocker) {
+        match blocker {
+            AcquireBlocker::ServiceStillRunning(_) => base.retry_step_later(at),
+            AcquireBlocker::MissingFacts(_) => {
                 reached!("takeover: blocked by a missing item list from a live server");
                 base.retry_step_later(at);
             }
-            TakeWait::Holder(_) => {}
-            TakeWait::OtherConfig(holder) => {
-                self.table.at_mut(at).acquisition.wanted_since.get_or_insert(base.cx.now);
+            AcquireBlocker::KeptWithoutQuorum(_) => {}
+            AcquireBlocker::KeptByOtherConfig(holder) => {
+                self.table.item_mut(at).acquisition.wanted_since.get_or_insert(base.cx.now);
                 // The holder reports a change of its config, but the report may be lost.
                 base.members.probe_config(&mut base.cx, holder);
                 base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + limits::CONFIG_SKEW_DELAY);
             }
-            TakeWait::HolderPong(holder) => {
-                let since = *self.table.at_mut(at).acquisition.wanted_since.get_or_insert(base.cx.now);
+            AcquireBlocker::HolderPong(holder) => {
+                let since = *self.table.item_mut(at).acquisition.wanted_since.get_or_insert(base.cx.now);
                 base.members.ping_holder(&mut base.cx, at, holder, since);
             }
-            TakeWait::Flags(holder) => {
+            AcquireBlocker::MissingFlags(holder) => {
                 base.gossip.request_state(&mut base.cx, &base.members, holder);
                 base.retry_step_later(at);
             }
-            TakeWait::FormerLease(server) => {
+            AcquireBlocker::FormerLease(server) => {
                 if server != base.cx.config.me && base.members.view.is_up(server) {
                     base.members.probe_config(&mut base.cx, server);
                 }
                 base.retry_step_later(at);
             }
-            TakeWait::Probe(step) => self.run_holder_probe(base, at, step),
-            TakeWait::Home(until) => base.cx.timers.set_earlier(NodeTimer::StepAll, until),
-            TakeWait::OtherVersion => self.cancel_acquisition(base, at),
-            TakeWait::Lease => base.leases.request_lease(&mut base.cx, at),
+            AcquireBlocker::Probe(step) => self.run_holder_probe(base, at, step),
+            AcquireBlocker::FirstHome { deadline } => {
+                base.cx.timers.set_earlier(NodeTimer::StepAll, deadline)
+            }
+            AcquireBlocker::OtherVersion => self.cancel_acquisition(base, at),
+            AcquireBlocker::Lease => base.leases.request_lease(&mut base.cx, at),
         }
     }
 
@@ -181,11 +218,11 @@ impl Items {
     /// claim on its lease ends.
     pub(crate) fn cancel_acquisition(&mut self, base: &mut LowerLayers, at: ItemRef) {
         debug_assert!(
-            matches!(self.item_state(at).0, ItemState::Standby | ItemState::Failing),
+            matches!(self.local_state(at), ItemState::Standby | ItemState::Failing),
             "R8: a claim ends only while its item is down"
         );
 
-        if let Some(item) = self.table.touched_mut(at) {
+        if let Some(item) = self.table.item_mut_if_allocated(at) {
             item.acquisition.wanted_since = None;
             item.acquisition.holder_probe = None;
         }
@@ -196,9 +233,9 @@ impl Items {
 }
 
 /// Returns whether a drained holder is heard by other voters. Their reports replace the holder's
-/// pong if they are newer than the move (`since`), because they also prove that this node is not
-/// cut off.
-fn is_drained_behind_others(base: &LowerLayers, holder: usize, since: Time, now: Time) -> bool {
+/// pong if they are newer than the move (`decided_at`), because they also prove that this node is
+/// not cut off.
+fn is_drained_and_heard_by_voters(base: &LowerLayers, holder: usize, decided_at: Time, now: Time) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
     // The holder learns from the others that this node is alive only if the holder is a voter, and
     // older releases do not act on that.
@@ -207,13 +244,14 @@ fn is_drained_behind_others(base: &LowerLayers, holder: usize, since: Time, now:
 
     gossip.is_drained(cx, holder)
         && will_release
-        && now >= since + cx.config.timing.window() * OPPOSING_BALLOT_WINDOWS
+        && now >= decided_at + cx.config.timing.window() * OPPOSING_BALLOT_WINDOWS
         && members.is_heard_indirectly(cx, holder, now)
 }
 
-/// Returns the wait for a server that still runs the commands of an item's `first`. A server of an
-/// older release is not waited for: it waits for its successor, so neither would go on.
-fn stop_wait(base: &LowerLayers, at: ItemRef) -> Option<TakeWait> {
+/// Blocks an item while another server still runs its service (the commands under `first`). A
+/// server of an older release is not waited for: it waits for its successor, so neither would go
+/// on.
+fn running_service_blocker(base: &LowerLayers, at: ItemRef) -> Option<AcquireBlocker> {
     let system = &base.cx.config.systems[at.system];
     let is_exclusive = system.kind == SystemKind::Shard && !system.items[at.item].first.is_empty();
     if !is_exclusive {
@@ -225,5 +263,5 @@ fn stop_wait(base: &LowerLayers, at: ItemRef) -> Option<TakeWait> {
             && !base.members.answers_below_version(*server, AGREEMENT_VERSION)
             && matches!(base.published_state(*server, at), Some(ItemState::Active | ItemState::Releasing))
     });
-    running_on.map(TakeWait::Stop)
+    running_on.map(AcquireBlocker::ServiceStillRunning)
 }

@@ -1,16 +1,6 @@
 //! Refreshes the kernel lifetime of addresses (`valid_lft`), so that the kernel removes an address
 //! if its lease ends or the daemon dies. The lease timer ([`super::leased`]) starts each round.
 //!
-//! A `Lifetime` is one of four kinds:
-//!
-//! ```text
-//!  seconds   latest   meaning
-//!  FOREVER   any      the address does not expire
-//!  0         Some     a fence (a packet filter rule with a timeout) cuts it off at `latest`
-//!  n         Some     a lease limits it to n seconds, which must be set no later than `latest`
-//!  n         None     no lease: it expires n seconds after the daemon's last refresh
-//! ```
-//!
 //! A round finds the addresses whose refresh is due, defers some if there are many, and asks the
 //! driver to refresh the rest. The driver answers with `Items::on_refreshed`.
 
@@ -30,6 +20,127 @@ use crate::rules::lease::MAX_KERNEL_EXPIRY_DELAY;
 /// The least time by which a refresh extends a leased address, if there are many.
 const SLOW_REFRESH_INTERVAL: Duration = Duration::from_millis(900);
 
+impl Items {
+    /// Gives the addresses that are here new lifetimes: as their lease allows, or so that they
+    /// expire if this daemon dies. Returns when the next one may be due; none if time alone makes
+    /// none due.
+    pub(super) fn refresh_addresses(&mut self, base: &mut LowerLayers) -> Option<Time> {
+        let mut round = self.find_due_refreshes(base);
+        round.defer_excess(base.leases.tick_interval(), base.cx.now);
+
+        // One call gives the same lifetime to items of one system.
+        let mut calls: BTreeMap<(usize, u32, Option<Time>), Vec<usize>> = BTreeMap::new();
+        for Refresh { at, wanted, .. } in round.due {
+            calls.entry((at.system, wanted.seconds, wanted.latest)).or_default().push(at.item);
+        }
+        for ((system, seconds, latest), items) in calls {
+            for part in items.chunks(limits::REFRESH_BATCH_SIZE) {
+                base.leases.request_refresh(&mut base.cx, system, part, Lifetime { seconds, latest });
+            }
+        }
+        round.next
+    }
+
+    /// Looks at each address that has a lifetime. One that has expired is recorded as missing.
+    fn find_due_refreshes(&mut self, base: &mut LowerLayers) -> RefreshRound {
+        let now = base.cx.now;
+        let lifetimes: Vec<_> =
+            base.leases.kernel_lifetimes.iter().map(|(at, expiry)| (*at, *expiry)).collect();
+
+        let mut round = RefreshRound::default();
+        for (position, current) in lifetimes {
+            let at = base.cx.item_index.item(position);
+            if !self.is_on_interface(base, at) {
+                round.wake_at(now);
+                continue;
+            }
+
+            let has_expired =
+                matches!(current, KernelLifetime::Until(until) if until + MAX_KERNEL_EXPIRY_DELAY <= now);
+            if has_expired && !base.needs_lease(at) {
+                // This node was stopped for longer than the old lifetime. A new one would bring
+                // back an address that may be elsewhere.
+                self.on_address_gone(base, at);
+                round.wake_at(now);
+                continue;
+            }
+
+            let Some(wanted) = base.leases.refresh_lifetime(&base.cx, &base.members, at) else {
+                round.wake_at(now);
+                continue;
+            };
+            round.active_count += 1;
+
+            let refresh = Refresh { at, current, wanted };
+            let is_due = refresh.is_due(&base.leases, now);
+            if let Some(next) = refresh.next_check(is_due, now) {
+                round.wake_at(next);
+            }
+            if is_due {
+                round.due.push(refresh);
+            }
+        }
+        round
+    }
+
+    fn is_on_interface(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        match self.local_state(at) {
+            ItemState::Active => true,
+            // The address is on its interface while the script under `via` tells a cloud provider
+            // about it.
+            ItemState::Acquiring => base.cx.config.systems[at.system].hooks.via.is_some(),
+            _ => false,
+        }
+    }
+
+    /// Handles the result of a refresh. `gone` has the positions, in their system, of the items
+    /// whose addresses no longer exist. Either the kernel's timer was faster, or the new lifetime
+    /// came so late that the driver removed the address (an address must not outlive its lease).
+    /// The item's next step brings the address back if the lease allows it.
+    pub(crate) fn on_refreshed(&mut self, base: &mut LowerLayers, id: u64, gone: &[usize]) {
+        let Some(called) = base.leases.refreshes.remove(&id) else { return };
+        for (_, at) in called.into_iter().filter(|(item, _)| gone.contains(item)) {
+            if base.cx.config.systems[at.system].hooks.via.is_some()
+                && self.local_state(at) == ItemState::Acquiring
+            {
+                // Its hook may not have added it yet.
+                continue;
+            }
+
+            base.leases.kernel_lifetimes.remove(&base.cx.item_index.at(at));
+            self.on_address_gone(base, at);
+        }
+    }
+
+    fn on_address_gone(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let is_present = false;
+        self.on_observed(base, at, is_present);
+    }
+}
+
+/// The meaning of a `Lifetime`.
+enum LifetimeKind {
+    /// The address does not expire.
+    Forever,
+    /// A fence (a packet filter rule with a timeout) cuts the address off at this time.
+    Fenced { until: Option<Time> },
+    /// The address gets as many whole seconds as fit into its lease.
+    Leased,
+    /// The address has no lease. It only has to expire some time after the daemon's death.
+    ExpiresWithDaemon,
+}
+
+impl LifetimeKind {
+    const fn of(lifetime: Lifetime) -> Self {
+        match lifetime {
+            Lifetime { seconds: Lifetime::FOREVER, .. } => Self::Forever,
+            Lifetime { seconds: 0, latest } => Self::Fenced { until: latest },
+            Lifetime { latest: Some(_), .. } => Self::Leased,
+            Lifetime { latest: None, .. } => Self::ExpiresWithDaemon,
+        }
+    }
+}
+
 /// An address with the lifetime that it has, and the one that it would get now.
 struct Refresh {
     at: ItemRef,
@@ -48,44 +159,44 @@ impl Refresh {
 
     /// Returns whether the new lifetime differs enough from the current one for a system call.
     fn is_due(&self, leases: &NodeLeases, now: Time) -> bool {
-        let Some(until) = self.expires_at() else { return self.wanted.seconds != Lifetime::FOREVER };
-        let full = Duration::from_secs(u64::from(self.wanted.seconds));
+        let Some(expires_at) = self.expires_at() else { return self.wanted.seconds != Lifetime::FOREVER };
+        let length = Duration::from_secs(u64::from(self.wanted.seconds));
 
-        match self.wanted {
-            Lifetime { seconds: Lifetime::FOREVER, .. } => true,
-            // A fence cuts the address off. The fence is moved once it gains a 16th of a lease.
-            Lifetime { seconds: 0, latest } => {
-                latest.is_some_and(|latest| latest >= until + leases.lease / 16)
+        match LifetimeKind::of(self.wanted) {
+            LifetimeKind::Forever => true,
+            // The fence is moved once it gains a 16th of a lease.
+            LifetimeKind::Fenced { until } => {
+                until.is_some_and(|until| until >= expires_at + leases.lease / 16)
             }
-            // A lease limits the lifetime. The required gain is at most half of the lifetime, so
-            // that even a lifetime of one second leaves room for a late timer.
-            Lifetime { latest: Some(_), .. } => {
+            // The required gain is at most half of the lifetime, so that even a lifetime of one
+            // second leaves room for a late timer.
+            LifetimeKind::Leased => {
                 let has_many = leases.holder.count() > SLOW_REFRESH_THRESHOLD;
                 let min_gain = if has_many { SLOW_REFRESH_INTERVAL } else { leases.tick_interval() };
-                now + full >= until + min_gain.min(full / 2)
+                now + length >= expires_at + min_gain.min(length / 2)
             }
-            // The address only has to expire after the daemon's death. It is refreshed when a third
-            // of its lifetime has passed, or if the lifetime has to become shorter.
-            Lifetime { latest: None, .. } => {
-                let is_too_long = now + full < until;
-                is_too_long || now + full >= until + full / 3
+            LifetimeKind::ExpiresWithDaemon => {
+                let must_become_shorter = now + length < expires_at;
+                let is_a_third_used = now + length >= expires_at + length / 3;
+                must_become_shorter || is_a_third_used
             }
         }
     }
 
     /// Returns when the address has to be looked at again; none if time alone changes nothing.
     fn next_check(&self, is_due: bool, now: Time) -> Option<Time> {
-        match self.wanted {
-            // A fence follows the renewals.
-            Lifetime { seconds: Lifetime::FOREVER | 0, .. } => None,
+        match LifetimeKind::of(self.wanted) {
+            // A fence moves only when the lease is renewed.
+            LifetimeKind::Forever | LifetimeKind::Fenced { .. } => None,
             // The whole seconds that fit into a lease change as time passes, so the address is
             // looked at in every round.
-            Lifetime { latest: Some(_), .. } => Some(now),
-            Lifetime { seconds, latest: None } => {
-                let full = Duration::from_secs(u64::from(seconds));
+            LifetimeKind::Leased => Some(now),
+            // The next refresh is due when a third of the lifetime has passed.
+            LifetimeKind::ExpiresWithDaemon => {
+                let length = Duration::from_secs(u64::from(self.wanted.seconds));
                 Some(match self.expires_at() {
-                    Some(until) if !is_due => until + full / 3 - full,
-                    _ => now + full / 3,
+                    Some(expires_at) if !is_due => expires_at + length / 3 - length,
+                    _ => now + length / 3,
                 })
             }
         }
@@ -120,98 +231,6 @@ impl RefreshRound {
         if self.due.len() > batch_size {
             self.due.truncate(batch_size);
             self.wake_at(now);
-        }
-    }
-}
-
-impl Items {
-    /// Gives the addresses that are here new lifetimes: as their lease allows, or so that they
-    /// expire if this daemon dies. Returns when the next one may be due; none if time alone makes
-    /// none due.
-    pub(super) fn refresh_addresses(&mut self, base: &mut LowerLayers) -> Option<Time> {
-        let mut round = self.find_due_refreshes(base);
-        round.defer_excess(base.leases.tick_interval(), base.cx.now);
-
-        // One call gives the same lifetime to items of one system.
-        let mut calls: BTreeMap<(usize, u32, Option<Time>), Vec<usize>> = BTreeMap::new();
-        for Refresh { at, wanted, .. } in round.due {
-            calls.entry((at.system, wanted.seconds, wanted.latest)).or_default().push(at.item);
-        }
-        for ((system, seconds, latest), items) in calls {
-            for part in items.chunks(limits::REFRESH_BATCH_SIZE) {
-                base.leases.refresh(&mut base.cx, system, part, Lifetime { seconds, latest });
-            }
-        }
-        round.next
-    }
-
-    /// Looks at each address that has a lifetime. One that has expired is recorded as missing.
-    fn find_due_refreshes(&mut self, base: &mut LowerLayers) -> RefreshRound {
-        let now = base.cx.now;
-        let lifetimes: Vec<_> =
-            base.leases.kernel_lifetimes.iter().map(|(at, expiry)| (*at, *expiry)).collect();
-
-        let mut round = RefreshRound::default();
-        for (position, current) in lifetimes {
-            let at = base.cx.item_index.item(position);
-            if !self.is_on_interface(base, at) {
-                round.wake_at(now);
-                continue;
-            }
-
-            let has_expired =
-                matches!(current, KernelLifetime::Until(until) if until + MAX_KERNEL_EXPIRY_DELAY <= now);
-            if has_expired && !base.needs_lease(at) {
-                // This node was stopped for longer than the old lifetime. A new one would bring
-                // back an address that may be elsewhere.
-                self.on_observed(base, at, false);
-                round.wake_at(now);
-                continue;
-            }
-
-            let Some(wanted) = base.leases.refresh_lifetime(&base.cx, &base.members, at) else {
-                round.wake_at(now);
-                continue;
-            };
-            round.active_count += 1;
-
-            let refresh = Refresh { at, current, wanted };
-            let is_due = refresh.is_due(&base.leases, now);
-            if let Some(next) = refresh.next_check(is_due, now) {
-                round.wake_at(next);
-            }
-            if is_due {
-                round.due.push(refresh);
-            }
-        }
-        round
-    }
-
-    fn is_on_interface(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        match self.item_state(at).0 {
-            ItemState::Active => true,
-            // The address is on its interface while the script under `via` runs.
-            ItemState::Acquiring => base.cx.config.systems[at.system].hooks.via.is_some(),
-            _ => false,
-        }
-    }
-
-    /// Handles the result of a refresh. `gone` has the positions, in their system, of the items
-    /// whose addresses no longer exist. Either the kernel's timer was faster, or the new lifetime
-    /// came so late that the driver removed the address (rule R6: an address must not outlive its
-    /// lease). The item's next step brings the address back if the lease allows it.
-    pub(crate) fn on_refreshed(&mut self, base: &mut LowerLayers, id: u64, gone: &[usize]) {
-        let Some(called) = base.leases.refreshes.remove(&id) else { return };
-        for (_, at) in called.into_iter().filter(|(item, _)| gone.contains(item)) {
-            if base.cx.config.systems[at.system].hooks.via.is_some()
-                && self.item_state(at).0 == ItemState::Acquiring
-            {
-                // Its hook may not have added it yet.
-                continue;
-            }
-
-            base.leases.kernel_lifetimes.remove(&base.cx.item_index.at(at));
-            self.on_observed(base, at, false);
         }
     }
 }

@@ -1,44 +1,21 @@
-//! Announcements (gratuitous ARP, unsolicited neighbour advertisements) at an operator's request,
-//! and the reports of other members about which host answers for an address.
+//! Repeats the announcements (gratuitous ARP, unsolicited neighbour advertisements) of the
+//! addresses that are active here. An announcement makes the other hosts of the network send the
+//! address's traffic to this server.
 //!
-//! An announcement makes the hosts of the network send an address's traffic to this server. After a
-//! takeover, another member probes the address and reports which host has answered. Those reports
-//! only feed events and `flip status`. The item's next step sends the announcement itself
-//! (`observed.rs`).
+//! 1. An operator (`announce_now`) or an event in the cluster (`reannounce`) marks an item as due.
+//! 2. The item loop calls `announce_if_due`, which starts the `announce` hook unless the address
+//!    may be on another server too.
+//! 3. In a handover, `stop_announcing` silences the item.
 
-use crate::base::event::{Event, ItemState};
-use crate::base::id::ItemRef;
-use crate::base::time::{Time, millis};
-use crate::config::format_mac;
-use crate::config::index_map::IndexMap;
-use crate::io::AddressResponder;
+use crate::base::event::{Event, ItemState, Reason};
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::time::Time;
+use crate::config::System;
+use crate::interface::Effect;
+use crate::io::HookAction;
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::table::AnnouncementState;
-use crate::report::status::AnnouncementStatus;
-
-/// The newest report of a member about which host answers for an item that is here.
-#[derive(Clone, Copy, Debug, Hash)]
-pub(crate) struct AnnouncementReport {
-    by: usize,
-    answered: AddressResponder,
-    at: Time,
-}
-
-impl AnnouncementReport {
-    pub(crate) fn reindex(self, to: &IndexMap) -> Option<Self> {
-        let Self { by, answered, at } = self;
-        Some(Self { by: to.server(by)?, answered, at })
-    }
-}
-
-impl AnnouncementState {
-    /// Discards an earlier confirmation, because a host outside of the cluster uses the address
-    /// too.
-    pub(crate) fn invalidate_confirmation(&mut self) {
-        self.confirmation.take_if(|before| before.answered == AddressResponder::Here);
-    }
-}
 
 impl Items {
     /// Schedules another announcement of the named item, or of all items that are active here, at
@@ -49,7 +26,7 @@ impl Items {
             None => base.cx.item_refs().collect(),
         };
         let mut here: Vec<_> =
-            found.iter().copied().filter(|at| self.table.at(*at).state == ItemState::Active).collect();
+            found.iter().copied().filter(|at| self.table.item(*at).state == ItemState::Active).collect();
         if let Some(name) = name
             && here.is_empty()
         {
@@ -66,7 +43,7 @@ impl Items {
         }
 
         for at in &here {
-            let announcement = &mut self.table.at_mut(*at).announcement;
+            let announcement = &mut self.table.item_mut(*at).announcement;
             announcement.due = true;
             announcement.failures = 0;
             announcement.not_before = None;
@@ -97,72 +74,106 @@ impl Items {
         }
     }
 
-    /// Handles a member's report about which host answers for an item that is here.
-    pub(crate) fn on_confirmed_by(
-        &mut self,
-        base: &mut LowerLayers,
-        at: ItemRef,
-        by: usize,
-        answered: AddressResponder,
-    ) {
-        let known = base.cx.config.has_item(at) && by < base.cx.config.servers.len();
-        if !known || self.table.at(at).state != ItemState::Active {
+    /// Announces an item again if it is here.
+    pub(crate) fn reannounce(&mut self, base: &LowerLayers, id: ItemId) {
+        if let Some(at) = base.cx.find_item(id) {
+            self.schedule_announcement(base, at);
+        }
+    }
+
+    /// Announces all items that are here again.
+    pub(crate) fn reannounce_all(&mut self, base: &LowerLayers) {
+        if base.cx.config.systems.iter().all(System::is_embedded) {
+            return;
+        }
+        for at in self.table.not_in_standby.clone() {
+            self.schedule_announcement(base, at);
+        }
+    }
+
+    fn schedule_announcement(&mut self, base: &LowerLayers, at: ItemRef) {
+        // The items of a program that embeds flip are no addresses.
+        if self.table.item(at).state == ItemState::Active && !base.cx.config.systems[at.system].is_embedded()
+        {
+            self.table.item_mut(at).announcement.due = true;
+            self.table.schedule(at);
+        }
+    }
+
+    /// Starts the announcement of an item if one is due and allowed, or schedules it.
+    pub(super) fn announce_if_due(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let now = base.cx.now;
+        let silent_until = self.silent_until(base, at);
+        let has_neighbours = self.no_arp_link(base, at).is_none();
+
+        // An item that stays here after all is announced again.
+        let item = self.table.item_mut(at);
+        let was_stopped = std::mem::take(&mut item.announcement.stopped);
+        item.announcement.due = has_neighbours && (item.announcement.due || was_stopped);
+        if !item.announcement.due {
             return;
         }
 
-        let report = AnnouncementReport { by, answered, at: base.cx.now };
-        let before = self.table.at_mut(at).announcement.confirmation.replace(report);
-        let is_repeated = before.is_some_and(|before| before.answered == answered && before.by == by);
-        match answered {
-            AddressResponder::Here if is_repeated => {}
-            AddressResponder::Here => base.cx.event(Event::Confirmed { item: at, by }),
-            // Reported each time, because the driver may announce the item again each time.
-            AddressResponder::Other(mac) => base.cx.event(Event::AnsweredByOther { item: at, by, mac }),
+        let not_before = item.announcement.not_before;
+        if let Some(until) = silent_until.max(not_before)
+            && until > now
+        {
+            base.cx.timers.set_earlier(NodeTimer::Item(at), until);
+        }
+
+        let is_allowed =
+            silent_until.is_none() && item.hooks.running.is_none() && not_before.is_none_or(|end| end <= now);
+        if !is_allowed {
+            return;
+        }
+        if !self.table.queue.has_free_announcement_slot(at.system) {
+            return self.table.queue.wait_for_announcement_slot(at);
+        }
+
+        self.table.item_mut(at).announcement.due = false;
+        base.cx.event(Event::Reannounced { item: at });
+        self.call_hook(base, at, HookAction::Announce, Reason::HookDone);
+    }
+
+    /// Returns until when an item is not announced, because it may be on another server too.
+    fn silent_until(&self, base: &LowerLayers, at: ItemRef) -> Option<Time> {
+        let suppressed_until = base.members.announcements_suppressed_until(&base.cx, base.cx.now);
+        if suppressed_until.is_some() || self.table.item(at).has_transitioned {
+            return suppressed_until;
+        }
+
+        // An earlier run of this daemon left the item here, and another server may have taken it
+        // since.
+        base.members.startup_until(&base.cx, base.cx.now)
+    }
+
+    /// Stops the announcements of an item that another server is about to take. If this node
+    /// announced it after the new holder, clients would come back to this host.
+    pub(crate) fn stop_announcing(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let item = self.table.item_mut(at);
+        if !item.announcement.stopped {
+            item.announcement.stopped = true;
+            base.cx.emit(Effect::StopAnnouncing { item: at });
         }
     }
 
-    /// Records whether another host uses the item's own MAC address.
-    pub(crate) fn on_same_mac(&mut self, base: &mut LowerLayers, at: ItemRef, with: Option<String>) {
-        if base.cx.config.has_item(at) && self.table.at(at).announcement.same_mac != with {
-            self.table.at_mut(at).announcement.same_mac.clone_from(&with);
-            base.cx.event(Event::SameMac { item: at, with });
+    /// Records whether an item is on an interface without ARP or NDP.
+    pub(crate) fn on_no_arp_link(&mut self, base: &LowerLayers, at: ItemRef, on: Option<String>) {
+        if let Some(interface) = on
+            && base.cx.config.has_item(at)
+        {
+            self.links.no_arp_links.insert(at, interface);
+        } else {
+            self.links.no_arp_links.remove(&at);
         }
     }
 
-    /// Returns what members have reported about an item that is active here; none if the item is
-    /// not of a kind that is announced.
-    pub(crate) fn announcement_status(
-        &self,
-        base: &LowerLayers,
-        at: ItemRef,
-        now: Time,
-    ) -> Option<AnnouncementStatus> {
-        let item = self.table.at(at);
-        let is_run = base.cx.config.systems[at.system].is_run();
-        let is_announced = !is_run && base.cx.released_by_kernel(at) && base.cx.has_neighbours(at);
-        if item.state != ItemState::Active || !is_announced {
-            return None;
+    /// Returns the interface of an item, if announcements reach nobody there.
+    pub(crate) fn no_arp_link(&self, base: &LowerLayers, at: ItemRef) -> Option<&str> {
+        if !base.cx.has_neighbours(at) {
+            return Some("lo");
         }
-
-        let mut status = AnnouncementStatus::default();
-        if let Some(link) = self.no_arp_link(base, at) {
-            status.no_arp_on = Some(link.to_owned());
-            return Some(status);
-        }
-
-        status.same_mac.clone_from(&item.announcement.same_mac);
-        if let Some(report) = item.announcement.confirmation {
-            let by = base.cx.server_name(report.by);
-            match report.answered {
-                AddressResponder::Here => status.confirmed_by = Some(by),
-                AddressResponder::Other(mac) => {
-                    status.other = Some(format_mac(mac));
-                    status.seen_by = Some(by);
-                }
-            }
-            status.since_ms = Some(millis(now.since(report.at)));
-        }
-        Some(status)
+        self.links.no_arp_links.get(&at).map(String::as_str)
     }
 }
 
@@ -208,7 +219,7 @@ mod tests {
             let mut single = Self { node, now, hooks, events, answers };
             single.feed(Input::Timeout);
             assert_eq!(
-                single.node.parts.items.item_state(ItemRef { system: 0, item: 0 }).0,
+                single.node.parts.items.local_state(ItemRef { system: 0, item: 0 }),
                 ItemState::Standby
             );
             // No server answers, so the node takes its items when it has waited for long enough.
@@ -375,7 +386,7 @@ mod tests {
         single.confirmed(0, AddressResponder::Here);
         single.feed(Input::Leave);
         assert_eq!(single.end().len(), 2);
-        assert_eq!(single.node.parts.items.item_state(item).0, ItemState::Standby);
+        assert_eq!(single.node.parts.items.local_state(item), ItemState::Standby);
         assert_eq!(single.confirmed(0, AddressResponder::Here), [], "it is not here any more");
         assert_eq!(shown(&single), None);
     }

@@ -40,11 +40,11 @@ impl LowerLayers {
         self.gossip.other_reporters(&self.cx, self.cx.item_id(at))
     }
 
-    /// Returns whether an item may be here now: it needs no lease, has one, or may wait for its
-    /// first one.
+    /// Returns whether an item may be here now: it needs no lease, or has one, or has only just
+    /// begun to need one after a config change.
     pub(crate) fn may_hold(&self, at: ItemRef, now: Time) -> bool {
         let Self { cx, members, gossip, leases } = self;
-        leases.is_leased(cx, at, now) || leases.awaits_first_lease(cx, members, gossip, at, now)
+        leases.lease_allows_holding(cx, at, now) || leases.awaits_first_lease(cx, members, gossip, at, now)
     }
 
     /// Schedules another step of a waiting item, after the retry interval.
@@ -57,12 +57,13 @@ impl LowerLayers {
     pub(crate) fn balancers(&self) -> impl Iterator<Item = usize> {
         let Self { cx, members, gossip, .. } = self;
         cx.config.voters.iter().copied().filter(|voter| {
-            let is_able = if *voter == cx.config.me {
+            // This node needs a disk for that, and another voter needs a release that supports it.
+            let can_balance = if *voter == cx.config.me {
                 cx.voting.disk.is_some()
             } else {
                 members.view.is_up(*voter) && members.reads_item_messages(*voter)
             };
-            is_able && !gossip.is_departing(cx, members, *voter)
+            can_balance && !gossip.is_departing(cx, members, *voter)
         })
     }
 
@@ -79,9 +80,9 @@ impl LowerLayers {
         for to in self.cx.channel.outbox.take_pinged() {
             self.leases.piggyback_renewal(&mut self.cx, &self.members, to);
         }
-        self.leases.follow_load(&mut self.cx, &self.members);
-        self.leases.follow_membership(&mut self.cx, &self.members);
-        self.leases.confirm_config(&self.cx, &self.members);
+        self.leases.adapt_length_to_load(&mut self.cx, &self.members);
+        self.leases.wake_on_membership_change(&mut self.cx, &self.members);
+        self.leases.update_config_confirmed(&self.cx, &self.members);
         self.cx.flush();
     }
 }

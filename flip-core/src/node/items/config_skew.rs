@@ -5,10 +5,10 @@
 //! With "a skewed server" for one whose config differs from this node's, the rules are:
 //!
 //! ```text
-//!  assigned here, held by a skewed server    ─▶ stays there, unless that server must release all items
-//!  held here, assigned to a skewed server    ─▶ stays here
-//!  assigned to a skewed server, and unheld   ─▶ "stranded": after a delay, another server inherits it
-//!  held both here and by a skewed server     ─▶ one releases it, preferably one it is not assigned to
+//!  assigned here, held by a skewed server   ─▶ stays there, unless that one must release all items
+//!  held here, assigned to a skewed server   ─▶ stays here
+//!  assigned to a skewed server, and unheld  ─▶ "stranded": another server later "inherits" it
+//!  held both here and by a skewed server    ─▶ one releases it, preferably not the assigned one
 //! ```
 //!
 //! Each ping and pong contains a digest of its sender's config. So the pong that proves that a
@@ -25,11 +25,6 @@ use crate::config::SystemKind;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-
-/// Returns from when on stranded items may be inherited; see [`Items::may_inherit`].
-fn inheritance_start(cx: &Ctx) -> Time {
-    if cx.is_large_cluster() { cx.config_changed_at + CONFIG_SKEW_DELAY } else { Time::ZERO }
-}
 
 impl Items {
     /// Returns whether an item belongs only to servers with another config, which may never take
@@ -76,25 +71,31 @@ impl Items {
     /// The servers of both configs may find the item stranded. So the side that wins a tiebreak
     /// waits for twice `CONFIG_SKEW_DELAY`, and the other side for four times that delay.
     pub(crate) fn try_inherit(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
-        let since = *self.table.at_mut(at).acquisition.stranded_since.get_or_insert(base.cx.now);
+        let since = *self.table.item_mut(at).acquisition.stranded_since.get_or_insert(base.cx.now);
         self.poll_successor_configs(base, at);
 
-        let is_due = base.cx.now >= since + CONFIG_SKEW_DELAY * 4
-            || (base.cx.now >= since + CONFIG_SKEW_DELAY * 2
+        let now = base.cx.now;
+        let has_waited_enough = now >= since + CONFIG_SKEW_DELAY * 4
+            || (now >= since + CONFIG_SKEW_DELAY * 2
                 && base.gossip.wins_config_tiebreak(&base.cx, &base.members));
-        if !is_due {
+        if !has_waited_enough {
             return false;
         }
 
-        if !self.same_config_placement.contains_key(&at.system) {
+        self.place_over_same_config(base, at.system);
+        self.same_config_placement[&at.system][at.item].contains(&base.cx.config.me)
+    }
+
+    /// Places a system over the servers that run this node's config, unless that result is cached.
+    fn place_over_same_config(&mut self, base: &mut LowerLayers, system: usize) {
+        if !self.same_config_placement.contains_key(&system) {
             let mut usable = base.members.usable_servers(&base.cx, base.members.has_quorum);
             for (server, usable) in usable.iter_mut().enumerate() {
                 *usable &= !base.members.has_other_config(server);
             }
-            let placement = self.place_over(base, at.system, &usable);
-            self.same_config_placement.insert(at.system, placement);
+            let placement = self.place_over(base, system, &usable);
+            self.same_config_placement.insert(system, placement);
         }
-        self.same_config_placement[&at.system][at.item].contains(&base.cx.config.me)
     }
 
     /// Asks the servers to which an item belongs for their config again. They report a change by
@@ -105,4 +106,9 @@ impl Items {
         }
         base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + CONFIG_SKEW_DELAY);
     }
+}
+
+/// Returns the time from which stranded items may be inherited; see [`Items::may_inherit`].
+fn inheritance_start(cx: &Ctx) -> Time {
+    if cx.is_large_cluster() { cx.config_changed_at + CONFIG_SKEW_DELAY } else { Time::ZERO }
 }

@@ -30,20 +30,22 @@ impl Items {
         }
         if base.members.leaving.is_some() {
             let on_exit = base.cx.config.systems[at.system].hooks.on_exit;
-            return ItemDemand::Shutdown { stays: on_exit == OnExit::Keep || self.outlives_node(base, at) };
+            return ItemDemand::Shutdown {
+                stays: on_exit == OnExit::Keep || self.stays_on_host_at_shutdown(base, at),
+            };
         }
 
-        let state = self.item_state(at).0;
+        let state = self.local_state(at);
         // A failed item is neither held nor being acquired, so only its link state, its checks and
         // placement matter.
         if !matches!(state, ItemState::Failing | ItemState::Unclean) {
-            if self.host_items.relevant
-                && let Some(demand) = self.host_demand(base, at)
+            if self.external_copies.any_known
+                && let Some(demand) = self.external_copy_demand(base, at)
             {
                 return demand;
             }
-            if self.is_own_address_gone(base, base.cx.now) && self.is_taken_by_others(base, at) {
-                return ItemDemand::TakenByOthers;
+            if self.is_own_address_gone(base, base.cx.now) && self.would_peers_take_over(base, at) {
+                return ItemDemand::OwnAddressLost;
             }
         }
 
@@ -63,14 +65,15 @@ impl Items {
 
     /// Returns the demand on an item by its lease and its placement.
     fn placement_demand(&self, base: &LowerLayers, at: ItemRef, state: ItemState) -> ItemDemand {
-        let is_here = self.assigned_holders(base, at).contains(&base.cx.config.me);
-        let is_stranded = !is_here && self.may_be_taken(base, at) && self.is_stranded_by_skew(base, at);
+        let is_assigned_here = self.is_assigned_here(base, at);
+        let is_stranded =
+            !is_assigned_here && self.may_be_taken(base, at) && self.is_stranded_by_skew(base, at);
 
         if base.needs_lease(at) {
             let is_expired = match state {
                 ItemState::Active => !base.may_hold(at, base.cx.now),
-                ItemState::Acquiring if is_here || is_stranded => {
-                    !base.leases.may_take(&base.cx, &base.members, at, base.cx.now)
+                ItemState::Acquiring if is_assigned_here || is_stranded => {
+                    !base.leases.lease_allows_acquiring(&base.cx, &base.members, at, base.cx.now)
                 }
                 _ => false,
             };
@@ -80,53 +83,53 @@ impl Items {
         }
 
         match state {
-            _ if is_here => ItemDemand::Here,
-            // This node has begun to inherit the item, and goes on with that.
+            _ if is_assigned_here => ItemDemand::Here,
+            // This node has begun to take the stranded item, and goes on with that.
             ItemState::Acquiring if is_stranded => ItemDemand::Here,
             ItemState::Standby
                 if is_stranded && self.may_inherit(base) && !self.is_held_by_another(base, at) =>
             {
-                ItemDemand::Unclaimed
+                ItemDemand::Stranded
             }
             _ => ItemDemand::Elsewhere,
         }
     }
 
-    /// Returns whether an item is another server's business, so that its step would do nothing. Of
-    /// many items, most are.
-    pub(crate) fn is_remote(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let is_watched = base.cx.config.systems[at.system].has_script()
+    /// Returns whether an item concerns only other servers, so that its step would do nothing. Of
+    /// many items, most do.
+    pub(crate) fn can_skip_step(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let is_monitored = base.cx.config.systems[at.system].has_script()
             || self.health.has_checks
-            || self.host_items.relevant
+            || self.external_copies.any_known
             || self.links.is_unusable(at);
-        let may_come = self.assigned_holders(base, at).contains(&base.cx.config.me)
-            || (self.may_inherit(base) && self.is_stranded_by_skew(base, at));
-        let is_local =
-            !self.table.slot(at).is_untouched() || base.leases.has_claim_to_end(base.cx.item_index.at(at));
+        let may_come_here =
+            self.is_assigned_here(base, at) || (self.may_inherit(base) && self.is_stranded_by_skew(base, at));
+        let has_local_state = !self.table.slot(at).has_default_state()
+            || base.leases.has_claim_to_end(base.cx.item_index.at(at));
 
-        !is_watched && !may_come && !is_local
+        !is_monitored && !may_come_here && !has_local_state
     }
 
-    /// Returns whether an item may be taken: that takes a quorum, unless the config says otherwise.
+    /// Returns whether an item may be taken: that needs a quorum, unless the config says otherwise.
     pub(crate) fn may_be_taken(&self, base: &LowerLayers, at: ItemRef) -> bool {
         base.members.has_quorum || self.may_take_without_quorum(base, at, base.cx.now)
     }
 
     /// Returns the properties of an item on this server on which its next step depends.
     pub(crate) fn situation(&self, base: &LowerLayers, at: ItemRef) -> ItemSituation {
-        let item = self.table.at(at);
-        let leased = base.needs_lease(at);
+        let item = self.table.item(at);
+        let needs_lease = base.needs_lease(at);
         ItemSituation {
             state: item.state,
             stray: item.drift.stray,
-            needs_lease: leased,
-            awaits_lease: leased && !base.leases.is_leased(&base.cx, at, base.cx.now),
+            needs_lease,
+            awaits_lease: needs_lease && !base.leases.lease_allows_holding(&base.cx, at, base.cx.now),
             may_be_taken: self.may_be_taken(base, at),
             retries_exhausted: item.hooks.failures >= base.cx.config.systems[at.system].hooks.fall,
             // An item that needs a network probe does not return directly, because another server
             // may have taken it unseen. It is released first, and then acquired as usual.
             may_return: item.state == ItemState::Releasing
-                && !item.hooks.exhausted
+                && !item.hooks.giving_up
                 && item.holding.duplicate_holder.is_none()
                 && !self.needs_holder_probe(base, at),
         }

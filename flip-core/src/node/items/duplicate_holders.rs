@@ -30,28 +30,48 @@ pub(crate) struct DuplicateHolder {
     heard_since: Option<Time>,
 }
 
+/// The consequence for an item on this server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DuplicateResolution {
+    /// The item stays, at least for now.
+    Keep,
+    /// This server has to release the item.
+    Yield,
+}
+
+/// The way in which this server treats an item that other servers hold too.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum DuplicateHolderOutcome {
+    /// None of the other holders answers this node, so it cannot tell yet.
+    Undecided,
+    /// One of the `rivals` may release the item before `until`.
+    Wait { until: Time, rivals: Vec<usize> },
+    /// This server has to release it.
+    Yield,
+}
+
 impl Items {
     /// Records that another server reports that it has an item that is here, as in every planned
     /// move.
     pub(crate) fn note_duplicate_holder(&mut self, base: &LowerLayers, id: ItemId) {
         let Some(at) = base.cx.find_item(id) else { return };
         if base.cx.config.systems[at.system].kind != SystemKind::Shard
-            || self.item_state(at).0 != ItemState::Active
+            || self.local_state(at) != ItemState::Active
         {
             return;
         }
 
         self.table.schedule(at);
-        let item = self.table.at_mut(at);
+        let item = self.table.item_mut(at);
         item.holding.duplicate_holder.get_or_insert_default();
 
         // A rival that became active after this node's `alive` hook began may have drawn the item
         // away from this host, for example at a cloud provider. The former holder in a planned move
         // has not, because it was active earlier.
-        let began = item.hooks.alive_started_at;
+        let alive_started_at = item.hooks.alive_started_at;
         item.holding.maybe_displaced |= base.other_reporters(at).any(|server| {
             let published = base.gossip.published_state(&base.members, server, id);
-            matches!(published, Some((ItemState::Active, since)) if Some(since) > began)
+            matches!(published, Some((ItemState::Active, since)) if Some(since) > alive_started_at)
         });
     }
 
@@ -64,30 +84,74 @@ impl Items {
         }
     }
 
-    /// Returns what becomes of an item that other servers have too, by the table in the module's
+    /// Settles which server keeps an item that others have too.
+    ///
+    /// If this server remains the only holder, and a rival's script may have drawn the item away
+    /// meanwhile, the local `alive` script is scheduled to run again.
+    pub(crate) fn resolve_duplicate_holders(
+        &mut self,
+        base: &mut LowerLayers,
+        at: ItemRef,
+    ) -> DuplicateResolution {
+        let now = base.cx.now;
+        let Some(outcome) = self.duplicate_holder_outcome(base, at) else {
+            let item = self.table.item_mut(at);
+            item.holding.duplicate_holder = None;
+            if std::mem::take(&mut item.holding.maybe_displaced) {
+                item.drift.must_rerun_alive |= is_user_defined(&base.cx.config.systems[at.system].alive);
+                base.cx.event(Event::Kept { item: at });
+            }
+            return DuplicateResolution::Keep;
+        };
+
+        let duplicate = self.table.item_mut(at).holding.duplicate_holder.get_or_insert_default();
+        match outcome {
+            DuplicateHolderOutcome::Undecided => {
+                // A silent server may be heard again, and then both have the item.
+                duplicate.heard_since = None;
+                DuplicateResolution::Keep
+            }
+            DuplicateHolderOutcome::Wait { until, rivals } => {
+                duplicate.heard_since.get_or_insert(now);
+                if now >= until {
+                    for server in rivals {
+                        base.members.probe_config(&mut base.cx, server);
+                    }
+                }
+                base.cx.timers.set_earlier(NodeTimer::Item(at), until.max(now + CONFIG_SKEW_DELAY));
+                DuplicateResolution::Keep
+            }
+            DuplicateHolderOutcome::Yield => {
+                duplicate.heard_since.get_or_insert(now);
+                DuplicateResolution::Yield
+            }
+        }
+    }
+
+    /// Decides what becomes of an item that other servers have too, by the table in the module's
     /// documentation; none if there are no such servers.
     fn duplicate_holder_outcome(&self, base: &LowerLayers, at: ItemRef) -> Option<DuplicateHolderOutcome> {
-        let holding = &self.table.at(at).holding;
+        let holding = &self.table.item(at).holding;
         let duplicate = holding.duplicate_holder?;
         let id = base.cx.item_id(at);
-        let (rivals, unheard): (Vec<_>, Vec<_>) = base
+        let (rivals, silent_rivals): (Vec<_>, Vec<_>) = base
             .other_reporters(at)
             .filter(|server| base.gossip.is_active_on(&base.members, *server, id))
             .partition(|server| base.members.is_responsive(*server));
         if rivals.is_empty() {
-            return (!unheard.is_empty()).then_some(DuplicateHolderOutcome::Undecided);
+            return (!silent_rivals.is_empty()).then_some(DuplicateHolderOutcome::Undecided);
         }
 
-        let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
+        let wants_item = self.is_assigned_here(base, at);
         // If this node wants the item, rivals with the same config do not count: they cease to want
         // it once they know the same facts.
         let lowest_rival = rivals
             .iter()
-            .filter(|server| !wanted || base.members.has_other_config(**server))
+            .filter(|server| !wants_item || base.members.has_other_config(**server))
             .map(|server| base.cx.config.servers[*server].short)
             .min();
         let has_lowest_id = lowest_rival.is_none_or(|other| base.cx.config.my().short < other);
-        let delay_factor = match (wanted, has_lowest_id) {
+        let delay_factor = match (wants_item, has_lowest_id) {
             (false, false) => 1,
             (false, true) => 2,
             (true, false) => 3,
@@ -99,65 +163,13 @@ impl Items {
         // An item that belonged here until a moment ago may be on a planned move, so the pause
         // begins then.
         let heard_since = duplicate.heard_since.unwrap_or(base.cx.now);
-        let since = heard_since.max(holding.unwanted_since.unwrap_or(heard_since));
+        let since = heard_since.max(holding.assigned_elsewhere_since.unwrap_or(heard_since));
         let until = since + CONFIG_SKEW_DELAY * delay_factor;
 
-        let may_yield = lowest_rival.is_some() && !(wanted && has_lowest_id);
+        let may_yield = lowest_rival.is_some() && !(wants_item && has_lowest_id);
         if may_yield && base.cx.now >= until {
             return Some(DuplicateHolderOutcome::Yield);
         }
         Some(DuplicateHolderOutcome::Wait { until, rivals })
     }
-
-    /// Settles which server keeps an item that others have too. Returns true if this server has to
-    /// release the item.
-    ///
-    /// If this server remains the only holder, and a rival's script may have drawn the item away
-    /// meanwhile, the local `alive` script is scheduled to run again.
-    pub(crate) fn resolve_duplicate_holders(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
-        let now = base.cx.now;
-        let Some(outcome) = self.duplicate_holder_outcome(base, at) else {
-            let item = self.table.at_mut(at);
-            item.holding.duplicate_holder = None;
-            if std::mem::take(&mut item.holding.maybe_displaced) {
-                item.drift.adopted |= is_user_defined(&base.cx.config.systems[at.system].alive);
-                base.cx.event(Event::Kept { item: at });
-            }
-            return false;
-        };
-
-        let duplicate = self.table.at_mut(at).holding.duplicate_holder.get_or_insert_default();
-        match outcome {
-            DuplicateHolderOutcome::Undecided => {
-                // A silent server may be heard again, and then both have the item.
-                duplicate.heard_since = None;
-                false
-            }
-            DuplicateHolderOutcome::Wait { until, rivals } => {
-                duplicate.heard_since.get_or_insert(now);
-                if now >= until {
-                    for server in rivals {
-                        base.members.probe_config(&mut base.cx, server);
-                    }
-                }
-                base.cx.timers.set_earlier(NodeTimer::Item(at), until.max(now + CONFIG_SKEW_DELAY));
-                false
-            }
-            DuplicateHolderOutcome::Yield => {
-                duplicate.heard_since.get_or_insert(now);
-                true
-            }
-        }
-    }
-}
-
-/// The way in which this server treats an item that other servers hold too.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum DuplicateHolderOutcome {
-    /// None of the other holders answers this node, so it cannot tell yet.
-    Undecided,
-    /// One of the `rivals` may release the item before `until`.
-    Wait { until: Time, rivals: Vec<usize> },
-    /// This server has to release it.
-    Yield,
 }

@@ -73,44 +73,47 @@ impl Items {
             return Vec::new();
         }
 
-        let here: Vec<_> = self.sticky_items(base).filter(|at| self.is_settled_here(base, *at)).collect();
-        let home_eligible_since = std::mem::take(&mut self.failback);
+        let me = base.cx.config.me;
+        let now = base.cx.now;
+        let here: Vec<_> =
+            self.sticky_items(base).filter(|at| self.is_active_and_assigned_here(base, *at)).collect();
         let live = base.members.usable_servers(&base.cx, true);
+        // Only the entries that still apply are put back, so the failback delay begins anew after
+        // each time that the home was not eligible.
+        let previous_eligible_since = std::mem::take(&mut self.home_eligible_since);
+
         let mut updates = Vec::new();
         let mut recheck_times = Vec::new();
-
         for at in here {
             if base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
                 // In a planned move, the former holder releases the item a moment later.
-                recheck_times.push(base.cx.now + limits::BROADCAST_RETRANSMIT_INTERVAL);
+                recheck_times.push(now + limits::BROADCAST_RETRANSMIT_INTERVAL);
                 continue;
             }
 
             let Some(home) = self.table.home(at) else { continue };
             let spec = base.cx.config.item_at(at);
-            let mut stays_here = home != base.cx.config.me;
-            if stays_here
+            let mut stay = (home != me).then_some(me);
+            if stay.is_some()
                 && let Failback::After(delay) = spec.policy.failback
-                && self.rules_over(base, at.system, &live, base.cx.now).eligible(at.item)[home]
+                && self.eligibility_rules(base, at.system, &live, now).eligible(at.item)[home]
             {
-                // The entry is dropped while the home is not eligible, so the delay begins anew.
-                let since = home_eligible_since.get(&spec.id).copied().unwrap_or(base.cx.now);
-                self.failback.insert(spec.id, since);
-                if base.cx.now.since(since) >= delay {
-                    stays_here = false;
+                let since = previous_eligible_since.get(&spec.id).copied().unwrap_or(now);
+                self.home_eligible_since.insert(spec.id, since);
+                if now.since(since) >= delay {
+                    stay = None;
                 } else {
                     recheck_times.push(since + delay);
                 }
             }
 
-            let stay = stays_here.then_some(base.cx.config.me);
             if stay != spec.stay {
                 updates.push((at, stay));
             }
         }
 
         if !updates.is_empty() {
-            recheck_times.push(base.cx.now + STAY_RETRY_INTERVAL);
+            recheck_times.push(now + STAY_RETRY_INTERVAL);
         }
         if let Some(next) = recheck_times.into_iter().min() {
             base.cx.timers.set_earlier(NodeTimer::Stay, next);
@@ -119,8 +122,8 @@ impl Items {
     }
 
     /// Returns whether an item is here and belongs here.
-    pub(crate) fn is_settled_here(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        self.item_state(at).0 == ItemState::Active && *self.assigned_holders(base, at) == [base.cx.config.me]
+    pub(crate) fn is_active_and_assigned_here(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        self.local_state(at) == ItemState::Active && *self.assigned_holders(base, at) == [base.cx.config.me]
     }
 
     /// Returns whether placement puts an item on the server where it stays.
@@ -141,6 +144,6 @@ impl Items {
     /// that.
     pub(crate) fn failback_remaining(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<Duration> {
         let Failback::After(time) = base.cx.config.item_at(at).policy.failback else { return None };
-        Some((*self.failback.get(&base.cx.item_id(at))? + time).since(now))
+        Some((*self.home_eligible_since.get(&base.cx.item_id(at))? + time).since(now))
     }
 }

@@ -6,8 +6,8 @@
 //! while the two servers still placed the item differently, nobody would take it. A request proves
 //! that the successor is claiming the item.
 //!
-//! A holder that must release all its items does not wait, and neither does one whose successor
-//! runs an older release.
+//! A holder that must release all its items (it is drained, inactive or leaving) does not wait, and
+//! neither does one whose successor runs an older release.
 
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use crate::base::time::Time;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::local_item::ReceivedRequest;
 use crate::wire::items::ItemMessage;
 
 /// The pause between two requests for an item, unless this node is overloaded.
@@ -25,7 +26,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(200);
 const REQUEST_TTL: Duration = Duration::from_millis(500);
 
 /// The successor's request for an item, as its holder sees it.
-pub(super) enum HandoverRequest {
+pub(super) enum HandoverRequestStatus {
     /// The server to which the item is assigned has just asked for it.
     Received,
     /// No recent request has arrived, and the holder waits for one.
@@ -42,7 +43,7 @@ impl Items {
             return;
         }
 
-        let next_request = &mut self.table.at_mut(at).acquisition.next_request;
+        let next_request = &mut self.table.item_mut(at).acquisition.next_request;
         if *next_request <= base.cx.now {
             *next_request = base.cx.now + REQUEST_INTERVAL * base.members.overload_factor(&base.cx);
             for holder in holders {
@@ -64,26 +65,34 @@ impl Items {
     /// Records a server's request for items. Their next steps decide whether to release them.
     pub(crate) fn on_handover_request(&mut self, base: &LowerLayers, from: usize, ids: &[u64]) {
         for at in ids.iter().filter_map(|id| base.cx.find_item(ItemId(*id))) {
-            self.table.at_mut(at).holding.requested_by = Some((base.cx.hash_of(from), base.cx.now));
+            let request = ReceivedRequest { from: base.cx.hash_of(from), received_at: base.cx.now };
+            self.table.item_mut(at).holding.last_handover_request = Some(request);
             self.table.schedule(at);
         }
     }
 
     /// Returns whether the successor has asked for an item, or need not ask.
-    pub(super) fn handover_request(&self, base: &LowerLayers, at: ItemRef, now: Time) -> HandoverRequest {
+    pub(super) fn handover_request_status(
+        &self,
+        base: &LowerLayers,
+        at: ItemRef,
+        now: Time,
+    ) -> HandoverRequestStatus {
         let LowerLayers { cx, members, gossip, .. } = base;
         let Some(&successor) = self.assigned_holders(base, at).first() else {
-            return HandoverRequest::NotAwaited;
+            return HandoverRequestStatus::NotAwaited;
         };
         if !members.reads_item_messages(successor) || gossip.must_release_all(cx, members, cx.config.me) {
-            return HandoverRequest::NotAwaited;
+            return HandoverRequestStatus::NotAwaited;
         }
 
-        match self.table.at(at).holding.requested_by {
-            Some((by, asked_at)) if by == cx.hash_of(successor) && now.since(asked_at) <= REQUEST_TTL => {
-                HandoverRequest::Received
+        match self.table.item(at).holding.last_handover_request {
+            Some(ReceivedRequest { from, received_at })
+                if from == cx.hash_of(successor) && now.since(received_at) <= REQUEST_TTL =>
+            {
+                HandoverRequestStatus::Received
             }
-            _ => HandoverRequest::Awaited,
+            _ => HandoverRequestStatus::Awaited,
         }
     }
 }

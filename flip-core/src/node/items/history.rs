@@ -16,7 +16,7 @@ impl Items {
             base.cx.counters.leases.expired += 1;
         }
 
-        let kind = match (from, self.item_state(at).0) {
+        let kind = match (from, self.local_state(at)) {
             (_, ItemState::Active) => MoveKind::Came,
             (ItemState::Releasing | ItemState::Unclean, ItemState::Standby) => MoveKind::Went,
             (_, ItemState::Failing) => MoveKind::Failed,
@@ -25,7 +25,7 @@ impl Items {
         };
 
         // The end of a hook does not say why the hook was called.
-        let trigger = if why == Reason::HookDone { self.table.at(at).reason } else { why };
+        let trigger = if why == Reason::HookDone { self.table.item(at).reason } else { why };
         let was_drained = base.gossip.is_drained(&base.cx, base.cx.config.me);
         base.cx.history.record_move(PastMove {
             item: base.cx.item_id(at),
@@ -66,7 +66,7 @@ impl Items {
 
     /// Returns whether this node knows of another server than `server` that has or had an item.
     fn was_elsewhere(&self, base: &LowerLayers, at: ItemRef, server: usize) -> bool {
-        self.table.is_engaged(at)
+        !self.table.is_idle_in_standby(at)
             || base.gossip.other_holders(&base.cx, &base.members, at).iter().any(|other| *other != server)
             || base.cx.history.has_move_elsewhere(base.cx.item_id(at), base.cx.hash_of(server))
     }

@@ -1,10 +1,10 @@
 //! Before a takeover, this node probes (ARP or NDP) whether the former holder still answers for the
-//! address (rule K6). If it does, clients may still reach it, and a takeover would create a
-//! duplicate address. There are two reasons to probe:
+//! address. If it does, clients may still reach it, and a takeover would create a duplicate
+//! address. There are two reasons to probe:
 //!
 //! - The config asks for it (`arp_witness`): perhaps only the daemons have lost contact.
-//! - A host had the item outside of flip when its daemon was last heard
-//!   ([`Items::may_be_host_owned`]). The tool that set it up may outlive that daemon.
+//! - Another tool (such as keepalived) had the address on a host when its daemon was last heard
+//!   ([`Items::may_have_unreported_copy`]). The tool may outlive that daemon.
 //!
 //! ```text
 //!           wanted, and no live server has it       no answer, or answers for too long
@@ -16,7 +16,7 @@
 //! A probe consists of a few frames, and any of them may be lost. So a host that has answered
 //! before must miss two probes in a row.
 //!
-//! The step of an item asks `Items::probe_wait` before it takes the item. The driver sends the
+//! The step of an item asks `Items::probe_blocker` before it takes the item. The driver sends the
 //! probe, and reports to `Items::on_probed`.
 
 use std::time::Duration;
@@ -51,93 +51,41 @@ const INFINITE_TIMEOUT: Duration = Duration::MAX;
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct HolderProbe {
     /// When the probe began; or when it ended, if it has.
-    at: Time,
+    changed_at: Time,
     /// The probe has not finished.
     in_flight: bool,
     /// The previous probe did not finish either.
     is_retry: bool,
     /// The host that answers.
-    pub(crate) responder: Option<ObservedHolder>,
+    pub(crate) responder: Option<ProbeResponder>,
 }
 
 /// A host that answers for an item which is wanted here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct ObservedHolder {
+pub(crate) struct ProbeResponder {
     /// None if no member has reported this MAC address yet.
     pub(crate) server: Option<ServerHash>,
     pub(crate) mac: [u8; 6],
     pub(crate) since: Time,
     /// It did not answer the last probe.
-    missed: bool,
+    missed_last_probe: bool,
 }
 
-/// Returns the pause before the next probe, for a host that has been answering for the time
-/// `answered`. The pause grows only if the wait has no limit.
-fn next_probe_delay(answered: Duration, max_delay: Duration) -> Duration {
-    if max_delay == INFINITE_TIMEOUT {
-        (answered / 8).clamp(PROBE_INTERVAL, MAX_PROBE_INTERVAL)
-    } else {
-        PROBE_INTERVAL
-    }
-}
-
-/// The next step of a takeover.
+/// The decision whether to take the item, by the probes so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HolderProbeStep {
+pub(crate) enum ProbeDecision {
     Take,
     /// The host still answers, but it has had enough time.
-    TakeAnyway(ObservedHolder),
+    TakeAnyway(ProbeResponder),
     Probe,
     WaitUntil(Time),
-}
-
-impl HolderProbe {
-    /// Returns the next step of the takeover. A host that answers can delay it for `max_delay`.
-    fn step(&self, max_delay: Duration, now: Time) -> HolderProbeStep {
-        let Some(holder) = self.responder else { return self.step_without_responder(now) };
-        if now.since(holder.since) >= max_delay {
-            return HolderProbeStep::TakeAnyway(holder);
-        }
-        if self.is_awaited(now) {
-            return HolderProbeStep::WaitUntil(self.at + PROBE_TIMEOUT);
-        }
-        // A probe that has timed out or got no answer is repeated without a pause.
-        if self.in_flight || holder.missed {
-            return HolderProbeStep::Probe;
-        }
-
-        let next = self.at + next_probe_delay(self.at.since(holder.since), max_delay);
-        if now < next {
-            HolderProbeStep::WaitUntil(next.min(holder.since + max_delay))
-        } else {
-            HolderProbeStep::Probe
-        }
-    }
-
-    fn step_without_responder(&self, now: Time) -> HolderProbeStep {
-        if self.is_awaited(now) {
-            return HolderProbeStep::WaitUntil(self.at + PROBE_TIMEOUT);
-        }
-        if self.in_flight {
-            // The probe has timed out, and gets one more attempt.
-            return if self.is_retry { HolderProbeStep::Take } else { HolderProbeStep::Probe };
-        }
-
-        // No host has answered. If that result is no longer fresh, the probe is repeated.
-        if now.since(self.at) < PROBE_INTERVAL { HolderProbeStep::Take } else { HolderProbeStep::Probe }
-    }
-
-    /// Returns whether the probe runs, and has not timed out.
-    fn is_awaited(&self, now: Time) -> bool {
-        self.in_flight && now.since(self.at) < PROBE_TIMEOUT
-    }
 }
 
 impl Items {
     /// Returns for how long a host that answers can delay the takeover of an item; none if no probe
     /// is needed.
     pub(crate) fn takeover_delay_limit(&self, base: &LowerLayers, at: ItemRef) -> Option<Duration> {
-        if self.may_be_host_owned(base, at) {
+        if self.may_have_unreported_copy(base, at) {
             return Some(INFINITE_TIMEOUT);
         }
 
@@ -155,46 +103,46 @@ impl Items {
 
     /// Returns what this node has to do before it takes an item that no live server reports
     /// holding; none if it may take the item as far as the network shows.
-    pub(crate) fn probe_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<HolderProbeStep> {
+    pub(crate) fn probe_blocker(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<ProbeDecision> {
         let max_delay = self.takeover_delay_limit(base, at)?;
         if is_planned_move(base, at) {
             return None;
         }
 
-        match self.holder_probe_step(at, max_delay, now) {
-            HolderProbeStep::Take | HolderProbeStep::TakeAnyway(_) => None,
-            step => Some(step),
+        match self.probe_decision(at, max_delay, now) {
+            ProbeDecision::Take | ProbeDecision::TakeAnyway(_) => None,
+            decision => Some(decision),
         }
     }
 
-    fn holder_probe_step(&self, at: ItemRef, max_delay: Duration, now: Time) -> HolderProbeStep {
-        let probe = self.table.at(at).acquisition.holder_probe;
-        probe.map_or(HolderProbeStep::Probe, |probe| probe.step(max_delay, now))
+    fn probe_decision(&self, at: ItemRef, max_delay: Duration, now: Time) -> ProbeDecision {
+        let probe = self.table.item(at).acquisition.holder_probe;
+        probe.map_or(ProbeDecision::Probe, |probe| probe.decide(max_delay, now))
     }
 
     /// Starts a probe for another host that answers for an item, or waits for its result.
-    pub(crate) fn run_holder_probe(&mut self, base: &mut LowerLayers, at: ItemRef, step: HolderProbeStep) {
-        match step {
-            HolderProbeStep::Take | HolderProbeStep::TakeAnyway(_) => {}
-            HolderProbeStep::Probe => {
-                let probe = &mut self.table.at_mut(at).acquisition.holder_probe;
-                let holder = probe.and_then(|probe| probe.responder);
+    pub(crate) fn run_holder_probe(&mut self, base: &mut LowerLayers, at: ItemRef, decision: ProbeDecision) {
+        match decision {
+            ProbeDecision::Take | ProbeDecision::TakeAnyway(_) => {}
+            ProbeDecision::Probe => {
+                let probe = &mut self.table.item_mut(at).acquisition.holder_probe;
+                let responder = probe.and_then(|probe| probe.responder);
                 let is_retry = probe.is_some_and(|probe| probe.in_flight);
-                *probe = Some(HolderProbe { at: base.cx.now, in_flight: true, is_retry, responder: holder });
+                *probe = Some(HolderProbe { changed_at: base.cx.now, in_flight: true, is_retry, responder });
                 base.cx.emit(Effect::Probe { item: at });
                 base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + PROBE_TIMEOUT);
             }
-            HolderProbeStep::WaitUntil(time) => base.cx.timers.set_earlier(NodeTimer::Item(at), time),
+            ProbeDecision::WaitUntil(time) => base.cx.timers.set_earlier(NodeTimer::Item(at), time),
         }
     }
 
     /// Reports that an item is taken although another host still answers for it, if that is so.
     pub(crate) fn report_taken_anyway(&mut self, base: &mut LowerLayers, at: ItemRef) {
         if let Some(max_delay) = self.takeover_delay_limit(base, at)
-            && let HolderProbeStep::TakeAnyway(holder) = self.holder_probe_step(at, max_delay, base.cx.now)
+            && let ProbeDecision::TakeAnyway(responder) = self.probe_decision(at, max_delay, base.cx.now)
         {
             reached!("takeover: forced although another host answers ARP");
-            report_responder(base, at, holder, true);
+            report_responder(base, at, responder, Takeover::Forced);
         }
     }
 
@@ -202,21 +150,21 @@ impl Items {
     /// if so. It is called after another tool has removed its own copy of the address from this
     /// host, perhaps to set it up on another host.
     pub(crate) fn verify_sole_holder(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let step = self.holder_probe_step(at, INFINITE_TIMEOUT, base.cx.now);
-        let item = self.table.at_mut(at);
-        let answers = item.acquisition.holder_probe.and_then(|probe| probe.responder).is_some();
+        let decision = self.probe_decision(at, INFINITE_TIMEOUT, base.cx.now);
+        let item = self.table.item_mut(at);
+        let another_host_answers = item.acquisition.holder_probe.and_then(|probe| probe.responder).is_some();
 
-        match step {
-            HolderProbeStep::Take | HolderProbeStep::TakeAnyway(_) => {
+        match decision {
+            ProbeDecision::Take | ProbeDecision::TakeAnyway(_) => {
                 item.acquisition.holder_probe = None;
-                item.holding.had_host_copy = false;
+                item.holding.had_external_copy = false;
                 self.table.schedule(at);
             }
-            _ if answers => {
-                self.suspect_host_owned(base, at);
+            _ if another_host_answers => {
+                self.require_probe_for_external_copy(base, at);
                 self.start_transition(base, at, HookAction::Down, Reason::Conflict);
             }
-            step => self.run_holder_probe(base, at, step),
+            decision => self.run_holder_probe(base, at, decision),
         }
     }
 
@@ -226,30 +174,84 @@ impl Items {
             return;
         }
 
-        let probe = self.table.at(at).acquisition.holder_probe;
+        let probe = self.table.item(at).acquisition.holder_probe;
         let Some(mut probe) = probe.filter(|probe| probe.in_flight) else { return };
         probe.in_flight = false;
-        probe.at = base.cx.now;
+        probe.changed_at = base.cx.now;
 
         probe.responder = match (answered, probe.responder) {
             (Some(Neighbour { server, mac }), before) => {
                 let server = server.and_then(|server| base.cx.config.servers.hashes().get(server).copied());
                 let since = before.map_or(base.cx.now, |before| before.since);
-                let holder = ObservedHolder { server, mac, since, missed: false };
+                let responder = ProbeResponder { server, mac, since, missed_last_probe: false };
                 if before.is_none() {
                     reached!("takeover: the previous holder still answers ARP");
-                    report_responder(base, at, holder, false);
+                    report_responder(base, at, responder, Takeover::Delayed);
                 }
-                Some(holder)
+                Some(responder)
             }
             // A single probe may be lost, so a host that has answered is forgotten only after the
             // second miss.
-            (None, Some(before)) if !before.missed => Some(ObservedHolder { missed: true, ..before }),
+            (None, Some(before)) if !before.missed_last_probe => {
+                Some(ProbeResponder { missed_last_probe: true, ..before })
+            }
             (None, _) => None,
         };
 
-        self.table.at_mut(at).acquisition.holder_probe = Some(probe);
+        self.table.item_mut(at).acquisition.holder_probe = Some(probe);
         self.table.schedule(at);
+    }
+}
+
+impl HolderProbe {
+    /// Decides how the takeover goes on. A host that answers can delay it for `max_delay`.
+    fn decide(&self, max_delay: Duration, now: Time) -> ProbeDecision {
+        let Some(responder) = self.responder else { return self.decide_without_responder(now) };
+        if now.since(responder.since) >= max_delay {
+            return ProbeDecision::TakeAnyway(responder);
+        }
+        if self.is_running_within_timeout(now) {
+            return ProbeDecision::WaitUntil(self.changed_at + PROBE_TIMEOUT);
+        }
+        // A probe that has timed out or got no answer is repeated without a pause.
+        if self.in_flight || responder.missed_last_probe {
+            return ProbeDecision::Probe;
+        }
+
+        let next = self.changed_at + next_probe_delay(self.changed_at.since(responder.since), max_delay);
+        if now < next {
+            ProbeDecision::WaitUntil(next.min(responder.since + max_delay))
+        } else {
+            ProbeDecision::Probe
+        }
+    }
+
+    fn decide_without_responder(&self, now: Time) -> ProbeDecision {
+        if self.is_running_within_timeout(now) {
+            return ProbeDecision::WaitUntil(self.changed_at + PROBE_TIMEOUT);
+        }
+        if self.in_flight {
+            // The probe has timed out, and gets one more attempt.
+            return if self.is_retry { ProbeDecision::Take } else { ProbeDecision::Probe };
+        }
+
+        // No host has answered. If that result is no longer fresh, the probe is repeated.
+        if now.since(self.changed_at) < PROBE_INTERVAL { ProbeDecision::Take } else { ProbeDecision::Probe }
+    }
+
+    /// Returns whether the probe runs, and has not timed out.
+    fn is_running_within_timeout(&self, now: Time) -> bool {
+        self.in_flight && now.since(self.changed_at) < PROBE_TIMEOUT
+    }
+}
+
+/// Returns the pause before the next probe, for a host that has been answering for the time
+/// `answered`. The pause grows only if the wait has no limit.
+fn next_probe_delay(answered: Duration, max_delay: Duration) -> Duration {
+    if max_delay == INFINITE_TIMEOUT {
+        (answered / 8).clamp(PROBE_INTERVAL, MAX_PROBE_INTERVAL)
+    } else {
+        PROBE_INTERVAL
     }
 }
 
@@ -267,18 +269,26 @@ fn is_planned_move(base: &LowerLayers, at: ItemRef) -> bool {
     };
     // `Releasing` alone does not identify the holder: a server also runs `down` to undo a failed
     // `alive` hook, while a server that is not up in this view may have the item.
-    let sees_all = cx
+    let are_all_up = cx
         .others()
         .filter(|other| cx.config.servers[*other].systems.contains(&at.system))
         .all(|other| members.view.is_up(other));
 
-    is_published(ItemState::Active) || (sees_all && is_published(ItemState::Releasing))
+    is_published(ItemState::Active) || (are_all_up && is_published(ItemState::Releasing))
 }
 
 /// Reports that a host still answers for an item that is wanted here.
-fn report_responder(base: &mut LowerLayers, item: ItemRef, holder: ObservedHolder, taken: bool) {
-    let by = holder.server.and_then(|server| base.cx.server_with(server));
-    base.cx.event(Event::StillAnswered { item, by, mac: holder.mac, taken });
+fn report_responder(base: &mut LowerLayers, item: ItemRef, responder: ProbeResponder, takeover: Takeover) {
+    let by = responder.server.and_then(|server| base.cx.server_with(server));
+    let taken = takeover == Takeover::Forced;
+    base.cx.event(Event::StillAnswered { item, by, mac: responder.mac, taken });
+}
+
+/// The way in which a takeover goes on although a host answers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Takeover {
+    Delayed,
+    Forced,
 }
 
 #[cfg(test)]
@@ -292,46 +302,51 @@ mod tests {
     #[test]
     fn every_state_of_a_probe() {
         let max_delay = Duration::from_secs(60);
-        let on_wire = |since, missed| ObservedHolder { server: None, mac: [2; 6], since: at(since), missed };
-        let holder = |since, missed| Some(on_wire(since, missed));
+        let on_wire = |since, missed_last_probe| ProbeResponder {
+            server: None,
+            mac: [2; 6],
+            since: at(since),
+            missed_last_probe,
+        };
+        let responder = |since, missed_last_probe| Some(on_wire(since, missed_last_probe));
         let now = 100_000;
         // When the probe began or ended, whether it runs, which host answers, and the next step.
         let table = [
-            (now - 1, true, None, HolderProbeStep::WaitUntil(at(now - 1) + PROBE_TIMEOUT)),
-            (now - 1_000, true, None, HolderProbeStep::Probe),
-            (now, false, None, HolderProbeStep::Take),
-            (now - 499, false, None, HolderProbeStep::Take),
-            (now - 500, false, None, HolderProbeStep::Probe),
-            (now, false, holder(now, false), HolderProbeStep::WaitUntil(at(now) + PROBE_INTERVAL)),
-            (now, false, holder(now - 59_900, false), HolderProbeStep::WaitUntil(at(now + 100))),
-            (now - 500, false, holder(now - 500, false), HolderProbeStep::Probe),
-            (now, false, holder(now - 500, true), HolderProbeStep::Probe),
+            (now - 1, true, None, ProbeDecision::WaitUntil(at(now - 1) + PROBE_TIMEOUT)),
+            (now - 1_000, true, None, ProbeDecision::Probe),
+            (now, false, None, ProbeDecision::Take),
+            (now - 499, false, None, ProbeDecision::Take),
+            (now - 500, false, None, ProbeDecision::Probe),
+            (now, false, responder(now, false), ProbeDecision::WaitUntil(at(now) + PROBE_INTERVAL)),
+            (now, false, responder(now - 59_900, false), ProbeDecision::WaitUntil(at(now + 100))),
+            (now - 500, false, responder(now - 500, false), ProbeDecision::Probe),
+            (now, false, responder(now - 500, true), ProbeDecision::Probe),
             (
                 now - 1,
                 true,
-                holder(now - 500, false),
-                HolderProbeStep::WaitUntil(at(now - 1) + PROBE_TIMEOUT),
+                responder(now - 500, false),
+                ProbeDecision::WaitUntil(at(now - 1) + PROBE_TIMEOUT),
             ),
-            (now - 1_000, true, holder(now - 9_000, false), HolderProbeStep::Probe),
+            (now - 1_000, true, responder(now - 9_000, false), ProbeDecision::Probe),
             (
                 now,
                 false,
-                holder(now - 60_000, false),
-                HolderProbeStep::TakeAnyway(on_wire(now - 60_000, false)),
+                responder(now - 60_000, false),
+                ProbeDecision::TakeAnyway(on_wire(now - 60_000, false)),
             ),
             (
                 now - 1,
                 true,
-                holder(now - 60_000, true),
-                HolderProbeStep::TakeAnyway(on_wire(now - 60_000, true)),
+                responder(now - 60_000, true),
+                ProbeDecision::TakeAnyway(on_wire(now - 60_000, true)),
             ),
         ];
-        for (began, runs, holder, step) in table {
-            let probe = HolderProbe { at: at(began), in_flight: runs, is_retry: false, responder: holder };
-            assert_eq!(probe.step(max_delay, at(now)), step, "{probe:?}");
+        for (began, runs, responder, decision) in table {
+            let probe = HolderProbe { changed_at: at(began), in_flight: runs, is_retry: false, responder };
+            assert_eq!(probe.decide(max_delay, at(now)), decision, "{probe:?}");
         }
         let unanswered =
-            HolderProbe { at: at(now - 1_000), in_flight: true, is_retry: true, responder: None };
-        assert_eq!(unanswered.step(max_delay, at(now)), HolderProbeStep::Take, "this host cannot probe");
+            HolderProbe { changed_at: at(now - 1_000), in_flight: true, is_retry: true, responder: None };
+        assert_eq!(unanswered.decide(max_delay, at(now)), ProbeDecision::Take, "this host cannot probe");
     }
 }

@@ -1,7 +1,7 @@
 //! Starts the hooks of an item and handles their results. A hook is an action that the driver runs:
 //! `alive` brings the item up, `down` releases it, and `announce` repeats its ARP or NDP
-//! announcement. A failed hook is retried with backoff; after `fall` failures of `alive`, the item
-//! is given up.
+//! announcement. A failed hook is retried with backoff; after `fall` (a setting) failures of
+//! `alive` in a row, the item is given up.
 //!
 //! An item's step starts a hook through `Items::start_transition`, and the driver reports the
 //! result to `Items::on_hook_done`:
@@ -13,8 +13,8 @@
 //!  announce   no change                            retry
 //! ```
 //!
-//! An item that is given up (`exhausted`) is `Failing` here for a while, so that another server
-//! takes it. An `Unclean` item may still be on this host, so no other server may take it.
+//! An item that is given up is `Failing` here for a while, so that another server takes it. An
+//! `Unclean` item may still be on this host, so no other server may take it.
 
 use std::time::Duration;
 
@@ -27,7 +27,8 @@ use crate::io::{HookAction, HookCall, Lifetime};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::table::LocalItem;
+use crate::node::items::local_item::LocalItem;
+use crate::node::leases::releases::NO_CLAIM;
 
 /// A hook that has ended, with the state that applied only to this run.
 #[derive(Clone, Copy)]
@@ -35,9 +36,243 @@ struct FinishedHook {
     at: ItemRef,
     action: HookAction,
     /// The item was marked to be given up here, so it becomes `Failing` after its `down` hook.
-    exhausted: bool,
+    giving_up: bool,
     /// The time after which the script has asked for its next call.
     requested_delay: Option<Duration>,
+}
+
+impl Items {
+    /// Starts the `alive` or `down` hook of an item, and changes its state accordingly.
+    pub(crate) fn start_transition(
+        &mut self,
+        base: &mut LowerLayers,
+        at: ItemRef,
+        action: HookAction,
+        reason: Reason,
+    ) {
+        let state = match action {
+            HookAction::Alive => ItemState::Acquiring,
+            HookAction::Down => ItemState::Releasing,
+            HookAction::Announce => return,
+        };
+
+        let item = self.table.item_mut(at);
+        // A hook that is tried again keeps its first reason.
+        if reason != Reason::HookFailed || item.state != state {
+            item.reason = reason;
+        }
+
+        self.set_state(base, at, state, reason);
+        self.call_hook(base, at, action, reason);
+    }
+
+    /// Calls a hook of an item, without a change of its state.
+    pub(crate) fn call_hook(&mut self, base: &mut LowerLayers, at: ItemRef, action: HookAction, why: Reason) {
+        // The lifetime is the time after which the kernel removes the item's address by itself.
+        let lifetime = match action {
+            HookAction::Alive => base.leases.hook_lifetime(&base.cx, &base.members, at, base.cx.now),
+            HookAction::Down | HookAction::Announce => None,
+        };
+        let lifetime = lifetime.unwrap_or(Lifetime::ENDLESS);
+        let has_lifetime = base.cx.released_by_kernel(at) && !base.cx.config.systems[at.system].is_embedded();
+        if action == HookAction::Alive && has_lifetime {
+            base.leases.record_hook_lifetime(&mut base.cx, at, lifetime);
+        }
+
+        let timeout = self.hook_timeout(base, at, action);
+        let id = self.table.allocate_hook_id();
+        self.table.hooks.insert(id, (at, action));
+        self.table.queue.hook_started(at.system, action);
+        self.table.item_mut(at).begin_hook(id, action, base.cx.now);
+
+        let call = HookCall { id, item: at, action, reason: why, timeout, lifetime };
+        base.cx.emit(Effect::Hook(call));
+    }
+
+    /// Returns the timeout of a hook. A `down` hook of an item that needs a lease has to end before
+    /// the lease does.
+    pub(crate) fn hook_timeout(&self, base: &LowerLayers, at: ItemRef, action: HookAction) -> Duration {
+        let system = &base.cx.config.systems[at.system];
+        let timeout = system.hooks.timeout.unwrap_or(base.cx.config.timing.hook_timeout);
+        let must_end_before_lease =
+            base.needs_lease(at) && system.release == ReleaseMechanism::Hook && action == HookAction::Down;
+        if must_end_before_lease { timeout.min(base.leases.down_hook_timeout(base.cx.now)) } else { timeout }
+    }
+
+    /// Handles the result of a hook: changes the state of its item, or schedules a retry.
+    pub(crate) fn on_hook_done(&mut self, base: &mut LowerLayers, hook: u64, result: Result<(), String>) {
+        let Some((at, action)) = self.table.hooks.remove(&hook) else {
+            // A `post` hook belongs to no item, but has its id from the same counter.
+            return self.on_post_done(base, hook, result);
+        };
+        self.table.queue.hook_finished(at.system, action);
+        self.table.schedule(at);
+
+        let hooks = &mut self.table.item_mut(at).hooks;
+        debug_assert_eq!(hooks.running, Some(hook), "an item must know its running hook");
+        hooks.running = None;
+        let giving_up = std::mem::take(&mut hooks.giving_up);
+        let requested_delay = hooks.requested_delay.take();
+        let deferred_since = hooks.deferred_since.take();
+        let finished = FinishedHook { at, action, giving_up, requested_delay };
+
+        let Err(error) = result else { return self.on_hook_succeeded(base, finished) };
+        // An error with a delay means "not finished, call again" (`flip.later`). It counts as a
+        // failure only when the hook's timeout is over.
+        if let Some(delay) = requested_delay
+            && self.defer_alive(base, at, delay, deferred_since)
+        {
+            self.table.item_mut(at).hooks.error = Some(error);
+        } else {
+            self.on_hook_failed(base, finished, error);
+        }
+    }
+
+    fn on_hook_succeeded(&mut self, base: &mut LowerLayers, hook: FinishedHook) {
+        let FinishedHook { at, action, giving_up, requested_delay } = hook;
+        let item = self.table.item_mut(at);
+        item.announcement.failures = 0;
+        // The error explains why the item is `Failing`, so it stays until the item is here again.
+        if !giving_up {
+            item.hooks.error = None;
+        }
+        if action != HookAction::Announce {
+            item.hooks.failures = 0;
+            item.acquisition.holder_probe = None;
+        }
+
+        match action {
+            HookAction::Alive => {
+                if base.cx.config.systems[at.system].is_embedded() {
+                    // The handler of a program that embeds flip has only just started, which proves
+                    // nothing yet, so `give_up_count` stays. The handler may even have resigned
+                    // already.
+                    item.hooks.giving_up = giving_up;
+                } else {
+                    item.hooks.give_up_count = 0;
+                }
+                item.monitor.script_interval = requested_delay;
+                self.clear_probe_requirement(base, at);
+                self.set_state(base, at, ItemState::Active, Reason::HookDone);
+            }
+            HookAction::Down => self.on_down_hook_succeeded(base, at, giving_up),
+            HookAction::Announce => item.announcement.last_sent = Some(base.cx.now),
+        }
+    }
+
+    /// Completes the release of an item whose `down` hook has succeeded.
+    pub(crate) fn on_down_hook_succeeded(&mut self, base: &mut LowerLayers, at: ItemRef, giving_up: bool) {
+        if giving_up {
+            self.enter_failing(base, at);
+        } else {
+            self.set_state(base, at, ItemState::Standby, Reason::HookDone);
+        }
+
+        let id = base.cx.item_id(at);
+        let me = base.cx.config.me;
+        if base.gossip.unclean_on(&base.cx, id) == Some(me) {
+            // Clear the flag that has kept the other servers from taking the item.
+            base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), false);
+            self.apply_pending_changes(base);
+        }
+
+        let holding = &mut self.table.item_mut(at).holding;
+        holding.missing = false;
+        holding.had_external_copy = false;
+
+        base.leases.release_lease(&mut base.cx, at);
+        if !base.needs_lease(at) && base.cx.config.systems[at.system].kind == SystemKind::Shard {
+            // The item had no lease, but the release message also makes the next holder announce
+            // the item again.
+            base.leases.queue_release(&mut base.cx, id, NO_CLAIM);
+        }
+    }
+
+    /// Counts and reports the failure of a hook. The hook is retried, or its item is given up.
+    fn on_hook_failed(&mut self, base: &mut LowerLayers, hook: FinishedHook, error: String) {
+        let FinishedHook { at, action, giving_up, .. } = hook;
+        let item = self.table.item_mut(at);
+        item.hooks.error = Some(error.clone());
+
+        // An item that cannot be announced is still here, so this is no reason to give it up.
+        let count = if action == HookAction::Announce {
+            &mut item.announcement.failures
+        } else {
+            &mut item.hooks.failures
+        };
+        *count += 1;
+        let failures = *count;
+
+        let retry_in = self.retry_backoff(base, failures);
+        base.cx.event(Event::HookFailed { item: at, action, error, failures, retry_in });
+
+        let fall = base.cx.config.systems[at.system].hooks.fall;
+        match action {
+            HookAction::Announce => {
+                let item = self.table.item_mut(at);
+                item.announcement.due = true;
+                item.announcement.not_before = Some(base.cx.now + retry_in);
+                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + retry_in);
+            }
+            HookAction::Down if self.leaves_item_unclean(base, at, failures, base.cx.now) => {
+                self.enter_unclean(base, at);
+                self.table.item_mut(at).hooks.giving_up = giving_up;
+                self.delay_next_hook(base, at, retry_in);
+            }
+            HookAction::Alive if failures >= fall && base.members.leaving.is_none() => {
+                // The `down` hook undoes what the `alive` hook left half done, before another
+                // server takes the item.
+                self.start_transition(base, at, HookAction::Down, Reason::HookFailed);
+                self.table.item_mut(at).hooks.giving_up = true;
+            }
+            HookAction::Alive | HookAction::Down => {
+                let item = self.table.item_mut(at);
+                item.hooks.giving_up = giving_up;
+                // `alive` also runs on an item that is `Active` already, such as one that was found
+                // on the host. Only this flag makes the next step call the hook again.
+                item.drift.must_rerun_alive |= item.state == ItemState::Active;
+                self.delay_next_hook(base, at, retry_in);
+            }
+        }
+    }
+
+    /// Returns whether a failed `down` hook leaves an item behind that no server may take: the
+    /// lease promised that there is no other holder, and only the hook could release the item.
+    pub(crate) fn leaves_item_unclean(
+        &self,
+        base: &LowerLayers,
+        at: ItemRef,
+        failures: u32,
+        now: Time,
+    ) -> bool {
+        base.needs_lease(at)
+            && base.cx.needs_down_hook(at)
+            && (failures >= base.cx.config.systems[at.system].hooks.fall || !base.may_hold(at, now))
+    }
+
+    /// Makes an item `Unclean`, and sets the flag that keeps the other servers from taking it.
+    fn enter_unclean(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        self.set_state(base, at, ItemState::Unclean, Reason::HookFailed);
+
+        let id = base.cx.item_id(at);
+        let me = base.cx.config.me;
+        if base.gossip.unclean_on(&base.cx, id).is_none() {
+            base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
+            self.apply_pending_changes(base);
+        }
+    }
+
+    /// Takes an active item down at once. If a hook runs or the item is in another state, only its
+    /// next step is scheduled.
+    pub(crate) fn release_now(&mut self, base: &mut LowerLayers, at: ItemRef, reason: Reason) {
+        let item = self.table.item(at);
+        if item.hooks.running.is_none() && item.state == ItemState::Active {
+            self.start_transition(base, at, HookAction::Down, reason);
+        } else {
+            // Its next step takes it down, after the hook that runs.
+            self.table.schedule(at);
+        }
+    }
 }
 
 impl LocalItem {
@@ -66,235 +301,7 @@ impl LocalItem {
 
         self.announcement.not_before = None;
         self.announcement.stopped = false;
-        self.announcement.confirmation = None;
-        self.announcement.same_mac = None;
-    }
-}
-
-impl Items {
-    /// Starts the `alive` or `down` hook of an item, and changes its state accordingly.
-    pub(crate) fn start_transition(
-        &mut self,
-        base: &mut LowerLayers,
-        at: ItemRef,
-        action: HookAction,
-        reason: Reason,
-    ) {
-        let state = match action {
-            HookAction::Alive => ItemState::Acquiring,
-            HookAction::Down => ItemState::Releasing,
-            HookAction::Announce => return,
-        };
-
-        let item = self.table.at_mut(at);
-        // A hook that is tried again keeps its first reason.
-        if reason != Reason::HookFailed || item.state != state {
-            item.reason = reason;
-        }
-
-        self.set_state(base, at, state, reason);
-        self.call_hook(base, at, action, reason);
-    }
-
-    /// Calls a hook of an item, without a change of its state.
-    pub(crate) fn call_hook(&mut self, base: &mut LowerLayers, at: ItemRef, action: HookAction, why: Reason) {
-        // The lifetime is the time after which the kernel removes the item's address by itself.
-        let lifetime = match action {
-            HookAction::Alive => base.leases.hook_lifetime(&base.cx, &base.members, at, base.cx.now),
-            HookAction::Down | HookAction::Announce => None,
-        };
-        let lifetime = lifetime.unwrap_or(Lifetime::ENDLESS);
-        let has_lifetime = base.cx.released_by_kernel(at) && !base.cx.config.systems[at.system].is_embedded();
-        if action == HookAction::Alive && has_lifetime {
-            base.leases.note_lifetime(&mut base.cx, at, lifetime);
-        }
-
-        let timeout = self.hook_timeout(base, at, action);
-        let id = self.table.allocate_hook_id();
-        self.table.hooks.insert(id, (at, action));
-        self.table.queue.hook_started(at.system, action);
-        self.table.at_mut(at).begin_hook(id, action, base.cx.now);
-
-        let call = HookCall { id, item: at, action, reason: why, timeout, lifetime };
-        base.cx.emit(Effect::Hook(call));
-    }
-
-    /// Handles the result of a hook: changes the state of its item, or schedules a retry.
-    pub(crate) fn on_hook_done(&mut self, base: &mut LowerLayers, hook: u64, result: Result<(), String>) {
-        let Some((at, action)) = self.table.hooks.remove(&hook) else {
-            // A `post` hook belongs to no item, but has its id from the same counter.
-            return self.on_post_done(base, hook, result);
-        };
-        self.table.queue.hook_finished(at.system, action);
-        self.table.schedule(at);
-
-        let hooks = &mut self.table.at_mut(at).hooks;
-        debug_assert_eq!(hooks.running, Some(hook), "an item must know its running hook");
-        hooks.running = None;
-        let exhausted = std::mem::take(&mut hooks.exhausted);
-        let requested_delay = hooks.requested_delay.take();
-        let deferred_since = hooks.deferred_since.take();
-        let finished = FinishedHook { at, action, exhausted, requested_delay };
-
-        let Err(error) = result else { return self.on_hook_succeeded(base, finished) };
-        // An error with a delay means "not finished, call again" (`flip.later`). It counts as a
-        // failure only when the hook's timeout is over.
-        if let Some(delay) = requested_delay
-            && self.defer_alive(base, at, delay, deferred_since)
-        {
-            self.table.at_mut(at).hooks.error = Some(error);
-        } else {
-            self.on_hook_failed(base, finished, error);
-        }
-    }
-
-    fn on_hook_succeeded(&mut self, base: &mut LowerLayers, hook: FinishedHook) {
-        let FinishedHook { at, action, exhausted, requested_delay } = hook;
-        let item = self.table.at_mut(at);
-        item.announcement.failures = 0;
-        // The error explains why the item is `Failing`, so it stays until the item is here again.
-        if !exhausted {
-            item.hooks.error = None;
-        }
-        if action != HookAction::Announce {
-            item.hooks.failures = 0;
-            item.acquisition.holder_probe = None;
-        }
-
-        match action {
-            HookAction::Alive => {
-                if base.cx.config.systems[at.system].is_embedded() {
-                    // The handler of a program that embeds flip has only just started, which proves
-                    // nothing yet, so `give_up_count` stays. The handler may even have resigned
-                    // already.
-                    item.hooks.exhausted = exhausted;
-                } else {
-                    item.hooks.give_up_count = 0;
-                }
-                item.monitor.script_interval = requested_delay;
-                self.clear_host_suspicion(base, at);
-                self.set_state(base, at, ItemState::Active, Reason::HookDone);
-            }
-            HookAction::Down => self.on_down_hook_succeeded(base, at, exhausted),
-            HookAction::Announce => item.announcement.last_sent = Some(base.cx.now),
-        }
-    }
-
-    /// Counts and reports the failure of a hook. The hook is retried, or its item is given up.
-    fn on_hook_failed(&mut self, base: &mut LowerLayers, hook: FinishedHook, error: String) {
-        let FinishedHook { at, action, exhausted, .. } = hook;
-        let item = self.table.at_mut(at);
-        item.hooks.error = Some(error.clone());
-
-        // An item that cannot be announced is still here, so this is no reason to give it up.
-        let count = if action == HookAction::Announce {
-            &mut item.announcement.failures
-        } else {
-            &mut item.hooks.failures
-        };
-        *count += 1;
-        let failures = *count;
-
-        let retry_in = self.retry_backoff(base, failures);
-        base.cx.event(Event::HookFailed { item: at, action, error, failures, retry_in });
-
-        let fall = base.cx.config.systems[at.system].hooks.fall;
-        match action {
-            HookAction::Announce => {
-                let item = self.table.at_mut(at);
-                item.announcement.due = true;
-                item.announcement.not_before = Some(base.cx.now + retry_in);
-                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + retry_in);
-            }
-            HookAction::Down if self.is_unclean_now(base, at, failures, base.cx.now) => {
-                self.enter_unclean(base, at);
-                self.table.at_mut(at).hooks.exhausted = exhausted;
-                self.delay_next_hook(base, at, retry_in);
-            }
-            HookAction::Alive if failures >= fall && base.members.leaving.is_none() => {
-                // The `down` hook undoes what the `alive` hook left half done, before another
-                // server takes the item.
-                self.start_transition(base, at, HookAction::Down, Reason::HookFailed);
-                self.table.at_mut(at).hooks.exhausted = true;
-            }
-            HookAction::Alive | HookAction::Down => {
-                let item = self.table.at_mut(at);
-                item.hooks.exhausted = exhausted;
-                // If `alive` fails on an item that is `Active` already, the item was adopted (found
-                // on the host). The flag makes its next step call the hook again.
-                item.drift.adopted |= item.state == ItemState::Active;
-                self.delay_next_hook(base, at, retry_in);
-            }
-        }
-    }
-
-    /// Makes an item `Unclean`, and sets the flag that keeps the other servers from taking it.
-    fn enter_unclean(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        self.set_state(base, at, ItemState::Unclean, Reason::HookFailed);
-
-        let id = base.cx.item_id(at);
-        let me = base.cx.config.me;
-        if base.gossip.unclean_on(&base.cx, id).is_none() {
-            base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
-            self.apply_pending_changes(base);
-        }
-    }
-
-    /// Completes the release of an item whose `down` hook has succeeded.
-    pub(crate) fn on_down_hook_succeeded(&mut self, base: &mut LowerLayers, at: ItemRef, exhausted: bool) {
-        if exhausted {
-            self.enter_failing(base, at);
-        } else {
-            self.set_state(base, at, ItemState::Standby, Reason::HookDone);
-        }
-
-        let id = base.cx.item_id(at);
-        let me = base.cx.config.me;
-        if base.gossip.unclean_on(&base.cx, id) == Some(me) {
-            base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), false);
-            self.apply_pending_changes(base);
-        }
-
-        let holding = &mut self.table.at_mut(at).holding;
-        holding.missing = false;
-        holding.had_host_copy = false;
-
-        base.leases.release_lease(&mut base.cx, at);
-        if !base.needs_lease(at) && base.cx.config.systems[at.system].kind == SystemKind::Shard {
-            // There was no claim (counter 0), but the release message also makes the next holder
-            // announce the item again (rule K4).
-            base.leases.queue_release(&mut base.cx, id, 0);
-        }
-    }
-
-    /// Returns whether a failed `down` hook leaves an item behind that no server may take (unclean,
-    /// rule R10): the lease promised that there is no other holder, and only the hook could release
-    /// the item.
-    pub(crate) fn is_unclean_now(&self, base: &LowerLayers, at: ItemRef, failures: u32, now: Time) -> bool {
-        base.needs_lease(at)
-            && base.cx.needs_down_hook(at)
-            && (failures >= base.cx.config.systems[at.system].hooks.fall || !base.may_hold(at, now))
-    }
-
-    /// Returns the timeout of a hook. A `down` hook of an item that needs a lease has to end before
-    /// the lease does.
-    pub(crate) fn hook_timeout(&self, base: &LowerLayers, at: ItemRef, action: HookAction) -> Duration {
-        let system = &base.cx.config.systems[at.system];
-        let timeout = system.hooks.timeout.unwrap_or(base.cx.config.timing.hook_timeout);
-        let leased =
-            base.needs_lease(at) && system.release == ReleaseMechanism::Hook && action == HookAction::Down;
-        if leased { timeout.min(base.leases.down_hook_timeout(base.cx.now)) } else { timeout }
-    }
-
-    /// Takes an active item down at once. If a hook runs or the item is in another state, only its
-    /// next step is scheduled.
-    pub(crate) fn release_now(&mut self, base: &mut LowerLayers, at: ItemRef, reason: Reason) {
-        let item = self.table.at(at);
-        if item.hooks.running.is_none() && item.state == ItemState::Active {
-            self.start_transition(base, at, HookAction::Down, reason);
-        } else {
-            // Its next step takes it down, after the hook that runs.
-            self.table.schedule(at);
-        }
+        self.announcement.last_report = None;
+        self.announcement.mac_conflict = None;
     }
 }

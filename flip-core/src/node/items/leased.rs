@@ -1,20 +1,18 @@
-//! Items that need a lease (`"isolated": "drop"`): this node may hold one only while a quorum of
-//! voters grants it. [`crate::node::leases`] implements the protocol; this module drives it from
-//! one timer, and releases an item whose lease ends. The same timer drives
-//! [`super::address_refresh`].
-//!
-//! A `position` is an item's index in `ItemIndex`.
+//! Drives the leases of items with `"isolated": "drop"`, which this node may hold only while a
+//! quorum of voters grants them. [`crate::node::leases`] implements the protocol. This file runs it
+//! from one timer (`Items::on_lease_timer`), and releases an item whose lease ends.
 //!
 //! This node *claims* an item from the voters, *renews* their grants, and sends a *release* when
-//! the item is down. Settled leases are *attached* to one shared deadline, so only the *detached*
-//! ones have to be checked one by one. A *tick* is a 32nd of the lease's length. The rules with an
-//! R are in `docs/internals/guarantees.md`.
+//! the item is down. A lease is *settled* if it is valid and its item is active. Settled leases are
+//! *attached* to one shared deadline, so only the *detached* ones are checked one by one.
+//!
+//! A `position` is an item's index in `ItemIndex`. A *tick* is a 32nd of the lease's length.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::base::event::{Event, ItemState, Reason};
-use crate::base::id::ItemId;
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
@@ -24,14 +22,131 @@ use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::leases::{KernelLifetime, PendingRelease};
+use crate::node::leases::KernelLifetime;
+use crate::node::leases::releases::PendingRelease;
 use crate::rules::lease::{MAX_KERNEL_EXPIRY_DELAY, max_requested_lease, quarantine_duration};
 
 /// How long a release message waits while other hooks run, so that the releases which those hooks
 /// cause can share its datagram.
 const RELEASE_BATCH_DELAY: Duration = Duration::from_millis(10);
 
+/// The result of the check of one lease.
+struct CheckedLease {
+    is_settled: bool,
+    /// When the item has to be released unless its lease is renewed; none if no such time is ahead.
+    release_at: Option<Time>,
+}
+
 impl Items {
+    /// Sends the releases, claims and renewals that are due, and refreshes the lifetimes of
+    /// addresses. The timer is set for the next of these, at least one tick later.
+    pub(crate) fn on_lease_timer(&mut self, base: &mut LowerLayers) {
+        // Even if the config uses no leases any more, releases may be unsent, and addresses that
+        // still have a lifetime need an infinite one.
+        let is_needed = base.leases.in_use
+            || !base.leases.pending_releases.is_empty()
+            || base.leases.kernel_lifetimes.values().any(|expiry| matches!(expiry, KernelLifetime::Until(_)));
+        if !is_needed {
+            return;
+        }
+
+        self.send_releases(base);
+        self.restart_stalled_claims(base);
+        let me = base.cx.config.me;
+        let voters = base.cx.lease_granters();
+        for voter in &voters {
+            base.leases.resync_new_voter(&base.members, *voter, me, base.cx.now);
+        }
+
+        // Renewals come first: a voter that falls behind has to keep the leases that exist.
+        let other_voters = voters.iter().copied().filter(|voter| *voter != me);
+        base.leases.send_renewals(&mut base.cx, &base.members, other_voters.clone());
+        base.leases.send_claims(&mut base.cx, &base.members);
+        base.leases.renew_own(&mut base.cx, &base.members);
+
+        let are_all_settled = self.check_leases(base);
+        let next_refresh = self.refresh_addresses(base);
+        if let Some(next) = next_lease_round(base, other_voters, next_refresh, are_all_settled) {
+            base.cx.timers.set_earlier(NodeTimer::Lease, next);
+        }
+    }
+
+    /// Checks the leases if one may have ended. Runs before every input. Returns whether it
+    /// checked.
+    pub(crate) fn check_leases_if_due(&mut self, base: &mut LowerLayers) -> bool {
+        let ended = base.leases.next_expiry.is_some_and(|ends| ends <= base.cx.now);
+        if ended {
+            self.check_leases(base);
+        }
+        ended
+    }
+
+    /// Schedules the release of the items whose lease is over. This comes before anything else that
+    /// an input causes: a process that was paused must not act on outdated knowledge. Returns
+    /// whether all leases are settled.
+    pub(crate) fn check_leases(&mut self, base: &mut LowerLayers) -> bool {
+        let mut are_all_settled = true;
+        let mut next_expiry = base.leases.extend_shared_deadline(base.cx.now);
+
+        let detached: Vec<_> = base.leases.shared.detached().iter().copied().collect();
+        for position in detached {
+            let checked = self.check_lease(base, position);
+            are_all_settled &= checked.is_settled;
+            next_expiry = [next_expiry, checked.release_at].into_iter().flatten().min();
+        }
+
+        base.leases.next_expiry = next_expiry;
+        if let Some(next_expiry) = next_expiry {
+            base.cx.timers.set_earlier(NodeTimer::Lease, next_expiry);
+        }
+        are_all_settled
+    }
+
+    /// Checks one detached lease, and attaches it if it is settled.
+    fn check_lease(&mut self, base: &mut LowerLayers, position: usize) -> CheckedLease {
+        let now = base.cx.now;
+        let at = base.cx.item_index.item(position);
+        base.leases.confirm_or_extend_token(&mut base.cx, position);
+
+        let has_lease = base.leases.lease_allows_holding(&base.cx, at, now);
+        if has_lease {
+            // An item that became "drop" while it was here may stay without a lease for a while.
+            // That grace ends with its first lease.
+            base.leases.first_lease_deadlines.remove(&position);
+        }
+        base.leases.report_lease_held(&mut base.cx, position, has_lease);
+
+        let may_hold =
+            has_lease || base.leases.awaits_first_lease(&base.cx, &base.members, &base.gossip, at, now);
+        let state = self.local_state(at);
+        let is_settled = has_lease && state == ItemState::Active;
+        if is_settled {
+            base.leases.try_attach(position, now);
+        }
+
+        let mut release_at = None;
+        match state {
+            // The item can be taken now. Its last step may have found the lease too short, after a
+            // wait for other hooks.
+            ItemState::Standby if may_hold => self.table.schedule(at),
+            ItemState::Active | ItemState::Acquiring if may_hold => {
+                let deadline = base.leases.lease_deadline(&base.cx, at);
+                release_at = deadline.map(|end| end - base.leases.release_margin(&base.cx, at, now));
+            }
+            ItemState::Active | ItemState::Acquiring => self.schedule_urgent_release(base, at),
+            _ => {}
+        }
+        CheckedLease { is_settled, release_at }
+    }
+
+    fn schedule_urgent_release(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        self.table.schedule(at);
+        // A hook that runs on the item would delay its `down` hook.
+        if let Some((hook, HookAction::Alive | HookAction::Announce)) = self.table.running_hook(at) {
+            base.cx.emit(Effect::Cancel { hook });
+        }
+    }
+
     /// Sends the releases that this input has caused, together with its other messages.
     pub(crate) fn send_new_releases(&mut self, base: &mut LowerLayers) {
         if !base.leases.pending_releases.last().is_some_and(PendingRelease::is_unsent) {
@@ -60,16 +175,17 @@ impl Items {
         known.flat_map(|at| self.assigned_holders(base, at).iter().copied()).collect()
     }
 
-    /// Gives up claims for which this node got some grants, but no quorum. If two nodes share the
-    /// votes, both try again at different times.
-    pub(crate) fn end_split_votes(&mut self, base: &mut LowerLayers) {
-        let split = base.leases.split_votes(base.cx.now).into_iter().map(|at| base.cx.item_index.item(at));
-        let unused: Vec<_> = split.filter(|at| self.item_state(*at).0 == ItemState::Standby).collect();
-        base.leases.back_off_claims(&mut base.cx, &unused);
+    /// Begins the claims anew that cannot become a lease, such as one with some grants but no
+    /// quorum. If two nodes share the votes, both try again at different times.
+    pub(crate) fn restart_stalled_claims(&mut self, base: &mut LowerLayers) {
+        let stalled =
+            base.leases.stalled_claims(base.cx.now).into_iter().map(|at| base.cx.item_index.item(at));
+        let in_standby: Vec<_> = stalled.filter(|at| self.local_state(*at) == ItemState::Standby).collect();
+        base.leases.back_off_claims(&mut base.cx, &in_standby);
     }
 
-    /// Takes down what the kernel would keep for too long, because its timers stood still while the
-    /// machine was suspended (rule R7).
+    /// Releases the addresses that the kernel would keep beyond their lease, because its timers
+    /// stood still while the machine was suspended.
     pub(crate) fn on_suspended(&mut self, base: &mut LowerLayers, by: Duration) {
         base.cx.event(Event::Suspended { by });
         self.invalidate_running_checks();
@@ -94,108 +210,6 @@ impl Items {
         base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + base.leases.tick_interval());
     }
 
-    /// Sends the releases, claims and renewals that are due, and refreshes the lifetimes of
-    /// addresses. The timer is set for the next of these, at least one tick later.
-    pub(crate) fn on_lease_timer(&mut self, base: &mut LowerLayers) {
-        // Even if the config uses no leases any more, releases may be unsent, and addresses that
-        // still have a lifetime need an infinite one.
-        let is_needed = base.leases.in_use
-            || !base.leases.pending_releases.is_empty()
-            || base.leases.kernel_lifetimes.values().any(|expiry| matches!(expiry, KernelLifetime::Until(_)));
-        if !is_needed {
-            return;
-        }
-
-        self.send_releases(base);
-        self.end_split_votes(base);
-        let me = base.cx.config.me;
-        let granters = base.cx.lease_granters();
-        for granter in &granters {
-            base.leases.resync_new_voter(&base.members, *granter, me, base.cx.now);
-        }
-
-        // Renewals come first: a voter that falls behind has to keep the leases that exist.
-        let others = granters.iter().copied().filter(|granter| *granter != me);
-        base.leases.send_renewals(&mut base.cx, &base.members, others.clone());
-        base.leases.send_claims(&mut base.cx, &base.members);
-        base.leases.renew_own(&mut base.cx, &base.members);
-
-        let is_settled = self.check_leases(base);
-        let next_refresh = self.refresh_addresses(base);
-        if let Some(next) = next_lease_round(base, others, next_refresh, is_settled) {
-            base.cx.timers.set_earlier(NodeTimer::Lease, next);
-        }
-    }
-
-    /// Compares the time with every lease's deadline, and schedules the release of items whose
-    /// lease is over. This comes before anything else that an input causes (rule R8): a process
-    /// that was paused must not act on outdated knowledge. Returns whether all claimed items are up
-    /// and leased.
-    pub(crate) fn check_leases(&mut self, base: &mut LowerLayers) -> bool {
-        let mut is_settled = true;
-        let mut next_expiry = base.leases.follow_shared_deadline(base.cx.now);
-        let detached: Vec<_> = base.leases.shared.detached().iter().copied().collect();
-
-        for position in detached {
-            let at = base.cx.item_index.item(position);
-            base.leases.follow_token(&mut base.cx, position);
-
-            let leased = base.leases.is_leased(&base.cx, at, base.cx.now);
-            if leased {
-                // An item that became "drop" while it was here may stay without a lease for a
-                // while. That grace ends with its first lease.
-                base.leases.first_lease_deadlines.remove(&position);
-            }
-            base.leases.note_held(&mut base.cx, position, leased);
-
-            let may_hold = leased
-                || base.leases.awaits_first_lease(&base.cx, &base.members, &base.gossip, at, base.cx.now);
-            let state = self.item_state(at).0;
-            if leased && state == ItemState::Active {
-                base.leases.try_attach(position, base.cx.now);
-            } else {
-                is_settled = false;
-            }
-
-            if state == ItemState::Standby && may_hold {
-                // The item can be taken now. Its last step may have found the lease too short,
-                // after a wait for other hooks.
-                self.table.schedule(at);
-            }
-            if !matches!(state, ItemState::Active | ItemState::Acquiring) {
-                continue;
-            }
-
-            if may_hold {
-                let deadline = base.leases.lease_deadline(&base.cx, at);
-                let end = deadline.map(|end| end - base.leases.release_margin(&base.cx, at, base.cx.now));
-                next_expiry = [next_expiry, end].into_iter().flatten().min();
-            } else {
-                self.table.schedule(at);
-                // A hook that runs on the item would delay its `down` hook.
-                if let Some((hook, HookAction::Alive | HookAction::Announce)) = self.table.running_hook(at) {
-                    base.cx.emit(Effect::Cancel { hook });
-                }
-            }
-        }
-
-        base.leases.next_expiry = next_expiry;
-        if let Some(next_expiry) = next_expiry {
-            base.cx.timers.set_earlier(NodeTimer::Lease, next_expiry);
-        }
-        is_settled
-    }
-
-    /// Checks the leases if one may have ended. Runs before every input. Returns whether it
-    /// checked.
-    pub(crate) fn check_leases_if_due(&mut self, base: &mut LowerLayers) -> bool {
-        let ended = base.leases.next_expiry.is_some_and(|ends| ends <= base.cx.now);
-        if ended {
-            self.check_leases(base);
-        }
-        ended
-    }
-
     /// Adapts the leases to items that have become "drop" here, or have ceased to be. `old` is the
     /// config before, and `to` maps it to the present one.
     pub(crate) fn on_isolation_policy(&mut self, base: &mut LowerLayers, old: &Config, to: &IndexMap) {
@@ -204,7 +218,7 @@ impl Items {
             let position = base.cx.item_index.at(at);
             let needed_lease = old.item_at(before).policy.isolated == IsolationPolicy::Drop;
             match (needed_lease, base.needs_lease(at)) {
-                (false, true) if self.item_state(at).0 == ItemState::Active => {
+                (false, true) if self.local_state(at) == ItemState::Active => {
                     let wait = quarantine_duration(max_requested_lease(&base.cx.config));
                     base.leases.first_lease_deadlines.insert(position, base.cx.now + wait);
                     // The lease will give the address a lifetime, however long the kernel was
@@ -220,13 +234,12 @@ impl Items {
     }
 }
 
-/// Returns when the lease timer is needed again. `voters` are the other servers that grant leases,
-/// and `is_settled` is the result of [`Items::check_leases`].
+/// Returns when the lease timer is needed again. `voters` are the other servers that grant leases.
 fn next_lease_round(
     base: &LowerLayers,
     voters: impl Iterator<Item = usize>,
     next_refresh: Option<Time>,
-    is_settled: bool,
+    are_all_settled: bool,
 ) -> Option<Time> {
     let LowerLayers { cx, members, leases, .. } = base;
     let has_claims = leases.holder.count() > 0;
@@ -238,11 +251,11 @@ fn next_lease_round(
     let needs_watchdog = !members.is_full_mesh(cx) && (has_claims || next_refresh.is_some());
     let other_work = [
         next_refresh,
-        (!is_settled || !leases.pending_releases.is_empty()).then_some(cx.now),
+        (!are_all_settled || !leases.pending_releases.is_empty()).then_some(cx.now),
         has_claims.then(|| cx.now + interval),
         needs_watchdog.then(|| cx.now + cx.config.timing.ping_timeout / 2),
     ];
-    let paced =
+    let at_least_a_tick_later =
         renewals.chain(other_work.into_iter().flatten()).map(|due| due.max(cx.now + leases.tick_interval()));
 
     // Only a claim may be sent sooner than a tick from now.
@@ -250,7 +263,7 @@ fn next_lease_round(
     let retries = leases.pending_claims.values().map(|claim| claim.retry_at);
     let claims = retries.filter(|next| *next > cx.now).map(|next| next.max(next_batch));
 
-    paced.chain(claims).min()
+    at_least_a_tick_later.chain(claims).min()
 }
 
 #[cfg(test)]

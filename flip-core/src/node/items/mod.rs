@@ -9,7 +9,7 @@
 //!  Standby ──▶ Acquiring ──▶ Active ──▶ Releasing ──▶ Standby
 //!              `alive` runs             `down` runs
 //!
-//!  Failing   given up here for a while: `alive` failed `fall` times, or a check or the link fails
+//!  Failing   given up here for a while: `alive` failed too often, or a check or the link fails
 //!  Unclean   `down` failed for an item with a lease, so no other server may take the item
 //! ```
 //!
@@ -17,23 +17,29 @@
 //!
 //! 1. `pending_changes` learns what has changed in the membership, the gossip and the leases.
 //! 2. `assignment` computes the *placement*: which server should hold each item.
-//! 3. `queue` picks the items that need a *step*, which is one pass of their state machine.
+//! 3. `steps` gives each item in the `queue` a *step*, which is one pass of its state machine.
 //! 4. `demand` says what is wanted of such an item, and `next` chooses the action.
-//! 5. `steps` carries the action out, and `hooks` starts the hooks and handles their results.
+//! 5. `actions` carries the action out, and `hooks` starts the hooks and handles their results.
 //!
 //! At most one hook runs on an item. When the hook ends, the newest decision counts. Items that may
 //! come up have their step before those that may go down, so that a takeover loses no time.
 
 pub(crate) mod acquisition;
+mod actions;
 mod address_refresh;
 pub(crate) mod announce;
+mod announce_reports;
 pub(crate) mod assignment;
 pub(crate) mod base;
 pub(crate) mod changes;
+mod cluster_state;
 pub(crate) mod config_skew;
 pub(crate) mod demand;
 mod duplicate_holders;
+mod eligibility;
 pub(crate) mod failback;
+mod fitness;
+mod give_up;
 pub(crate) mod handover;
 mod handover_requests;
 pub(crate) mod health;
@@ -42,12 +48,17 @@ pub(crate) mod holder_probe;
 pub(crate) mod hooks;
 pub(crate) mod host_items;
 pub(crate) mod leased;
+mod leave;
 pub(crate) mod link_state;
+pub(crate) mod local_item;
 pub(crate) mod monitor;
+mod move_reason;
 pub(crate) mod next;
+mod notify;
 pub(crate) mod observed;
 pub(crate) mod outdated;
 pub(crate) mod own_address;
+mod own_facts;
 pub(crate) mod pending_changes;
 pub(crate) mod post;
 mod preflight;
@@ -58,6 +69,7 @@ pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 mod versions;
+mod without_quorum;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,23 +77,25 @@ use crate::base::id::ItemId;
 use crate::base::time::Time;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
-use crate::node::items::assignment::ReachablePlacement;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::health::HealthChecks;
 use crate::node::items::health::passes::PassHistory;
-use crate::node::items::host_items::HostItems;
+use crate::node::items::host_items::ExternalCopies;
 use crate::node::items::link_state::LinkFaults;
 use crate::node::items::table::ItemTable;
+use crate::node::items::without_quorum::ReachablePlacement;
 
 /// Everything that this node knows about its items, and about how fit it is for them.
 #[derive(Default)]
 pub(crate) struct Items {
     pub(crate) table: ItemTable,
     pub(crate) health: HealthChecks,
+    /// How many servers were seen to pass each item's checks at once.
     pub(crate) passes: PassHistory,
     pub(crate) links: LinkFaults,
     pub(crate) preflights: preflight::PreflightFailures,
-    pub(crate) host_items: HostItems,
+    /// The addresses that another tool has configured on a host.
+    pub(crate) external_copies: ExternalCopies,
     /// Since when the host has lacked the address that this node uses to talk to its peers.
     pub(crate) own_address_lost_at: Option<Time>,
     pub(crate) reachable: ReachablePlacement,
@@ -92,7 +106,7 @@ pub(crate) struct Items {
     pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::HolderList>>,
     /// For each item that stays here away from its home server, the time since which that server
     /// has been eligible for the item.
-    failback: BTreeMap<ItemId, Time>,
+    home_eligible_since: BTreeMap<ItemId, Time>,
     /// By holder, the ids of the items that this node asks that holder to release. The requests are
     /// sent when the steps of the present input are done.
     handover_requests: BTreeMap<usize, Vec<u64>>,
@@ -118,23 +132,23 @@ impl Items {
             passes,
             links,
             preflights,
-            host_items,
+            external_copies,
             own_address_lost_at: _,
             reachable,
             same_config_placement,
-            failback: _,
+            home_eligible_since: _,
             handover_requests: _,
             waiting_versions: _,
         } = self;
 
         table.reindex(to, new, now);
 
-        let forgot_fault = links.reindex(to, old, new);
-        let forgot_preflight = preflights.reindex(to, old, new);
-        let forgot_copy = host_items.reindex(to, old, new);
-        if forgot_fault || forgot_preflight || forgot_copy {
-            // The published facts still name what was just forgotten, and the other servers place
-            // the items by those facts.
+        let has_dropped_fault = links.reindex(to, old, new);
+        let has_dropped_preflight = preflights.reindex(to, old, new);
+        let has_dropped_copy = external_copies.reindex(to, old, new);
+        if has_dropped_fault || has_dropped_preflight || has_dropped_copy {
+            // The published facts still name what was just dropped, and the other servers place the
+            // items by those facts.
             table.fitness_changed();
         }
 

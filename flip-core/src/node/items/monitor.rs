@@ -1,7 +1,7 @@
 //! Monitors the items of scripts: their holder calls the script's `observe` hook at intervals,
 //! because no kernel reports that a service has crashed or that a cloud provider routes an address
-//! elsewhere. Each step of an item calls `Items::monitor`, and the driver reports the result to
-//! `Items::on_monitored`.
+//! elsewhere. Each step of an item calls `Items::observe_if_due`, and the driver reports the result
+//! to `Items::on_monitored`.
 //!
 //! Only the sole holder with a quorum calls `observe`, so that two servers do not take an item from
 //! each other in turns.
@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::base::id::ItemRef;
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::SystemKind;
@@ -55,28 +55,26 @@ impl MonitorState {
 
 impl Items {
     /// Asks the driver to call `observe` if that is due, or sets the timer for it.
-    pub(crate) fn monitor(&mut self, base: &mut LowerLayers, at: ItemRef) {
+    pub(crate) fn observe_if_due(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let system = &base.cx.config.systems[at.system];
         if !system.has_script() {
             return;
         }
         self.track_contest(base, at);
 
-        let monitor = &self.table.at(at).monitor;
+        let monitor = &self.table.item(at).monitor;
         let interval = system.hooks.observe_interval.or(monitor.script_interval);
         let Some(interval) = interval.or(system.hooks.default_observe_interval) else { return };
         if monitor.started_at.is_some() || !self.is_sole_holder(base, at) {
             return;
         }
 
-        // One byte of the id shortens the interval by up to a quarter, which spreads the calls of
-        // items that arrived together.
         let id = base.cx.item_id(at);
-        let interval = interval - interval * u32::from(id.0.to_le_bytes()[0]) / 1024;
+        let interval = spread_interval(interval, id);
         let timeout = self.hook_timeout(base, at, HookAction::Alive);
 
         let now = base.cx.now;
-        let item = self.table.at_mut(at);
+        let item = self.table.item_mut(at);
         if item.monitor.is_contested {
             // This server is the sole holder again, so the contest has just ended.
             item.monitor.is_contested = false;
@@ -95,13 +93,13 @@ impl Items {
 
     /// Records whether another server may have asked the provider for an item.
     fn track_contest(&mut self, base: &LowerLayers, at: ItemRef) {
-        let is_active = self.table.at(at).state == ItemState::Active;
+        let is_active = self.table.item(at).state == ItemState::Active;
         if is_reported_elsewhere(base, at, ItemState::Acquiring)
             || (is_active && !self.is_assigned_here(base, at))
         {
-            self.table.at_mut(at).monitor.is_contested = true;
+            self.table.item_mut(at).monitor.is_contested = true;
         } else if !is_active && is_reported_elsewhere(base, at, ItemState::Active) {
-            self.table.at_mut(at).monitor.is_contested = false;
+            self.table.item_mut(at).monitor.is_contested = false;
         }
     }
 
@@ -111,44 +109,47 @@ impl Items {
         let is_sole_holder = self.is_sole_holder(base, at);
         self.table.schedule(at);
 
-        let item = self.table.at_mut(at);
+        let item = self.table.item_mut(at);
         let Some(started_at) = item.monitor.started_at.take() else { return };
         item.monitor.ended_at = Some(now);
 
         // If an `alive` hook began after this call of `observe`, the hook may have repaired the
         // item.
         let is_outdated = item.hooks.alive_started_at.is_some_and(|alive| alive > started_at);
-        if present != Some(false) || !is_sole_holder || is_outdated {
+        let is_missing = present == Some(false);
+        if !is_missing || !is_sole_holder || is_outdated {
             return;
         }
 
-        let repairs = item.drift.times;
+        let repairs = item.drift.count;
         let fall = base.cx.config.systems[at.system].hooks.fall;
         if repairs >= fall && now.since(item.drift.last_at) < limits::DRIFT_WINDOW {
             item.hooks.error =
                 Some(format!("`observe` does not find it, although it was started {repairs} more times"));
-            item.hooks.exhausted = true;
-            item.drift.times = 0;
+            item.hooks.giving_up = true;
+            item.drift.count = 0;
         } else {
             item.holding.missing = true;
         }
     }
 
-    fn is_assigned_here(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        self.assigned_holders(base, at).contains(&base.cx.config.me)
-    }
-
     /// Returns whether an item is at rest here, and no other server has it or wants it.
     fn is_sole_holder(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let item = self.table.at(at);
+        let item = self.table.item(at);
         let is_at_rest =
-            item.state == ItemState::Active && item.hooks.running.is_none() && !item.drift.adopted;
+            item.state == ItemState::Active && item.hooks.running.is_none() && !item.drift.must_rerun_alive;
         is_at_rest
             && base.members.has_quorum
             && self.is_assigned_here(base, at)
             && !is_reported_elsewhere(base, at, ItemState::Acquiring)
             && !is_reported_elsewhere(base, at, ItemState::Active)
     }
+}
+
+/// Shortens an interval by up to a quarter, by one byte of an item's id. That spreads the calls of
+/// items that arrived together.
+fn spread_interval(interval: Duration, id: ItemId) -> Duration {
+    interval - interval * u32::from(id.0.to_le_bytes()[0]) / 1024
 }
 
 /// Returns whether another live server reports this state for an item that has one holder.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  all parts of the node ─▶ ItemDemand ──────────┐
-//!                                                ├─▶ next ─▶ NextStep ─▶ steps.rs carries it out
+//!                                                ├─▶ next ─▶ NextStep ─▶ actions.rs carries it out
 //!  the item's own entry ──▶ ItemSituation ───────┘
 //! ```
 //!
@@ -24,14 +24,14 @@ pub(crate) enum ItemDemand {
     Shutdown { stays: bool },
     /// Another tool has put the item on this host too. flip keeps or adds its own copy, and does
     /// not announce it.
-    CoexistsWithHost,
+    CoexistsWithExternalCopy,
     /// Another tool had the item on this host until a moment ago, and may have moved it to another
     /// host.
-    MaybeHostOwned,
+    ExternalCopyMayHaveMoved,
     /// A host has the item outside of flip.
-    HostOwned,
-    /// Other servers take the item, because they cannot hear this one.
-    TakenByOthers,
+    ExternallyOwned,
+    /// This host has lost its own address, so other servers cannot hear it, and take the item.
+    OwnAddressLost,
     /// Clients cannot reach the item here. `stays` is true if no other server would be better.
     NoLink { stays: bool },
     /// Its checks have no result yet.
@@ -43,7 +43,7 @@ pub(crate) enum ItemDemand {
     /// It belongs here.
     Here,
     /// It belongs only to servers with another config, and nobody has it.
-    Unclaimed,
+    Stranded,
     /// It belongs to other servers, or to none.
     Elsewhere,
 }
@@ -71,30 +71,32 @@ pub(crate) struct ItemSituation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextStep {
     /// It stays as it is.
-    Stay,
+    NoChange,
     /// It is not here, and this server stops trying to get it: probes and the claim on its lease
     /// end.
-    Forget,
+    CancelAcquisition,
     /// A hook runs, for this reason.
     Run(HookAction, Reason),
     /// A hook runs, for the reason for which placement puts the item where it is.
-    Place(HookAction),
+    RunForPlacement(HookAction),
     /// The `down` hook runs again, and the item stays unclean meanwhile.
-    RunAgain,
-    /// It changes its state without a hook. Without a reason, it has recovered.
-    Become(ItemState, Option<Reason>),
+    RetryDown,
+    /// It changes its state without a hook.
+    Become(ItemState, Reason),
+    /// It is no longer `Failing`, and returns to `Standby`.
+    Recover,
     /// It comes here, once the preconditions are met.
-    Take,
+    Acquire,
     /// It comes here if none of the servers to which it is assigned takes it in time.
     Inherit,
     /// Its lease is claimed.
-    Claim,
+    ClaimLease,
     /// It stays, and is repaired and announced if necessary.
     Keep,
     /// It stays, and is not announced.
-    KeepSilent,
+    KeepUnannounced,
     /// This server probes the network, and keeps the item only if no other host answers for it.
-    FindOut,
+    ProbeForOtherHolder,
     /// It goes, once another server has it.
     HandOver,
     /// It is released because this server shuts down, if possible once another server has it.
@@ -105,64 +107,66 @@ pub(crate) enum NextStep {
 pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
     use HookAction::{Alive, Down};
     use ItemDemand::{
-        CoexistsWithHost, Gone, Here, HostOwned, LeaseExpired, MaybeHostOwned, NoLink, Shutdown,
-        TakenByOthers, Unclaimed, Unhealthy,
+        CoexistsWithExternalCopy, ExternalCopyMayHaveMoved, ExternallyOwned, Gone, Here, LeaseExpired,
+        NoLink, OwnAddressLost, Shutdown, Stranded, Unhealthy,
     };
     use ItemState::{Acquiring, Active, Failing, Releasing, Standby, Unclean};
     use NextStep::{
-        Become, Claim, FindOut, Forget, HandOver, Inherit, Keep, KeepSilent, Place, Run, RunAgain, ShutDown,
-        Stay, Take,
+        Acquire, Become, CancelAcquisition, ClaimLease, HandOver, Inherit, Keep, KeepUnannounced, NoChange,
+        ProbeForOtherHolder, Recover, RetryDown, Run, RunForPlacement, ShutDown,
     };
     match (item.state, demand) {
-        (_, Shutdown { stays: true }) => Stay,
+        (_, Shutdown { stays: true }) => NoChange,
 
         (Standby, Gone(reason)) if item.stray => Run(Down, reason),
-        (Standby, Gone(_) | Shutdown { .. }) => Forget,
-        (Standby | Acquiring, CoexistsWithHost) => Run(Alive, Reason::Home),
+        (Standby, Gone(_) | Shutdown { .. }) => CancelAcquisition,
+        (Standby | Acquiring, CoexistsWithExternalCopy) => Run(Alive, Reason::Home),
         // A stray item that needs a lease is here without one, so it goes even if it belongs here.
         // Any other stray item that belongs here is simply taken.
         (Standby, _) if item.stray && item.needs_lease => Run(Down, Reason::Drift),
-        (Standby, Here) if item.may_be_taken => Take,
-        (Standby, Unclaimed) => Inherit,
+        (Standby, Here) if item.may_be_taken => Acquire,
+        (Standby, Stranded) => Inherit,
         (Standby, _) if item.stray => Run(Down, Reason::Drift),
-        (Standby, NoLink { .. }) => Become(Failing, Some(Reason::Unusable)),
-        (Standby, Unhealthy) => Become(Failing, Some(Reason::HealthCheck)),
-        (Standby, _) => Forget,
+        (Standby, NoLink { .. }) => Become(Failing, Reason::Unusable),
+        (Standby, Unhealthy) => Become(Failing, Reason::HealthCheck),
+        (Standby, _) => CancelAcquisition,
 
         (Acquiring | Active, Gone(reason)) => Run(Down, reason),
         (Acquiring | Active, Shutdown { .. }) => ShutDown,
-        (Active, CoexistsWithHost) => KeepSilent,
-        (Active, MaybeHostOwned) => FindOut,
-        (Acquiring | Active, HostOwned) => Run(Down, Reason::Conflict),
-        (Acquiring | Active, NoLink { stays: true }) => Stay,
-        (Acquiring | Active, TakenByOthers | NoLink { .. }) => Run(Down, Reason::Unusable),
+        (Active, CoexistsWithExternalCopy) => KeepUnannounced,
+        (Active, ExternalCopyMayHaveMoved) => ProbeForOtherHolder,
+        (Acquiring | Active, ExternallyOwned) => Run(Down, Reason::Conflict),
+        (Acquiring | Active, NoLink { stays: true }) => NoChange,
+        (Acquiring | Active, OwnAddressLost | NoLink { .. }) => Run(Down, Reason::Unusable),
         (Acquiring | Active, Unhealthy) => Run(Down, Reason::HealthCheck),
         (Acquiring | Active, LeaseExpired) => Run(Down, Reason::LeaseLost),
 
         // Steps happen between hooks, so `Acquiring` means that `Alive` is to be tried again.
         // Without a quorum nothing moves, so the retry waits for the end of the partition.
-        (Acquiring, _) if !item.needs_lease && !item.may_be_taken => Stay,
-        (Acquiring, Here) => Take,
-        (Acquiring, _) => Place(Down),
+        (Acquiring, _) if !item.needs_lease && !item.may_be_taken => NoChange,
+        (Acquiring, Here) => Acquire,
+        (Acquiring, _) => RunForPlacement(Down),
 
-        (Active, Here) if item.awaits_lease => Claim,
-        (Active, _) if item.awaits_lease => Place(Down),
+        (Active, Here) if item.awaits_lease => ClaimLease,
+        (Active, _) if item.awaits_lease => RunForPlacement(Down),
         (Active, Here) => Keep,
         (Active, _) => HandOver,
 
         // Likewise, `Releasing` means that the `Down` hook has failed.
-        (Releasing, Shutdown { .. }) if item.retries_exhausted => Stay,
+        (Releasing, Shutdown { .. }) if item.retries_exhausted => NoChange,
         (Releasing, Shutdown { .. }) => Run(Down, Reason::Shutdown),
-        (Releasing, Here) if item.may_be_taken && item.may_return && !item.needs_lease => Place(Alive),
+        (Releasing, Here) if item.may_be_taken && item.may_return && !item.needs_lease => {
+            RunForPlacement(Alive)
+        }
         (Releasing, _) => Run(Down, Reason::HookFailed),
 
-        (Failing, Gone(reason)) => Become(Standby, Some(reason)),
-        (Failing, Shutdown { .. }) => Stay,
-        (Failing, NoLink { .. } | Unhealthy) => Forget,
-        (Failing, _) => Become(Standby, None),
+        (Failing, Gone(reason)) => Become(Standby, reason),
+        (Failing, Shutdown { .. }) => NoChange,
+        (Failing, NoLink { .. } | Unhealthy) => CancelAcquisition,
+        (Failing, _) => Recover,
 
-        (Unclean, Shutdown { .. }) if item.retries_exhausted => Stay,
-        (Unclean, _) => RunAgain,
+        (Unclean, Shutdown { .. }) if item.retries_exhausted => NoChange,
+        (Unclean, _) => RetryDown,
     }
 }
 
@@ -182,34 +186,33 @@ mod tests {
 
     fn cell(step: NextStep) -> String {
         match step {
-            NextStep::Stay => "-".to_owned(),
+            NextStep::NoChange => "-".to_owned(),
             NextStep::Run(action, reason) => format!("{}: {}", action.name(), reason.name()),
-            NextStep::Place(action) => format!("{}: by placement", action.name()),
-            NextStep::Become(state, reason) => {
-                format!("{state:?}: {}", reason.map_or("recovered", Reason::name))
-            }
+            NextStep::RunForPlacement(action) => format!("{}: by placement", action.name()),
+            NextStep::Become(state, reason) => format!("{state:?}: {}", reason.name()),
+            NextStep::Recover => "Standby: recovered".to_owned(),
             step => format!("{step:?}"),
         }
     }
 
-    /// Whoever changes a rule changes a cell of `next.txt`.
+    /// A change of a rule changes a cell of `next.txt`.
     #[test]
     fn the_table_is_as_it_was_reviewed() {
         let demands = [
             ("gone", ItemDemand::Gone(Reason::Removed)),
             ("shutdown", ItemDemand::Shutdown { stays: false }),
             ("shutdown, stays", ItemDemand::Shutdown { stays: true }),
-            ("beside", ItemDemand::CoexistsWithHost),
-            ("doubtful", ItemDemand::MaybeHostOwned),
-            ("left to host", ItemDemand::HostOwned),
-            ("taken by others", ItemDemand::TakenByOthers),
+            ("beside", ItemDemand::CoexistsWithExternalCopy),
+            ("doubtful", ItemDemand::ExternalCopyMayHaveMoved),
+            ("left to host", ItemDemand::ExternallyOwned),
+            ("taken by others", ItemDemand::OwnAddressLost),
             ("no link", ItemDemand::NoLink { stays: false }),
             ("no link anywhere", ItemDemand::NoLink { stays: true }),
             ("unproven", ItemDemand::Unproven),
             ("unhealthy", ItemDemand::Unhealthy),
             ("lease over", ItemDemand::LeaseExpired),
             ("here", ItemDemand::Here),
-            ("unclaimed", ItemDemand::Unclaimed),
+            ("unclaimed", ItemDemand::Stranded),
             ("elsewhere", ItemDemand::Elsewhere),
         ];
         let states = [

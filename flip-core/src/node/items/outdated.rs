@@ -25,7 +25,7 @@ impl Items {
 
     /// Returns whether an item is here, on its way, or claimed.
     pub(crate) fn is_engaged_or_claimed(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        self.table.is_engaged(at) || base.leases.is_claimed(base.cx.item_index.at(at))
+        !self.table.is_idle_in_standby(at) || base.leases.is_claimed(base.cx.item_index.at(at))
     }
 
     /// Returns whether another server may have an item, this node has promised the item's lease to

@@ -38,7 +38,7 @@ impl Items {
 
     /// Returns whether other servers take an item when they miss this one. They are assumed to hear
     /// each other.
-    pub(crate) fn is_taken_by_others(&self, base: &LowerLayers, at: ItemRef) -> bool {
+    pub(crate) fn would_peers_take_over(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let LowerLayers { cx, members, .. } = base;
         let voters_up =
             cx.config.voters.iter().filter(|voter| **voter != cx.config.me && members.view.is_up(**voter));
@@ -76,6 +76,7 @@ impl Items {
 /// Returns whether this server still reaches another one by a further address of its own.
 fn has_other_network(base: &LowerLayers) -> bool {
     let config = &base.cx.config;
+    // `more` lists the further addresses of a server.
     !config.my().more.is_empty()
         && base.cx.others().any(|server| {
             !config.servers[server].more.is_empty()

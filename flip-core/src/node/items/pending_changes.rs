@@ -1,22 +1,17 @@
 //! Reacts to changes in membership, gossip and leases. Those layers cannot call the items, so they
-//! queue their changes in `Ctx::changes`, and [`Items::apply_pending_changes`] applies them in a
-//! fixed order.
+//! queue their changes in `Ctx::changes`. The node calls [`Items::apply_pending_changes`] after
+//! each message, timer and input.
 //!
-//! The node calls that function after each message, timer and input. Most changes only schedule
-//! *steps* (passes of an item's state machine) or a new *placement* (which server should hold each
-//! item). *Facts* are what a server publishes about its items, and a *generation* is one run of a
-//! server as its peers count it.
-//!
-//! The departure of this node and the publication of its own facts are here as well.
+//! Most changes only schedule *steps* (passes of an item's state machine) or a new *placement*
+//! (which server should hold each item). *Facts* are what a server publishes about its items. To
+//! *announce* an address is to send a gratuitous ARP or NDP message for it.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
-use crate::base::limits;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::membership::leaving::LeaveState;
-use crate::rules::facts::{ItemStateChanges, MemberFacts};
+use crate::rules::facts::ItemStateChanges;
 
 impl Items {
     /// Applies the changes that the parts below the items have reported.
@@ -26,6 +21,7 @@ impl Items {
             self.record_moves(base, *server, changes);
         }
 
+        // Neighbours may have learned these addresses from another server.
         for item in pending.reannounce {
             self.reannounce(base, item);
         }
@@ -34,9 +30,9 @@ impl Items {
             base.leases.expedite_claim(&mut base.cx, item);
         }
 
-        let mut misplaced = false;
+        let mut is_placement_outdated = false;
         for (server, changes) in pending.fact_changes {
-            misplaced |= self.apply_fact_changes(base, server, changes);
+            is_placement_outdated |= self.apply_fact_changes(base, server, changes);
         }
         for server in pending.replaced_facts {
             self.note_duplicates_on(base, server);
@@ -76,14 +72,15 @@ impl Items {
             self.reannounce_all(base);
         }
         if pending.quorum_gained {
-            self.suspect_former_host_items();
+            self.require_probe_for_former_copies();
             self.schedule_stay_check(base);
         }
 
         // If several servers fail together, placement waits (`stale`) until all of them are
         // declared down or cleared, or until the deadline below, so that their items move only
         // once.
-        if pending.needs_placement || misplaced || (pending.cases_settled && self.table.stale) {
+        let is_wait_over = pending.cases_settled && self.table.stale;
+        if pending.needs_placement || is_placement_outdated || is_wait_over {
             self.request_placement(base);
         }
         if let Some(until) = pending.placement_deadline {
@@ -97,10 +94,10 @@ impl Items {
 
     /// Applies the new states that a server has published. Returns whether placement is outdated.
     fn apply_fact_changes(&mut self, base: &LowerLayers, server: usize, changes: ItemStateChanges) -> bool {
-        let mut misplaced = false;
+        let mut is_placement_outdated = false;
         for (id, _, state) in changes {
             let Some(at) = base.cx.find_item(id) else { continue };
-            misplaced |= self.outdates_placement(server, at, state);
+            is_placement_outdated |= self.outdates_placement(server, at, state);
 
             // A successor may have confirmed an item that this node was keeping until then.
             self.table.schedule(at);
@@ -109,7 +106,16 @@ impl Items {
                 self.note_duplicate_holder(base, id);
             }
         }
-        misplaced
+        is_placement_outdated
+    }
+
+    /// Ends the state `Unclean` (a failed `down` hook may have left the item on this host), because
+    /// it is now certain that the item is gone.
+    pub(crate) fn on_release_confirmed(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        if self.local_state(at) == ItemState::Unclean {
+            self.set_state(base, at, ItemState::Standby, Reason::Confirmed);
+            base.leases.release_lease(&mut base.cx, at);
+        }
     }
 
     /// Schedules a step of the items that a server has, and of those that are assigned to it.
@@ -125,54 +131,20 @@ impl Items {
         }
     }
 
-    /// Begins the departure of this node: it first hands over its items, then sends its leave
-    /// message.
-    pub(crate) fn leave(&mut self, base: &mut LowerLayers) {
-        if base.members.leaving.is_some() {
-            return;
-        }
-
-        base.members.leaving = Some(LeaveState { since: base.cx.now, ..LeaveState::default() });
-        base.cx.timers.set(NodeTimer::Handover, base.cx.now + limits::HANDOVER_TIMEOUT);
-
-        self.publish_facts(base);
-        self.compute_placement(base);
-        for server in base.cx.others() {
-            base.members.drop_case(&mut base.cx, server);
-        }
-    }
-
-    /// Begins the next generation of this node after a quorum declared `generation` down. It starts
-    /// with the same items, and asks the other servers what became of them.
+    /// Begins the next generation (incarnation number) of this node after a quorum declared
+    /// `generation` down. It starts with the same items, and asks the other servers what became of
+    /// them.
     fn start_generation(&mut self, base: &mut LowerLayers, generation: u64) {
         base.members.start_generation(&mut base.cx, generation);
         base.gossip.sync.reset_first_contact();
         self.publish_facts(base);
         base.gossip.republish_script_facts(&mut base.cx, &base.members);
 
-        // After being declared down, this node has a hold-down, and others have taken its items.
+        // After being declared down, this node gets no items for a while, and others have taken its
+        // items.
         self.compute_placement(base);
         // Those servers may have released the items again, while neighbours still send to them.
         self.reannounce_all(base);
         base.members.ping_all(&mut base.cx);
-    }
-
-    /// Ends the unclean state of an item, because it is certain that the item is gone from here.
-    pub(crate) fn on_release_confirmed(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        if self.item_state(at).0 == ItemState::Unclean {
-            self.set_state(base, at, ItemState::Standby, Reason::Confirmed);
-            base.leases.release_lease(&mut base.cx, at);
-        }
-    }
-
-    /// Publishes to all servers which items this node has, and for which ones it is unfit.
-    pub(crate) fn publish_facts(&mut self, base: &mut LowerLayers) {
-        let facts = MemberFacts {
-            held: self.table.held(&base.cx.config),
-            unfit: self.unfit(base),
-            host_has: self.host_items.ids(),
-            ..MemberFacts::default()
-        };
-        base.gossip.publish_own_facts(&mut base.cx, &base.members, facts);
     }
 }

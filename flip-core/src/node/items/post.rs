@@ -14,7 +14,7 @@ use crate::interface::Effect;
 use crate::io::{Change, PostCall};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::table::LocalItem;
+use crate::node::items::local_item::LocalItem;
 
 /// The changes that `post` hooks have to report, by system.
 #[derive(Debug, Default)]
@@ -25,28 +25,39 @@ pub(crate) struct PendingPostHooks {
 #[derive(Clone, Debug, Default)]
 struct SystemPostState {
     /// Number of items that are coming or going.
-    moving: usize,
+    moving_count: usize,
     /// Items that are here.
     here: BTreeSet<usize>,
-    /// Items that have changed since the last call: whether each is here, and the reason.
-    changed: BTreeMap<usize, (bool, Reason)>,
+    /// Items that have changed since the last call.
+    changed: BTreeMap<usize, ItemChange>,
     /// The hook that runs.
     running: Option<u64>,
 }
 
+/// An item has come here or has gone.
+#[derive(Clone, Copy, Debug)]
+struct ItemChange {
+    is_here: bool,
+    reason: Reason,
+}
+
 impl PendingPostHooks {
+    pub(crate) fn new(systems: usize) -> Self {
+        Self { systems: vec![SystemPostState::default(); systems] }
+    }
+
     /// Remaps positions after a config change. If a system is gone, the result of its hook is
     /// ignored.
     pub(crate) fn reindex(&mut self, to: &IndexMap, systems: usize) {
         let Self { systems: before } = std::mem::replace(self, Self::new(systems));
         for (system, state) in before.into_iter().enumerate() {
             let Some(after) = to.system(system) else { continue };
-            let place = |item| to.item(ItemRef { system, item }).map(|at| at.item);
+            let new_position = |item| to.item(ItemRef { system, item }).map(|at| at.item);
             let changed = state.changed.into_iter();
             self.systems[after] = SystemPostState {
-                moving: state.moving,
-                here: state.here.into_iter().filter_map(place).collect(),
-                changed: changed.filter_map(|(item, change)| Some((place(item)?, change))).collect(),
+                moving_count: state.moving_count,
+                here: state.here.into_iter().filter_map(new_position).collect(),
+                changed: changed.filter_map(|(item, change)| Some((new_position(item)?, change))).collect(),
                 running: state.running,
             };
         }
@@ -57,10 +68,6 @@ impl PendingPostHooks {
         self.systems[at.system].changed.contains_key(&at.item)
     }
 
-    pub(crate) fn new(systems: usize) -> Self {
-        Self { systems: vec![SystemPostState::default(); systems] }
-    }
-
     /// Returns whether no `post` hook runs. Changes that still have to be reported then wait for
     /// items that are coming or going.
     pub(crate) fn is_idle(&self) -> bool {
@@ -68,22 +75,19 @@ impl PendingPostHooks {
     }
 }
 
-const fn is_in_transition(state: ItemState) -> bool {
-    matches!(state, ItemState::Acquiring | ItemState::Releasing)
-}
-
 impl Items {
     /// Records for the `post` hook that an item has just changed from the state `from` to its
     /// current one.
     pub(crate) fn note_change_for_post(&mut self, base: &LowerLayers, at: ItemRef, from: ItemState) {
-        let &LocalItem { state: to, reason, .. } = self.table.at(at);
+        let &LocalItem { state: to, reason, .. } = self.table.item(at);
         let state = &mut self.table.post_hooks.systems[at.system];
-        state.moving = state.moving + usize::from(is_in_transition(to)) - usize::from(is_in_transition(from));
+        state.moving_count =
+            state.moving_count + usize::from(is_in_transition(to)) - usize::from(is_in_transition(from));
         if base.cx.config.systems[at.system].hooks.post.is_none() {
             return;
         }
 
-        let here = to == ItemState::Active;
+        let is_here = to == ItemState::Active;
         let is_change = match to {
             ItemState::Active => state.here.insert(at.item),
             ItemState::Standby | ItemState::Failing => state.here.remove(&at.item),
@@ -96,31 +100,37 @@ impl Items {
         }
 
         // An item that came and went again has not changed.
-        if state.changed.get(&at.item).is_some_and(|(before, _)| *before != here) {
+        if state.changed.get(&at.item).is_some_and(|earlier| earlier.is_here != is_here) {
             state.changed.remove(&at.item);
         } else {
-            state.changed.insert(at.item, (here, reason));
+            state.changed.insert(at.item, ItemChange { is_here, reason });
         }
     }
 
     /// Calls the `post` hooks of systems in which no item is coming or going.
     pub(crate) fn call_post_hooks(&mut self, base: &mut LowerLayers) {
         for system in 0..self.table.post_hooks.systems.len() {
-            let waits = self.table.queue.is_busy(system);
+            let has_pending_hooks = self.table.queue.is_busy(system);
             let state = &mut self.table.post_hooks.systems[system];
-            if state.changed.is_empty() || state.moving > 0 || state.running.is_some() || waits {
+            if state.changed.is_empty()
+                || state.moving_count > 0
+                || state.running.is_some()
+                || has_pending_hooks
+            {
                 continue;
             }
 
             let changed = std::mem::take(&mut state.changed);
-            let changes =
-                changed.into_iter().map(|(item, (here, reason))| Change { item, here, reason }).collect();
+            let changes = changed
+                .into_iter()
+                .map(|(item, ItemChange { is_here, reason })| Change { item, here: is_here, reason })
+                .collect();
 
             let id = self.table.allocate_hook_id();
             self.table.post_hooks.systems[system].running = Some(id);
 
-            let own = base.cx.config.systems[system].hooks.timeout;
-            let timeout = own.unwrap_or(base.cx.config.timing.hook_timeout);
+            let system_timeout = base.cx.config.systems[system].hooks.timeout;
+            let timeout = system_timeout.unwrap_or(base.cx.config.timing.hook_timeout);
             base.cx.emit(Effect::Post(PostCall { id, system, changes, timeout }));
         }
     }
@@ -134,4 +144,8 @@ impl Items {
             base.cx.event(Event::PostFailed { system, error });
         }
     }
+}
+
+const fn is_in_transition(state: ItemState) -> bool {
+    matches!(state, ItemState::Acquiring | ItemState::Releasing)
 }

@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::link_state::is_same_for_driver;
+use crate::node::items::link_state::do_driver_reports_still_apply;
 use crate::report::status::{CheckHealth, CheckStatus, PREFLIGHT_CHECK};
 
 /// The items whose last preflight has failed here.
@@ -39,7 +39,7 @@ impl PreflightFailures {
     /// because the driver tests the item again. Returns whether any failure was forgotten.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let count = self.0.len();
-        self.0.retain(|at, _| is_same_for_driver(*at, to, old, new));
+        self.0.retain(|at, _| do_driver_reports_still_apply(*at, to, old, new));
 
         to.by_item(&mut self.0);
         self.0.len() < count
@@ -119,9 +119,9 @@ impl Items {
     pub(crate) fn update_preflight_waiver(&mut self, base: &LowerLayers, at: ItemRef) {
         let Some(was_waived) = self.preflights.0.get(&at).map(|failure| failure.is_waived) else { return };
 
-        let is_nowhere = self.table.placed && self.assigned_holders(base, at).is_empty();
-        let is_served = self.item_state(at).0 == ItemState::Active || self.is_placed_on_fit_peer(base, at);
-        let is_waived = is_nowhere || (was_waived && !is_served);
+        let is_unassigned = self.placement_found_no_server(base, at);
+        let is_served = self.local_state(at) == ItemState::Active || self.is_placed_on_fit_peer(base, at);
+        let is_waived = is_unassigned || (was_waived && !is_served);
 
         if is_waived != was_waived
             && let Some(failure) = self.preflights.0.get_mut(&at)

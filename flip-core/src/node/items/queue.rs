@@ -22,21 +22,21 @@ use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::steps::is_release_likely;
 
 /// The items that need a step. If there are many, each turn takes only some of them.
 #[derive(Debug, Default)]
 pub(crate) struct StepQueue {
     /// All items need a step, for a reason that is not the change of a single one.
-    all_due: bool,
+    is_sweep_requested: bool,
     /// Single items that need a step.
     due: BTreeSet<ItemRef>,
-    /// The rest of a round over all items.
+    /// The rest of a sweep.
     sweep_remaining: VecDeque<ItemRef>,
     /// The next batch of a large sweep may run.
-    next_batch_due: bool,
-    /// The time of the present turn, and the earliest time for the next round over all items.
+    is_next_batch_allowed: bool,
+    /// The time of the present turn.
     now: Time,
+    /// The earliest time for the next sweep.
     next_sweep: Time,
     systems: Vec<SystemHookQueue>,
 }
@@ -46,27 +46,115 @@ pub(crate) struct StepQueue {
 struct SystemHookQueue {
     /// Number of running hooks, without announcements.
     running: usize,
-    /// The items that wait for a slot, as `(is_release, item)`. `false` sorts first, so items that
-    /// may come up get a slot before those that may go down.
-    waiting: BTreeSet<(bool, ItemRef)>,
+    /// The items that wait for a slot, in the order in which they get one.
+    waiting: BTreeSet<(HookPriority, ItemRef)>,
     /// Number of running announcements.
     announcing: usize,
     /// The items that wait for a running announcement to end.
-    unannounced: BTreeSet<ItemRef>,
+    waiting_to_announce: BTreeSet<ItemRef>,
+}
+
+/// The order of steps: items that may come up go first, so that a takeover loses no time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum HookPriority {
+    MayComeUp,
+    MayGoDown,
+}
+
+impl HookPriority {
+    pub(crate) const fn of(state: ItemState) -> Self {
+        match state {
+            ItemState::Standby | ItemState::Acquiring | ItemState::Failing => Self::MayComeUp,
+            ItemState::Active | ItemState::Releasing | ItemState::Unclean => Self::MayGoDown,
+        }
+    }
+}
+
+impl Items {
+    /// Takes one step of each item that needs one. Many items are spread over several turns: this
+    /// node handles no messages during a turn, so a long one would look like a failure.
+    pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
+        if self.table.queue.is_due(base.cx.config.item_count()) {
+            let all = base.cx.item_refs();
+            let mut next = self.table.queue.next_batch(all, base.members.overload_factor(&base.cx));
+            if base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS {
+                next.retain(|at| !self.can_skip_step(base, *at));
+            }
+            self.step_each(base, &next);
+        }
+
+        // Items that have waited for other hooks get the slots that are free now.
+        for system in 0..base.cx.config.systems.len() {
+            while self.has_free_hook_slot(base, system)
+                && let Some((_, at)) = self.table.queue.systems[system].waiting.pop_first()
+            {
+                self.step(base, at);
+            }
+            while self.table.queue.has_free_announcement_slot(system)
+                && let Some(at) = self.table.queue.systems[system].waiting_to_announce.pop_first()
+            {
+                self.step(base, at);
+            }
+        }
+    }
+
+    /// Takes a step of each of these items: first of those that may come, then of the others.
+    pub(crate) fn step_each(&mut self, base: &mut LowerLayers, items: &[ItemRef]) {
+        for priority in [HookPriority::MayComeUp, HookPriority::MayGoDown] {
+            for at in items {
+                if HookPriority::of(self.table.item(*at).state) == priority {
+                    self.step(base, *at);
+                }
+            }
+        }
+    }
+
+    /// Returns whether another hook of a system may start.
+    pub(crate) fn has_free_hook_slot(&self, base: &LowerLayers, system: usize) -> bool {
+        let limit = base.cx.config.systems[system].hooks.parallel;
+        self.table.queue.systems[system].running < limit
+    }
+
+    /// Returns whether any item can have a step in this turn.
+    pub(crate) fn has_due_items(&self, base: &LowerLayers) -> bool {
+        if self.table.queue.is_due(base.cx.config.item_count()) {
+            return true;
+        }
+
+        self.table.queue.systems.iter().enumerate().any(|(system, queue)| {
+            let can_start_hook = !queue.waiting.is_empty() && self.has_free_hook_slot(base, system);
+            let can_announce =
+                !queue.waiting_to_announce.is_empty() && self.table.queue.has_free_announcement_slot(system);
+            can_start_hook || can_announce
+        })
+    }
+
+    /// Leaves the steps that are still needed to a later turn, so that other inputs come first.
+    pub(crate) fn schedule_next_batch(&mut self, base: &mut LowerLayers) {
+        if self.table.queue.pending_step_count(base.cx.config.item_count()) > 0 {
+            base.cx.timers.set_earlier(NodeTimer::ContinueSteps, base.cx.now);
+        } else if let Some(at) = self.table.queue.postponed_sweep_start() {
+            base.cx.timers.set_earlier(NodeTimer::ContinueSteps, at);
+        }
+    }
 }
 
 impl StepQueue {
     pub(crate) fn new(systems: usize) -> Self {
-        Self { all_due: true, systems: vec![SystemHookQueue::default(); systems], ..Self::default() }
+        Self {
+            is_sweep_requested: true,
+            systems: vec![SystemHookQueue::default(); systems],
+            ..Self::default()
+        }
     }
 
     /// Remaps positions after a config change. All items have a step again, so none has to wait.
     pub(crate) fn reindex(&mut self, to: &IndexMap, systems: usize) {
         let Self {
-            all_due,
+            is_sweep_requested,
             due,
             sweep_remaining,
-            next_batch_due: _,
+            is_next_batch_allowed: _,
             now: _,
             next_sweep,
             systems: system_queues,
@@ -75,18 +163,18 @@ impl StepQueue {
         let before = std::mem::replace(system_queues, vec![SystemHookQueue::default(); systems]);
         for (system, queue) in before.into_iter().enumerate() {
             let Some(after) = to.system(system) else { continue };
-            let SystemHookQueue { running, waiting: _, announcing, unannounced: _ } = queue;
+            let SystemHookQueue { running, waiting: _, announcing, waiting_to_announce: _ } = queue;
             system_queues[after] = SystemHookQueue { running, announcing, ..SystemHookQueue::default() };
         }
 
         due.clear();
         sweep_remaining.clear();
-        *all_due = true;
+        *is_sweep_requested = true;
         *next_sweep = Time::ZERO;
     }
 
     pub(crate) const fn schedule_all(&mut self) {
-        self.all_due = true;
+        self.is_sweep_requested = true;
     }
 
     pub(crate) fn schedule(&mut self, at: ItemRef) {
@@ -98,41 +186,42 @@ impl StepQueue {
     }
 
     fn is_sweep_due(&self) -> bool {
-        self.all_due && self.now >= self.next_sweep
+        self.is_sweep_requested && self.now >= self.next_sweep
     }
 
-    /// Returns when the round over all items begins that waits for the end of a pause.
-    fn postponed_sweep(&self) -> Option<Time> {
-        (self.all_due && self.now < self.next_sweep).then_some(self.next_sweep)
+    /// Returns when the sweep begins that waits for the end of a pause.
+    fn postponed_sweep_start(&self) -> Option<Time> {
+        (self.is_sweep_requested && self.now < self.next_sweep).then_some(self.next_sweep)
     }
 
     /// Allows the next batch of a large sweep.
     pub(crate) const fn allow_next_batch(&mut self) {
-        self.next_batch_due = true;
+        self.is_next_batch_allowed = true;
     }
 
     /// Returns the number of steps that are needed if there are this many items.
-    fn pending_steps(&self, items: usize) -> usize {
+    fn pending_step_count(&self, items: usize) -> usize {
         self.due.len() + self.sweep_remaining.len() + if self.is_sweep_due() { items } else { 0 }
     }
 
     /// Returns whether steps are due in this turn. If there are too many for one turn, they run
     /// only when the timer `ContinueSteps` has allowed the next batch.
     pub(crate) fn is_due(&self, items: usize) -> bool {
-        let steps = self.pending_steps(items);
-        (self.is_sweep_due() || steps > 0) && (steps <= limits::MAX_ITEMS_PER_TURN || self.next_batch_due)
+        let steps = self.pending_step_count(items);
+        (self.is_sweep_due() || steps > 0)
+            && (steps <= limits::MAX_ITEMS_PER_TURN || self.is_next_batch_allowed)
     }
 
-    /// Returns whether the last round over all items has ended.
+    /// Returns whether the last sweep has ended.
     pub(crate) fn is_sweep_done(&self) -> bool {
-        self.sweep_remaining.is_empty() && self.postponed_sweep().is_none()
+        self.sweep_remaining.is_empty() && self.postponed_sweep_start().is_none()
     }
 
     /// Returns the items that have their step in this turn. `all` are the items of the config.
     fn next_batch(&mut self, all: impl Iterator<Item = ItemRef>, overload_factor: u32) -> Vec<ItemRef> {
-        self.next_batch_due = false;
+        self.is_next_batch_allowed = false;
         if self.is_sweep_due() && self.sweep_remaining.is_empty() {
-            self.all_due = false;
+            self.is_sweep_requested = false;
             self.sweep_remaining = all.collect();
             self.next_sweep = self.now + sweep_interval(self.sweep_remaining.len()) * overload_factor;
 
@@ -156,8 +245,8 @@ impl StepQueue {
         next
     }
 
-    pub(crate) fn wait_for_slot(&mut self, at: ItemRef, is_release: bool) {
-        self.systems[at.system].waiting.insert((is_release, at));
+    pub(crate) fn wait_for_slot(&mut self, at: ItemRef, priority: HookPriority) {
+        self.systems[at.system].waiting.insert((priority, at));
     }
 
     /// Returns whether hooks of a system run, or items wait for them.
@@ -175,7 +264,7 @@ impl StepQueue {
 
     /// Returns the number of items that wait for a hook to end.
     pub(crate) fn waiting_count(&self) -> usize {
-        self.systems.iter().map(|queue| queue.waiting.len() + queue.unannounced.len()).sum()
+        self.systems.iter().map(|queue| queue.waiting.len() + queue.waiting_to_announce.len()).sum()
     }
 
     pub(crate) fn hook_started(&mut self, system: usize, action: HookAction) {
@@ -193,104 +282,22 @@ impl StepQueue {
         if action == HookAction::Announce { &mut queue.announcing } else { &mut queue.running }
     }
 
-    /// Returns whether an item may be announced now. Otherwise it has another step when it may.
-    pub(crate) fn may_announce(&mut self, at: ItemRef) -> bool {
-        let queue = &mut self.systems[at.system];
-        let may = queue.may_announce();
-        if !may {
-            queue.unannounced.insert(at);
-        }
-        may
+    pub(crate) fn has_free_announcement_slot(&self, system: usize) -> bool {
+        self.systems[system].announcing < limits::REANNOUNCE_BATCH_SIZE
+    }
+
+    /// Gives an item another step when an announcement of its system has ended.
+    pub(crate) fn wait_for_announcement_slot(&mut self, at: ItemRef) {
+        self.systems[at.system].waiting_to_announce.insert(at);
     }
 }
 
-/// Returns the shortest pause between two passes over so many items.
+/// Returns the shortest pause between two sweeps over so many items.
 pub(super) fn sweep_interval(items: usize) -> Duration {
     if items <= limits::MAX_SMALL_CONFIG_ITEMS {
         return Duration::ZERO;
     }
     limits::PER_ITEM_SWEEP_INTERVAL * u32::try_from(items).unwrap_or(u32::MAX)
-}
-
-impl SystemHookQueue {
-    const fn may_announce(&self) -> bool {
-        self.announcing < limits::REANNOUNCE_BATCH_SIZE
-    }
-}
-
-impl Items {
-    /// Returns whether another hook of a system may start.
-    pub(crate) fn has_slot(&self, base: &LowerLayers, system: usize) -> bool {
-        let most = base.cx.config.systems[system].hooks.parallel;
-        self.table.queue.systems[system].running < most
-    }
-
-    /// Returns whether an item has to be released at once because its lease has ended. Such an item
-    /// does not wait for a slot.
-    pub(crate) fn is_urgent(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
-        let here = !matches!(self.table.at(at).state, ItemState::Standby | ItemState::Failing);
-        here && base.needs_lease(at) && !base.may_hold(at, now)
-    }
-
-    /// Returns whether any item can have a step in this turn.
-    pub(crate) fn has_due_items(&self, base: &LowerLayers) -> bool {
-        if self.table.queue.is_due(base.cx.config.item_count()) {
-            return true;
-        }
-
-        self.table.queue.systems.iter().enumerate().any(|(system, queue)| {
-            let can_start_hook = !queue.waiting.is_empty() && self.has_slot(base, system);
-            let can_announce = !queue.unannounced.is_empty() && queue.may_announce();
-            can_start_hook || can_announce
-        })
-    }
-
-    /// Leaves the steps that are still needed to a later turn, so that other inputs come first.
-    pub(crate) fn schedule_next_batch(&mut self, base: &mut LowerLayers) {
-        if self.table.queue.pending_steps(base.cx.config.item_count()) > 0 {
-            base.cx.timers.set_earlier(NodeTimer::ContinueSteps, base.cx.now);
-        } else if let Some(at) = self.table.queue.postponed_sweep() {
-            base.cx.timers.set_earlier(NodeTimer::ContinueSteps, at);
-        }
-    }
-
-    /// Takes one step of each item that needs one. Many items are spread over several turns: this
-    /// node handles no messages during a turn, so a long one would look like a failure.
-    pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
-        if self.table.queue.is_due(base.cx.config.item_count()) {
-            let all = base.cx.item_refs();
-            let mut next = self.table.queue.next_batch(all, base.members.overload_factor(&base.cx));
-            if base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS {
-                next.retain(|at| !self.is_remote(base, *at));
-            }
-            self.step_each(base, &next);
-        }
-
-        // Items that have waited for other hooks get the slots that are free now.
-        for system in 0..base.cx.config.systems.len() {
-            while self.has_slot(base, system)
-                && let Some((_, at)) = self.table.queue.systems[system].waiting.pop_first()
-            {
-                self.step(base, at);
-            }
-            while self.table.queue.systems[system].may_announce()
-                && let Some(at) = self.table.queue.systems[system].unannounced.pop_first()
-            {
-                self.step(base, at);
-            }
-        }
-    }
-
-    /// Takes a step of each of these items: first of those that may come, then of the others.
-    pub(crate) fn step_each(&mut self, base: &mut LowerLayers, items: &[ItemRef]) {
-        for releases in [false, true] {
-            for at in items {
-                if is_release_likely(self.table.at(*at).state) == releases {
-                    self.step(base, *at);
-                }
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -348,7 +355,7 @@ mod tests {
         queue.allow_next_batch();
         stepped.extend(queue.next_batch(all(), 1));
         assert!(stepped.into_iter().eq(all()) && !queue.is_due(many));
-        assert_eq!(queue.postponed_sweep(), Some(Time::ZERO + sweep_interval(many)));
+        assert_eq!(queue.postponed_sweep_start(), Some(Time::ZERO + sweep_interval(many)));
         queue.begin_turn(Time::ZERO + sweep_interval(many));
         let last = ItemRef { system: 0, item: many - 1 };
         queue.schedule(last);

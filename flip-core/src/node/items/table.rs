@@ -1,27 +1,24 @@
-//! The item table: this node's state for each item of the config ([`LocalItem`]), and the
-//! placement, hooks and work queue that all items share ([`ItemTable`]). It only stores state; the
-//! sibling modules make the decisions. "Here" means on this node.
+//! The item table: this node's state for all items of the config (resources such as addresses and
+//! jobs), with their running hooks and their work queue. It only stores state; the sibling modules
+//! make the decisions. "Here" means on this node.
 //!
-//! An `ItemRef`, usually called `at`, is an item's position in the present config, and `reindex`
-//! remaps those after a config change. *Placement* says which server should hold each item. A
-//! *step* is one pass of an item's state machine. *Facts* are what this node publishes about its
-//! items.
+//! An `ItemRef`, usually called `at`, is an item's position in the config: a *system* (a list of
+//! items), and an index in it. *Placement* assigns each item to the servers that should hold it. A
+//! *step* is one pass of an item's state machine.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::base::event::{ItemState, Reason};
-use crate::base::id::{ItemId, ItemRef, ServerHash};
+use crate::base::event::ItemState;
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::catalog::balance::awaits_first_round;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
-use crate::node::items::announce::AnnouncementReport;
-use crate::node::items::duplicate_holders::DuplicateHolder;
-use crate::node::items::holder_probe::{HolderProbe, ObservedHolder};
-use crate::node::items::monitor::MonitorState;
+use crate::node::items::holder_probe::ProbeResponder;
+use crate::node::items::local_item::LocalItem;
 use crate::node::items::post::PendingPostHooks;
 use crate::node::items::queue::StepQueue;
 use crate::placement::{self, HolderList};
@@ -33,8 +30,8 @@ pub(crate) struct ItemTable {
     pub(crate) due_observations: VecDeque<ItemId>,
     /// By system, then by item.
     pub(crate) items: Vec<Vec<ItemSlot>>,
-    /// The default state, which `at` returns for each item that has no `LocalItem` of its own.
-    untouched: LocalItem,
+    /// The default state, which `item` returns for each item that has no `LocalItem` of its own.
+    default_item: LocalItem,
     /// By system, then by item: the servers to which placement assigns the item.
     pub(crate) placement: Vec<Vec<HolderList>>,
     /// The reverse of `placement`: the items of each server. Computed when needed.
@@ -45,9 +42,9 @@ pub(crate) struct ItemTable {
     pub(crate) has_new_placement: bool,
     /// The items that are not in standby here.
     pub(crate) not_in_standby: BTreeSet<ItemRef>,
-    /// The homes of each system's items ([`placement::homes`]).
+    /// By system, then by item: the server to which the item belongs while all are up.
     homes: Vec<Vec<usize>>,
-    /// For each system, whether it [`awaits_first_round`].
+    /// By system: true until a voter has first written the homes of its items to the config.
     pub(crate) awaits_homes: Vec<bool>,
     /// The running hooks of items, by id.
     pub(crate) hooks: BTreeMap<u64, (ItemRef, HookAction)>,
@@ -59,7 +56,8 @@ pub(crate) struct ItemTable {
     pub(crate) stale: bool,
     /// The items that need a step, and the number of running hooks.
     pub(crate) queue: StepQueue,
-    /// Something has changed since the facts were published.
+    /// Something has changed since this node last published its *facts*: the items that it holds,
+    /// and those for which it is unfit.
     pub(crate) facts_dirty: bool,
     /// When the facts were last published because of such a change.
     pub(crate) facts_published_at: Option<Time>,
@@ -70,8 +68,7 @@ pub(crate) struct ItemTable {
     pub(crate) placed: bool,
     /// Items that the config defines in a new way. Their old form has to go from here first.
     pub(crate) outdated: BTreeSet<ItemId>,
-    /// True while retired or redefined items, or retired servers, remain from an earlier config. It
-    /// has nothing to do with `DriftState::adopted`.
+    /// True while retired or redefined items, or retired servers, remain from an earlier config.
     pub(crate) adopting: bool,
     /// Some while a batch of membership updates is being merged: whether placement has to be
     /// computed at its end.
@@ -96,7 +93,7 @@ impl ItemSlot {
         Self { local: None, known_since: now, newly_added: false, was_held: false }
     }
 
-    pub(crate) const fn is_untouched(&self) -> bool {
+    pub(crate) const fn has_default_state(&self) -> bool {
         self.local.is_none()
     }
 
@@ -104,189 +101,6 @@ impl ItemSlot {
     pub(crate) fn state(&self) -> (ItemState, Time) {
         self.local.as_ref().map_or((ItemState::Standby, self.known_since), |item| (item.state, item.since))
     }
-}
-
-/// An item of the config, as it is on this node.
-#[derive(Debug, Hash)]
-pub(crate) struct LocalItem {
-    pub(crate) state: ItemState,
-    pub(crate) since: Time,
-    /// Why its last `alive` or `down` hook was started.
-    pub(crate) reason: Reason,
-    pub(crate) hooks: HookRuns,
-    pub(crate) acquisition: AcquisitionState,
-    pub(crate) holding: HoldingState,
-    pub(crate) announcement: AnnouncementState,
-    pub(crate) drift: DriftState,
-    pub(crate) monitor: MonitorState,
-    /// The server to which it belonged before it belonged here, since this node started.
-    pub(crate) previous_owner: Option<ServerHash>,
-    /// Its state has changed since this node started, other than by being found here.
-    pub(crate) decided: bool,
-}
-
-/// The hooks of an item: the one that runs, and the results of the last ones.
-#[derive(Debug, Default, Hash)]
-pub(crate) struct HookRuns {
-    pub(crate) running: Option<u64>,
-    /// When its last `alive` hook began.
-    pub(crate) alive_started_at: Option<Time>,
-    /// Number of failed `alive` or `down` hooks in a row.
-    pub(crate) failures: u32,
-    /// How many times in a row the item became `Failing` here after failures of hooks.
-    pub(crate) give_up_count: u32,
-    /// How many commands of `flip run` have lately failed right after their start, and when the
-    /// last did.
-    pub(crate) command_failures: Option<(u32, Time)>,
-    /// The error of the last hook that failed, until one succeeds.
-    pub(crate) error: Option<String>,
-    /// The delay that the running `alive` hook has asked for. If the hook ends unfinished, it is
-    /// called again after that delay. If it succeeds, the delay is the interval of `observe`.
-    pub(crate) requested_delay: Option<Duration>,
-    /// Since when the `alive` hook has asked to be called later.
-    pub(crate) deferred_since: Option<Time>,
-    /// No hook starts before this time.
-    pub(crate) not_before: Option<Time>,
-    /// This node gives the item up: `alive` or a command failed too often, the item keeps
-    /// disappearing, its handler has resigned, or a foreign host uses its address. The item becomes
-    /// `Failing` when the `down` hook has succeeded.
-    pub(crate) exhausted: bool,
-}
-
-/// The progress of taking an item.
-#[derive(Debug, Default, Hash)]
-pub(crate) struct AcquisitionState {
-    /// Since when this node has wanted to take the item from a live holder.
-    pub(crate) wanted_since: Option<Time>,
-    /// When it may next ask that holder to release the item.
-    pub(crate) next_request: Time,
-    /// The probe whether another host still answers for the item.
-    pub(crate) holder_probe: Option<HolderProbe>,
-    /// Since when no server has had the item, because it belongs only to servers with another
-    /// config.
-    pub(crate) stranded_since: Option<Time>,
-}
-
-/// Reasons for which an active item may have to leave this server.
-#[derive(Debug, Default, Hash)]
-pub(crate) struct HoldingState {
-    /// The kernel reports that the item is gone.
-    pub(crate) missing: bool,
-    /// Another tool had the item on this host too, and no probe has shown since that the tool has
-    /// not moved it to another host.
-    pub(crate) had_host_copy: bool,
-    /// Since when the item has belonged elsewhere.
-    pub(crate) unwanted_since: Option<Time>,
-    /// The server that last asked for the item, and when.
-    pub(crate) requested_by: Option<(ServerHash, Time)>,
-    /// Some if another server has the item too.
-    pub(crate) duplicate_holder: Option<DuplicateHolder>,
-    /// The hook of such a server may have taken the item away from this host, as where a cloud
-    /// routes an address to one host.
-    pub(crate) maybe_displaced: bool,
-}
-
-/// The announcements of an active item to its neighbours.
-#[derive(Debug, Default, Hash)]
-pub(crate) struct AnnouncementState {
-    /// The item has to be announced as soon as no hook runs.
-    pub(crate) due: bool,
-    /// The item is not announced, because another server is about to take it.
-    pub(crate) stopped: bool,
-    /// When it was last announced again. Clients that received that send to this host.
-    pub(crate) last_sent: Option<Time>,
-    /// The newest report of another server about who answers for the item, since the last hook.
-    pub(crate) confirmation: Option<AnnouncementReport>,
-    /// Another host that has the item's MAC address, in one line for the operator.
-    pub(crate) same_mac: Option<String>,
-    /// Number of failed announcements in a row.
-    pub(crate) failures: u32,
-    /// The earliest time for the next one.
-    pub(crate) not_before: Option<Time>,
-}
-
-/// Differences between an item and the host that flip did not make.
-#[derive(Debug, Hash)]
-pub(crate) struct DriftState {
-    /// The item is active, but its `alive` hook has to run again: the item was found on the host at
-    /// the start, another server had it too for a while, or the last such call did not succeed.
-    pub(crate) adopted: bool,
-    /// The item is here, though it should not be.
-    pub(crate) stray: bool,
-    /// How many times in a row something other than flip changed the item.
-    pub(crate) times: u32,
-    /// When it last did.
-    pub(crate) last_at: Time,
-}
-
-impl Default for LocalItem {
-    fn default() -> Self {
-        Self::new(Time::ZERO)
-    }
-}
-
-impl LocalItem {
-    /// Returns an item that is not here, and of which nothing is known yet.
-    fn new(now: Time) -> Self {
-        Self {
-            state: ItemState::Standby,
-            since: now,
-            reason: Reason::Home,
-            hooks: HookRuns::default(),
-            acquisition: AcquisitionState::default(),
-            holding: HoldingState::default(),
-            announcement: AnnouncementState::default(),
-            drift: DriftState { adopted: false, stray: false, times: 0, last_at: now },
-            monitor: MonitorState::default(),
-            previous_owner: None,
-            decided: false,
-        }
-    }
-
-    fn reindex(&mut self, to: &IndexMap) {
-        let Self {
-            state: _,
-            since: _,
-            reason: _,
-            hooks: _,
-            acquisition: _,
-            holding: _,
-            announcement,
-            drift: _,
-            monitor: _,
-            previous_owner: _,
-            decided: _,
-        } = self;
-        announcement.confirmation = announcement.confirmation.and_then(|report| report.reindex(to));
-    }
-}
-
-/// Moves the items to their positions in a new config, and adds those that are new.
-fn reindex_items(
-    before: Vec<Vec<ItemSlot>>,
-    to: &IndexMap,
-    config: &Config,
-    now: Time,
-) -> Vec<Vec<ItemSlot>> {
-    let mut items = slots_for(config, || ItemSlot { newly_added: true, ..ItemSlot::new(now) });
-
-    for (system, row) in before.into_iter().enumerate() {
-        for (item, known) in row.into_iter().enumerate() {
-            if let Some(at) = to.item(ItemRef { system, item }) {
-                items[at.system][at.item] = known;
-            }
-        }
-    }
-    items
-}
-
-/// Returns a new slot for each item, by system.
-fn slots_for(config: &Config, new: impl Fn() -> ItemSlot) -> Vec<Vec<ItemSlot>> {
-    config.systems.iter().map(|system| system.items.iter().map(|_| new()).collect()).collect()
-}
-
-fn empty_placement(config: &Config) -> Vec<Vec<HolderList>> {
-    config.systems.iter().map(|system| vec![HolderList::new(); system.items.len()]).collect()
 }
 
 impl ItemTable {
@@ -310,7 +124,7 @@ impl ItemTable {
     pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, now: Time) {
         let Self {
             items,
-            untouched: _,
+            default_item: _,
             placement,
             assignments,
             next_placement: _,
@@ -359,10 +173,10 @@ impl ItemTable {
         queue.reindex(to, config.systems.len());
     }
 
-    /// Returns whether an item is here or on its way, or a hook runs on it.
-    pub(crate) fn is_engaged(&self, at: ItemRef) -> bool {
-        let item = self.at(at);
-        item.state != ItemState::Standby || item.hooks.running.is_some()
+    /// Returns whether an item is in standby here, and no hook runs on it.
+    pub(crate) fn is_idle_in_standby(&self, at: ItemRef) -> bool {
+        let item = self.item(at);
+        item.state == ItemState::Standby && item.hooks.running.is_none()
     }
 
     pub(crate) const fn allocate_hook_id(&mut self) -> u64 {
@@ -374,14 +188,15 @@ impl ItemTable {
     /// Ends the waits of an item that was removed or redefined. A pause after a failure no longer
     /// applies, because the failure was that of the old definition.
     pub(crate) fn cancel_waits(&mut self, at: ItemRef) {
-        let item = self.at_mut(at);
+        let item = self.item_mut(at);
         if matches!(item.state, ItemState::Failing | ItemState::Acquiring) {
             item.hooks.not_before = None;
         }
         item.acquisition.wanted_since = None;
     }
 
-    /// Records that the fitness of this node has changed, so that its facts are published again.
+    /// Records a change in which items this node is fit to hold (by health checks or links). Its
+    /// facts are published again, and placement is computed again.
     pub(crate) fn fitness_changed(&mut self) {
         self.queue.schedule_all();
         self.facts_dirty = true;
@@ -416,7 +231,7 @@ impl ItemTable {
     /// Returns the items that are not in standby here, with their states and when these began.
     pub(crate) fn held(&self, config: &Config) -> BTreeMap<ItemId, (ItemState, Time)> {
         let items = self.not_in_standby.iter();
-        items.map(|at| (config.item_at(*at).id, (self.at(*at).state, self.at(*at).since))).collect()
+        items.map(|at| (config.item_at(*at).id, (self.item(*at).state, self.item(*at).since))).collect()
     }
 
     /// Returns the states of all items of the config here.
@@ -424,23 +239,23 @@ impl ItemTable {
         self.items.iter().flatten().map(|slot| slot.state().0)
     }
 
-    /// Returns whether everything that is wanted here was placed and tried, and no hook runs. Only
-    /// the items for which `counts` is true matter.
-    pub(crate) fn is_settled(&self, counts: impl Fn(ItemRef) -> bool) -> bool {
-        if !self.placed || self.stale || self.hooks.values().any(|(at, _)| counts(*at)) {
+    /// Returns whether placement is current, and the items that `is_relevant` selects are at rest:
+    /// no hook runs on them, and each one that is being acquired has had an attempt.
+    pub(crate) fn is_settled(&self, is_relevant: impl Fn(ItemRef) -> bool) -> bool {
+        if !self.placed || self.stale || self.hooks.values().any(|(at, _)| is_relevant(*at)) {
             return false;
         }
 
         let has_untried = self.not_in_standby.iter().any(|at| {
-            let item = self.at(*at);
-            item.state == ItemState::Acquiring && item.hooks.failures == 0 && counts(*at)
+            let item = self.item(*at);
+            item.state == ItemState::Acquiring && item.hooks.failures == 0 && is_relevant(*at)
         });
         !has_untried
     }
 
     /// Returns the hook that runs on an item.
     pub(crate) fn running_hook(&self, at: ItemRef) -> Option<(u64, HookAction)> {
-        let hook = self.at(at).hooks.running?;
+        let hook = self.item(at).hooks.running?;
         self.hooks.get(&hook).map(|(_, action)| (hook, *action))
     }
 
@@ -454,10 +269,9 @@ impl ItemTable {
         self.homes[at.system].get(at.item).copied()
     }
 
-    /// Returns the local state of an item. Unlike `at_mut`, it allocates nothing for an untouched
-    /// item.
-    pub(crate) fn at(&self, at: ItemRef) -> &LocalItem {
-        self.slot(at).local.as_deref().unwrap_or(&self.untouched)
+    /// Returns the local state of an item. Unlike `item_mut`, it never allocates.
+    pub(crate) fn item(&self, at: ItemRef) -> &LocalItem {
+        self.slot(at).local.as_deref().unwrap_or(&self.default_item)
     }
 
     pub(crate) fn slot(&self, at: ItemRef) -> &ItemSlot {
@@ -468,12 +282,13 @@ impl ItemTable {
         &mut self.items[at.system][at.item]
     }
 
-    /// Returns an item unless it is untouched, for changes that only reset something.
-    pub(crate) fn touched_mut(&mut self, at: ItemRef) -> Option<&mut LocalItem> {
+    /// Returns the local state of an item, unless that is still the default. A change that only
+    /// resets something uses this, so that it allocates nothing.
+    pub(crate) fn item_mut_if_allocated(&mut self, at: ItemRef) -> Option<&mut LocalItem> {
         self.slot_mut(at).local.as_deref_mut()
     }
 
-    pub(crate) fn at_mut(&mut self, at: ItemRef) -> &mut LocalItem {
+    pub(crate) fn item_mut(&mut self, at: ItemRef) -> &mut LocalItem {
         let ItemSlot { local, known_since, .. } = self.slot_mut(at);
         local.get_or_insert_with(|| Box::new(LocalItem::new(*known_since)))
     }
@@ -481,14 +296,42 @@ impl ItemTable {
     /// Notes when a running `alive` hook wants its next call.
     pub(crate) fn request_delay(&mut self, hook: u64, delay: Duration) {
         if let Some(&(at, HookAction::Alive)) = self.hooks.get(&hook) {
-            self.at_mut(at).hooks.requested_delay = Some(delay);
+            self.item_mut(at).hooks.requested_delay = Some(delay);
         }
     }
 
     /// Returns the host that answers for an item on the network.
-    pub(crate) fn responder(&self, at: ItemRef) -> Option<ObservedHolder> {
-        self.at(at).acquisition.holder_probe?.responder
+    pub(crate) fn responder(&self, at: ItemRef) -> Option<ProbeResponder> {
+        self.item(at).acquisition.holder_probe?.responder
     }
+}
+
+/// Returns a new slot for each item, by system.
+fn slots_for(config: &Config, new: impl Fn() -> ItemSlot) -> Vec<Vec<ItemSlot>> {
+    config.systems.iter().map(|system| system.items.iter().map(|_| new()).collect()).collect()
+}
+
+fn empty_placement(config: &Config) -> Vec<Vec<HolderList>> {
+    config.systems.iter().map(|system| vec![HolderList::new(); system.items.len()]).collect()
+}
+
+/// Moves the items to their positions in a new config, and adds those that are new.
+fn reindex_items(
+    before: Vec<Vec<ItemSlot>>,
+    to: &IndexMap,
+    config: &Config,
+    now: Time,
+) -> Vec<Vec<ItemSlot>> {
+    let mut items = slots_for(config, || ItemSlot { newly_added: true, ..ItemSlot::new(now) });
+
+    for (system, row) in before.into_iter().enumerate() {
+        for (item, known) in row.into_iter().enumerate() {
+            if let Some(at) = to.item(ItemRef { system, item }) {
+                items[at.system][at.item] = known;
+            }
+        }
+    }
+    items
 }
 
 fn items_by_server(placement: &[Vec<HolderList>]) -> Vec<Vec<ItemRef>> {

@@ -104,7 +104,7 @@ impl SingleNode {
     }
 
     fn state(&self, item: usize) -> ItemState {
-        self.node.parts.items.item_state(ItemRef { system: 0, item }).0
+        self.node.parts.items.local_state(ItemRef { system: 0, item })
     }
 }
 

@@ -5,7 +5,7 @@
 //! The version that has holders keeps them as long as it has members. If no version has holders,
 //! the earliest one that has members begins. So a rolling update switches when its last old member
 //! leaves, and so does a rollback. Nodes may disagree for a moment. That is safe, because a voter
-//! grants leases for only one version at a time (rule R14).
+//! grants leases for only one version at a time.
 
 use std::collections::BTreeSet;
 
@@ -20,9 +20,12 @@ impl Items {
         let mut waiting = BTreeSet::new();
         let mut has_versions = false;
         for system in base.cx.config.versioned_systems() {
-            let others = base.cx.config.other_versions(system);
-            has_versions |= !others.is_empty();
-            if !others.is_empty() && has_members(base, system) && self.has_to_wait(base, system, &others) {
+            let other_versions = base.cx.config.other_versions(system);
+            has_versions |= !other_versions.is_empty();
+            if !other_versions.is_empty()
+                && has_members(base, system)
+                && self.must_wait_for_other_version(base, system, &other_versions)
+            {
                 waiting.insert(system);
             }
         }
@@ -30,7 +33,8 @@ impl Items {
         if waiting != self.waiting_versions {
             self.waiting_versions = waiting;
             self.table.schedule_all();
-            // The readiness of a program depends on it.
+            // The readiness of a program that embeds flip depends on this, so it counts as a
+            // change.
             base.gossip.revision += 1;
         }
 
@@ -38,20 +42,25 @@ impl Items {
         base.cx.timers.set_or_cancel(NodeTimer::Versions, has_versions.then_some(next));
     }
 
-    fn has_to_wait(&self, base: &LowerLayers, system: usize, others: &[usize]) -> bool {
+    fn must_wait_for_other_version(
+        &self,
+        base: &LowerLayers,
+        system: usize,
+        other_versions: &[usize],
+    ) -> bool {
         if self.has_holders(base, system) {
             return false;
         }
 
         let earlier = base.cx.config.earlier_versions(system);
-        others.iter().any(|other| self.has_holders(base, *other))
+        other_versions.iter().any(|other| self.has_holders(base, *other))
             || earlier.iter().any(|earlier| has_members(base, *earlier))
     }
 
     fn has_holders(&self, base: &LowerLayers, system: usize) -> bool {
         let LowerLayers { cx, members, gossip, .. } = base;
         let mut own = self.table.not_in_standby.iter().filter(|at| at.system == system);
-        if own.any(|at| is_held(self.item_state(*at).0)) {
+        if own.any(|at| is_held(self.local_state(*at))) {
             return true;
         }
 

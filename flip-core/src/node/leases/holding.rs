@@ -1,10 +1,12 @@
-//! Decides whether this node may take or keep an item that needs a lease (`"isolated": "drop"`),
-//! and starts and ends its claim. An item is given up a safety margin before its lease expires.
+//! Decides whether this node may acquire or keep an item that needs a lease (`"isolated": "drop"`),
+//! and starts and ends its *claim*, the request to the voters for that lease. The item loop calls
+//! these functions.
 //!
-//! The steps of the items call these functions. A *claim* is this node's request to the voters for
-//! a lease. With L as the length of a lease, the margin is L/16 for an address that the kernel
-//! removes, and L/3 for an item that a `down` hook has to release. The rules with an R are in
-//! `docs/internals/guarantees.md`.
+//! An item is given up a safety margin before its lease expires. With L as the length of a lease,
+//! the margin is L/16 for an address that the kernel removes, and L/3 for an item that a `down`
+//! hook has to release.
+//!
+//! A `position` is an item's index in `ItemIndex`, and a *generation* is one run of the daemon.
 
 use std::time::Duration;
 
@@ -12,29 +14,28 @@ use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::IsolationPolicy;
-use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::gossip::Gossip;
 use crate::node::leases::{NodeLeases, PendingClaim};
 use crate::node::membership::Membership;
-use crate::report::hint::OperatorHint;
-use crate::rules::lease::{Deadline, LeaseStatus};
+use crate::rules::lease::{Deadline, LeaseStatus, max_requested_lease};
 
 impl NodeLeases {
     /// Returns until when this node may hold an item under its lease; none without a lease.
     pub(crate) fn lease_deadline(&self, cx: &Ctx, at: ItemRef) -> Option<Time> {
         let position = cx.item_index.at(at);
         // If the voters are an agreed set, grants count as a lease only from the confirmation of a
-        // fencing token until their first gap (rule V11). Without such a set there are no tokens,
-        // and the grants alone count.
-        let is_held = match self.held_until(position) {
+        // fencing token until their first gap. Without such a set there are no tokens, and the
+        // grants alone count.
+        let grants_count = match self.held_until(position) {
             Some(end) => cx.now < end,
             None => cx.voting.set().is_none(),
         };
-        if is_held { self.holder.deadline(position) } else { None }
+        if grants_count { self.holder.deadline(position) } else { None }
     }
 
     /// Returns how long before its deadline an item is given up. To remove an address takes one
-    /// call to the kernel, but a down hook must finish before the lease expires (rule R10).
+    /// call to the kernel, but a down hook must finish before the lease expires.
     pub(crate) fn release_margin(&self, cx: &Ctx, at: ItemRef, now: Time) -> Duration {
         let length = self.holder.length(now);
         if cx.released_by_kernel(at) { length / 16 } else { length / 3 }
@@ -47,7 +48,7 @@ impl NodeLeases {
     }
 
     /// Returns whether an item has the lease that it needs. True if it needs none.
-    pub(crate) fn is_leased(&self, cx: &Ctx, at: ItemRef, now: Time) -> bool {
+    pub(crate) fn lease_allows_holding(&self, cx: &Ctx, at: ItemRef, now: Time) -> bool {
         if cx.isolation_policy(at) != IsolationPolicy::Drop {
             return true;
         }
@@ -55,8 +56,29 @@ impl NodeLeases {
     }
 
     /// Returns whether an item may be brought up now. Its lease must last long enough to use it.
-    pub(crate) fn may_take(&self, cx: &Ctx, members: &Membership, at: ItemRef, now: Time) -> bool {
-        self.is_leased(cx, at, now) && self.hook_lifetime(cx, members, at, now).is_some()
+    pub(crate) fn lease_allows_acquiring(
+        &self,
+        cx: &Ctx,
+        members: &Membership,
+        at: ItemRef,
+        now: Time,
+    ) -> bool {
+        self.lease_allows_holding(cx, at, now) && self.hook_lifetime(cx, members, at, now).is_some()
+    }
+
+    /// Returns whether an item may still be here without a lease, because the config has just
+    /// changed it to `"isolated": "drop"`.
+    pub(crate) fn awaits_first_lease(
+        &self,
+        cx: &Ctx,
+        members: &Membership,
+        gossip: &Gossip,
+        at: ItemRef,
+        now: Time,
+    ) -> bool {
+        self.first_lease_deadlines.get(&cx.item_index.at(at)).is_some_and(|until| now < *until)
+            && members.has_quorum
+            && gossip.other_holder(cx, members, at).is_none()
     }
 
     /// Claims an item, unless it is claimed or has to wait.
@@ -78,6 +100,7 @@ impl NodeLeases {
     /// Returns whether this node may run commands that belong to an item, whose state here is
     /// `state`.
     pub(crate) fn lease_status(&self, cx: &Ctx, at: ItemRef, state: ItemState) -> LeaseStatus {
+        // In a trial, flip only watches another failover tool.
         if cx.config.systems[at.system].trial {
             return LeaseStatus::Away;
         }
@@ -100,9 +123,9 @@ impl NodeLeases {
         }
     }
 
-    /// Ends the claim on an item that is down or was never taken (rule R8: first the item goes,
-    /// then the claim). While commands of an earlier generation may run, the claim stays, because
-    /// its release would free the item for other servers; the item's step tries again.
+    /// Ends the claim on an item that is down or was never taken (first the item goes, then the
+    /// claim). While commands (`flip run`) of an earlier generation may run, the claim stays,
+    /// because its release would free the item for other servers; the item's step tries again.
     pub(crate) fn release_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
         let position = cx.item_index.at(at);
         self.kernel_lifetimes.remove(&position);
@@ -110,10 +133,17 @@ impl NodeLeases {
             return;
         }
 
-        if cx.now < self.commands_until && self.holder.epoch(position).is_some() {
-            return cx.timers.set_earlier(NodeTimer::Item(at), self.commands_until);
+        if cx.now < self.leftover_commands_until && self.holder.epoch(position).is_some() {
+            return cx.timers.set_earlier(NodeTimer::Item(at), self.leftover_commands_until);
         }
         self.end_claim(cx, position);
+    }
+
+    /// Records that commands of an earlier generation (`flip run`) may still run here. That
+    /// generation renewed their leases until it stopped, so they end at most one lease from now.
+    pub(crate) fn set_commands_left(&mut self, cx: &Ctx) {
+        self.leftover_commands_until =
+            cx.now + self.longest_promise.lease().max(max_requested_lease(&cx.config));
     }
 
     /// Returns whether an item is claimed, or is about to be.
@@ -128,7 +158,7 @@ impl NodeLeases {
         let id = cx.item_index.id(position);
         self.pending_claims.remove(&position);
         self.first_lease_deadlines.remove(&position);
-        self.note_held(cx, position, false);
+        self.report_lease_held(cx, position, false);
         self.tokens.0.remove(&position);
         self.shared.remove(position);
 
@@ -137,39 +167,13 @@ impl NodeLeases {
         self.queue_release(cx, id, epoch.counter);
     }
 
-    /// Returns a hint for each server whose clock differs by more than leases allow.
-    pub(crate) fn clock_hints(&self, cx: &Ctx, now: Time) -> impl Iterator<Item = OperatorHint> {
-        self.clock_drift.out(now).map(|(server, ppm)| {
-            OperatorHint::new(format!(
-                "the clock of {} runs {}: leases tolerate only 1 % drift, so a \"drop\" item could be \
-                 active on two servers",
-                cx.config.servers[server].id,
-                crate::report::record::describe_clock_drift(ppm),
-            ))
-            .act("fix the faulty clock")
-        })
-    }
-
-    /// Compares a holder's clock, which read `sent` when it sent a renewal, with the clock of this
-    /// node.
-    pub(crate) fn compare_clocks(&mut self, cx: &mut Ctx, server: usize, session: u64, sent: u64) {
-        if let Some(ppm) = self.clock_drift.record_sample(server, session, sent, cx.now) {
-            cx.event(Event::ClockDiffers { server, ppm });
-        }
-    }
-
-    /// Stores the longest lease that promises of this node may be valid for. Must be called before
-    /// a promise for `lease`, because the next generation must know how long its quarantine must
-    /// be.
-    pub(crate) fn store_lease(&mut self, cx: &mut Ctx, lease: Duration) {
-        if let Some(longest) = self.longest_promise.promise(lease, cx.now) {
-            cx.emit(StateWrite::LongestLease(longest));
-        }
-    }
-
     /// Records whether an item has its lease, and reports a change.
-    pub(crate) fn note_held(&mut self, cx: &mut Ctx, position: usize, held: bool) {
-        let changed = if held { self.held.insert(position) } else { self.held.remove(&position) };
+    pub(crate) fn report_lease_held(&mut self, cx: &mut Ctx, position: usize, held: bool) {
+        let changed = if held {
+            self.reported_as_held.insert(position)
+        } else {
+            self.reported_as_held.remove(&position)
+        };
         if changed {
             cx.event(Event::Lease { item: cx.item_index.item(position), held });
         }

@@ -6,7 +6,7 @@
 //!   asks for 4 s if the config's lease is below 3 s.
 //!
 //! Neither exception exceeds [`max_requested_lease`], for which each voter waits after its start
-//! (rule R4).
+//! before it grants anything.
 
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ impl NodeLeases {
     }
 
     /// Asks for longer leases while a large cluster of programs is overloaded.
-    pub(crate) fn follow_load(&mut self, cx: &mut Ctx, members: &Membership) {
+    pub(crate) fn adapt_length_to_load(&mut self, cx: &mut Ctx, members: &Membership) {
         let is_overloaded = members.overload_factor(cx) > 1;
         self.set_conditions(cx, LeaseConditions { is_overloaded, ..self.conditions });
     }

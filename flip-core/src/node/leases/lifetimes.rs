@@ -1,10 +1,12 @@
-//! Address lifetimes (`valid_lft`): the kernel removes an address before its lease expires (rules
-//! R5 to R7), or some time after the daemon has died (K5).
+//! Computes the lifetime (`valid_lft`) that an `alive` hook or a refresh gives to an address. With
+//! it, the kernel removes the address even if this daemon has died:
 //!
-//! This file computes the lifetime that an `alive` hook or a refresh gives to an address.
+//! - An address with a lease (`"isolated": "drop"`) goes before its lease expires.
+//! - Any other address goes some time after the last refresh, if the setting `orphan` says so.
+//!
 //! `node::items::address_refresh` decides when to refresh. A *fence* is a packet filter rule that
 //! cuts an address off at an exact time. A lifetime with `seconds: 0` means that the fence does so
-//! at `latest`. The rules are in `docs/internals/guarantees.md`.
+//! at `latest`.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use crate::config::IsolationPolicy;
 use crate::interface::Effect;
 use crate::io::{Lifetime, RefreshCall};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
-use crate::node::leases::{KernelLifetime, NodeLeases};
+use crate::node::leases::{KernelLifetime, MembershipSummary, NodeLeases};
 use crate::node::membership::Membership;
 use crate::rules::lease::{MIN_UNFENCED_LEASE_TTL, fenced_lifetime, lifetime};
 
@@ -41,20 +43,20 @@ impl NodeLeases {
             return lifetime(deadline, now);
         }
 
-        Some(match self.orphan_seconds(cx, members, at) {
+        Some(match self.seconds_after_daemon_death(cx, members, at) {
             Some(seconds) => Lifetime { seconds, latest: None },
             None => Lifetime::ENDLESS,
         })
     }
 
     /// Returns the lifetime for the refresh of an active address. An address with its own MAC
-    /// address must expire soon after the daemon dies (rule K5): both hosts would answer with the
-    /// same MAC address, so the next holder could not override it. Nothing refreshes an address
-    /// while its hook runs, so [`Self::hook_lifetime`] gives more.
+    /// address must expire soon after the daemon dies: both hosts would answer with the same MAC
+    /// address, so the next holder could not override it. Nothing refreshes an address while its
+    /// hook runs, so [`Self::hook_lifetime`] does not shorten the lifetime.
     pub(crate) fn refresh_lifetime(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<Lifetime> {
         let mut lifetime = self.hook_lifetime(cx, members, at, cx.now)?;
-        let is_limited = lifetime.latest.is_none() && lifetime.seconds != Lifetime::FOREVER;
-        if is_limited && cx.config.item_at(at).has_own_mac() {
+        let expires_with_daemon = lifetime.latest.is_none() && lifetime.seconds != Lifetime::FOREVER;
+        if expires_with_daemon && cx.config.item_at(at).has_own_mac() {
             // The lifetime must outlast a silence of the daemon that the peers tolerate
             // (`ping_timeout`), even if a third of the lifetime has already passed. It is also at
             // least one lease, because the pace of the refreshes depends on the lease.
@@ -66,8 +68,13 @@ impl NodeLeases {
     }
 
     /// Returns how many seconds an address outlives this daemon; none if it stays. It expires only
-    /// while another server could take it over (rule K5), so an isolated holder keeps it (K1).
-    pub(crate) fn orphan_seconds(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<u32> {
+    /// while another server could take it over, so an isolated holder keeps it.
+    pub(crate) fn seconds_after_daemon_death(
+        &self,
+        cx: &Ctx,
+        members: &Membership,
+        at: ItemRef,
+    ) -> Option<u32> {
         let orphan = cx.config.systems[at.system].orphan?;
         let has_successor =
             cx.others().any(|server| cx.config.takes_part(server, at.system) && members.view.is_up(server));
@@ -76,20 +83,21 @@ impl NodeLeases {
     }
 
     /// Schedules the lease timer if the quorum or the view has changed, on which
-    /// [`Self::orphan_seconds`] and the pace of renewals depend.
-    pub(crate) fn follow_membership(&mut self, cx: &mut Ctx, members: &Membership) {
+    /// [`Self::seconds_after_daemon_death`] and the pace of renewals depend.
+    pub(crate) fn wake_on_membership_change(&mut self, cx: &mut Ctx, members: &Membership) {
         if !self.in_use {
             return;
         }
-        let membership = (members.has_quorum, members.view.digest());
-        if self.membership != membership {
-            self.membership = membership;
+        let membership =
+            MembershipSummary { has_quorum: members.has_quorum, view_digest: members.view.digest() };
+        if self.last_membership != membership {
+            self.last_membership = membership;
             cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
         }
     }
 
     /// Records the lifetime that a hook gives an address, and schedules its first refresh.
-    pub(crate) fn note_lifetime(&mut self, cx: &mut Ctx, at: ItemRef, given: Lifetime) {
+    pub(crate) fn record_hook_lifetime(&mut self, cx: &mut Ctx, at: ItemRef, given: Lifetime) {
         self.set_lifetime(cx, at, given);
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
     }
@@ -103,8 +111,14 @@ impl NodeLeases {
         self.kernel_lifetimes.insert(cx.item_index.at(at), expiry);
     }
 
-    /// Gives items of one system a new lifetime.
-    pub(crate) fn refresh(&mut self, cx: &mut Ctx, system: usize, items: &[usize], lifetime: Lifetime) {
+    /// Asks the driver to give items of one system a new lifetime.
+    pub(crate) fn request_refresh(
+        &mut self,
+        cx: &mut Ctx,
+        system: usize,
+        items: &[usize],
+        lifetime: Lifetime,
+    ) {
         for item in items {
             self.set_lifetime(cx, ItemRef { system, item: *item }, lifetime);
         }

@@ -42,10 +42,10 @@ impl NodeLeases {
 
         for holder in overdue {
             // If this node is overloaded itself, the missing renewal may be its own fault.
-            let keeps_up = members.cases.len() < MAX_OPEN_CASES
+            let is_self_healthy = members.cases.len() < MAX_OPEN_CASES
                 && !members.has_recent_stall(cx.now)
                 && !members.expects_load(cx.now);
-            if keeps_up && members.view.is_up(holder) && self.voter.owes(holder, cx.now) {
+            if is_self_healthy && members.view.is_up(holder) && self.voter.owes(holder, cx.now) {
                 members.open_case(cx, holder, CaseCause::ProbeFailed);
             }
         }

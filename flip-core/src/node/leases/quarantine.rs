@@ -1,20 +1,23 @@
-//! The length of the quarantine (rule R4). A voter does not store its promises, so after a start it
-//! grants no lease until the longest one that it may have promised has ended.
+//! The *quarantine* of a voter. A voter does not store to whom it has promised each lease, so after
+//! a start it grants no lease until the longest one that it may have promised has ended.
 //!
 //! The voter's disk names that length, but a lost or restored disk looks like any other. So the
-//! stored length and the config are only lower bounds. If the catalog or a claim later brings a
-//! longer lease, the quarantine is extended, or resumed if it has ended.
+//! stored length and the config are only lower bounds. If a new config or a request for a lease
+//! later brings a longer lease, the quarantine is extended, or resumed if it has ended.
 //!
-//! The extensions stop once the quarantine has ended and the other voters have been seen with this
-//! node's config. A lease that grows after that was never promised before the start, and a
-//! quarantine would only cost the holders their leases.
+//! A *generation* is one run of the daemon. The extensions stop once the quarantine has ended and
+//! the other voters have been seen with this node's config. A lease that grows after that was never
+//! promised before the start, and a quarantine would only cost the holders their leases.
 
 use std::time::Duration;
 
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::interface::StateWrite;
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
-use crate::rules::lease::quarantine_duration;
+use crate::rules::lease::{LongestPromise, quarantine_duration};
 
 /// Returns whether a server last advertised the config that this node runs.
 pub(super) fn runs_this_config(members: &Membership, server: usize) -> bool {
@@ -23,7 +26,7 @@ pub(super) fn runs_this_config(members: &Membership, server: usize) -> bool {
 
 impl NodeLeases {
     /// Records whether this node sees a quorum, and all voters that may be up run its config.
-    pub(crate) fn confirm_config(&mut self, cx: &Ctx, members: &Membership) {
+    pub(crate) fn update_config_confirmed(&mut self, cx: &Ctx, members: &Membership) {
         if self.is_config_confirmed || !members.has_quorum {
             return;
         }
@@ -44,8 +47,49 @@ impl NodeLeases {
         let remaining = self.voter.silent_for(cx.now);
         let may_predate_start = !self.is_config_confirmed || !remaining.is_zero();
         if may_predate_start && cx.started + quarantine_duration(lease) > cx.now + remaining {
+            // The voter must assume that it has forgotten promises of this length at its start.
             self.voter.forgot(lease, cx.started);
-            self.store_lease(cx, lease);
+            self.persist_promise_length(cx, lease);
         }
+    }
+
+    /// Restores the longest lease that an earlier generation may have promised: the last content of
+    /// `Output::StoreLease`. Without it, the lease of the config counts, or 4 s if that is longer.
+    pub(crate) fn set_longest_lease(&mut self, cx: &Ctx, lease: Duration) {
+        let lease = lease.min(limits::MAX_LEASE_TTL);
+        self.longest_promise = LongestPromise::new(lease, cx.now);
+        // The disk may be older than the config.
+        self.voter.forgot(lease.max(cx.config.lease), cx.now);
+    }
+
+    /// Stores the longest lease that promises of this node may be valid for. Must be called before
+    /// a promise for `lease`, because the next generation must know how long its quarantine must
+    /// be.
+    pub(crate) fn persist_promise_length(&mut self, cx: &mut Ctx, lease: Duration) {
+        if let Some(longest) = self.longest_promise.promise(lease, cx.now) {
+            cx.emit(StateWrite::LongestLease(longest));
+        }
+    }
+
+    /// Sets whether the length of promises can be stored, from which the next generation computes
+    /// its quarantine. If the disk is not writable, this node promises nothing, and leases depend
+    /// on the other voters.
+    pub(crate) const fn set_persistent(&mut self, persistent: bool) {
+        self.voter.set_remembered(persistent);
+    }
+
+    /// Returns for how much longer this voter grants nothing after its start.
+    pub(crate) fn quarantine_remaining(&self, now: Time) -> Duration {
+        self.voter.silent_for(now)
+    }
+
+    /// Returns when the promises of this server's earlier runs have ended.
+    pub(crate) const fn quarantine_end(&self) -> Time {
+        self.voter.quarantine_end()
+    }
+
+    /// Sets whether this voter grants during its quarantine, because its disk is new.
+    pub(crate) const fn skip_quarantine(&mut self, skips: bool) {
+        self.voter.skip_quarantine(skips);
     }
 }

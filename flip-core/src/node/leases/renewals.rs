@@ -1,10 +1,11 @@
 //! Renewals of leases, on both sides. The lease timer of a holder calls
 //! `NodeLeases::send_renewals`.
 //!
-//! 1. The holder sends each voter a *digest*: a checksum of all claims that the voter has granted.
+//! 1. The holder sends each voter a *digest*: a checksum of all its claims (requests for leases)
+//!    that the voter has granted.
 //! 2. If the voter's promises give the same digest, the voter extends them all.
-//! 3. The holder extends the grants, counted from when it *sent* the renewal (rule R3). If the
-//!    voter has disagreed, the holder sends it all claims again (a *resync*).
+//! 3. The holder extends the grants, counted from when it *sent* the renewal. If the voter has
+//!    disagreed, the holder sends it all claims again (a *resync*).
 //!
 //! So a renewal costs the same for one item as for thousands. A *tick* is a 32nd of the lease's
 //! length.
@@ -22,50 +23,10 @@ use crate::wire::voters::VoterMessage;
 /// Shortest pause between two renewals, unless the lease is too short for it.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// After this many unanswered renewals in a row, a voter gets them only at the usual interval.
+const MAX_FAST_RENEWALS: u32 = 16;
+
 impl NodeLeases {
-    /// Renews the grants that this node, as a voter, gave to itself. If they differ from its
-    /// claims, it claims all items again.
-    pub(crate) fn renew_own(&mut self, cx: &mut Ctx, members: &Membership) {
-        let me = cx.config.me;
-        let Some(digest) = self.holder.digest(me) else { return };
-        self.store_lease(cx, self.lease);
-
-        let index = &cx.item_index;
-        if self.voter.renew(me, digest, self.lease, |at| index.id(at), cx.now) {
-            self.holder.renewed(me, cx.now, cx.now);
-        } else {
-            let claimed: Vec<_> = self.holder.claimed().collect();
-            self.claim_from_self(cx, members, &claimed);
-        }
-    }
-
-    /// Returns the time between two renewals: an eighth of the lease, but at least 200 ms. It is
-    /// never more than a quarter of the lease, which is also the interval if the voters have many
-    /// holders.
-    pub(crate) fn renewal_interval(&self) -> Duration {
-        if self.has_many_holders {
-            return self.lease / 4;
-        }
-        (self.lease / 8).max(MIN_RENEWAL_INTERVAL.min(self.lease / 4))
-    }
-
-    /// Records how long a voter took to answer a message that was sent at `sent`.
-    pub(super) fn note_round_trip(&mut self, voter: usize, sent: Time, now: Time) {
-        self.renewals.entry(voter).or_default().round_trip = now.since(sent).min(self.lease / 2);
-    }
-
-    /// Returns how long a majority of the voters has lately taken to answer.
-    pub(super) fn quorum_round_trip(&self, cx: &Ctx) -> Duration {
-        let mut round_trips: Vec<_> = cx
-            .config
-            .voters
-            .iter()
-            .map(|voter| self.renewals.get(voter).map_or(Duration::ZERO, |renewal| renewal.round_trip))
-            .collect();
-        round_trips.sort_unstable();
-        round_trips.get(round_trips.len() / 2).copied().unwrap_or_default()
-    }
-
     /// Sends the renewals that are due. Those that are half due go with them, so that this process
     /// wakes up once for all voters.
     pub(crate) fn send_renewals(
@@ -83,13 +44,96 @@ impl NodeLeases {
         let pause = if self.has_many_holders { interval } else { interval / 2 };
         for voter in voters {
             if self.is_renewal_due(members, voter, pause, cx.now) {
-                self.renew(cx, voter);
+                self.send_renewal(cx, voter);
             }
         }
     }
 
     fn is_renewal_due(&self, members: &Membership, voter: usize, pause: Duration, now: Time) -> bool {
         self.next_renewal(members, voter, pause).is_some_and(|due| due <= now)
+    }
+
+    /// Returns when a voter gets its next renewal: `pause` after the newest one, or sooner if the
+    /// answer to that one is overdue. None if there is nothing to renew.
+    pub(crate) fn next_renewal(&self, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
+        self.holder.digest(voter)?;
+        let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
+
+        let retries_soon =
+            !renewal.is_acknowledged() && renewal.unanswered < MAX_FAST_RENEWALS && members.view.is_up(voter);
+        let pause = if retries_soon { self.renewal_timeout(renewal) } else { pause };
+        let due = renewal.sent.map(|sent| sent + pause);
+
+        // A voter of an older release refuses a renewal whose digest lacks grants that are still on
+        // their way. So unanswered claims postpone the renewal, but by at most two ticks, however
+        // often the claims are repeated.
+        let claims_sent_at = renewal.claims_sent_at.map(|sent| due.map_or(sent, |due| due.min(sent)));
+        let postponed = claims_sent_at.map(|sent| sent + 2 * self.tick_interval());
+        Some(due.max(postponed).unwrap_or(Time::ZERO))
+    }
+
+    /// Returns after how long an unanswered renewal is repeated. Late answers must not raise a
+    /// voter's load.
+    fn renewal_timeout(&self, renewal: &RenewalState) -> Duration {
+        let ticks = if self.has_many_holders { 2 + renewal.unanswered } else { 1 };
+        (self.tick_interval() * ticks).max(2 * renewal.round_trip).min(self.renewal_interval())
+    }
+
+    /// Returns the time between two renewals: an eighth of the lease, but at least 200 ms. It is
+    /// never more than a quarter of the lease, which is also the interval if the voters have many
+    /// holders.
+    pub(crate) fn renewal_interval(&self) -> Duration {
+        if self.has_many_holders {
+            return self.lease / 4;
+        }
+        (self.lease / 8).max(MIN_RENEWAL_INTERVAL.min(self.lease / 4))
+    }
+
+    /// Asks a voter to renew everything that it has granted.
+    pub(crate) fn send_renewal(&mut self, cx: &mut Ctx, voter: usize) {
+        let Some(digest) = self.holder.digest(voter) else { return };
+        let renewal = self.renewals.entry(voter).or_default();
+        renewal.unanswered = if renewal.is_acknowledged() { 0 } else { renewal.unanswered.saturating_add(1) };
+        renewal.sent = Some(cx.now);
+
+        let renew = RenewRequest {
+            electorate: cx.voters_hash,
+            session: self.holder.session(),
+            sent: cx.now.as_nanos(),
+            lease_ms: self.lease_ms(),
+            digest,
+        };
+        match cx.voting.claim_target(voter) {
+            Some((set, disk)) => cx.send_to_voter(voter, &VoterMessage::Renew(set, disk, renew)),
+            None => cx.send(voter, &Message::Renew(renew)),
+        }
+        cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
+    }
+
+    /// Sends a renewal that is nearly due along with something else for the same server.
+    pub(crate) fn piggyback_renewal(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
+        if self.holder.count() > 0
+            && cx.grants_leases(to)
+            && self.is_renewal_due(members, to, self.lease / 16, cx.now)
+        {
+            self.send_renewal(cx, to);
+        }
+    }
+
+    /// Renews the grants that this node, as a voter, gave to itself. If they differ from its
+    /// claims, it claims all items again.
+    pub(crate) fn renew_own(&mut self, cx: &mut Ctx, members: &Membership) {
+        let me = cx.config.me;
+        let Some(digest) = self.holder.digest(me) else { return };
+        self.persist_promise_length(cx, self.lease);
+
+        let index = &cx.item_index;
+        if self.voter.renew(me, digest, self.lease, |position| index.id(position), cx.now) {
+            self.holder.renewed(me, cx.now, cx.now);
+        } else {
+            let claimed: Vec<_> = self.holder.claimed().collect();
+            self.claim_from_self(cx, members, &claimed);
+        }
     }
 
     /// Schedules all claims for a voter that has granted none of them, such as a new one.
@@ -111,63 +155,7 @@ impl NodeLeases {
         }
     }
 
-    /// Returns when a voter gets its next renewal: `pause` after the newest one, or sooner if the
-    /// answer to that one is overdue. None if there is nothing to renew.
-    pub(crate) fn next_renewal(&self, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
-        self.holder.digest(voter)?;
-        let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
-
-        let retries_soon = !renewal.is_acknowledged() && renewal.unanswered < 16 && members.view.is_up(voter);
-        let pause = if retries_soon { self.renewal_timeout(renewal) } else { pause };
-        let due = renewal.sent.map(|sent| sent + pause);
-
-        // A voter of an older release refuses a renewal whose digest lacks grants that are still on
-        // their way. So unanswered claims postpone the renewal, but by at most two ticks, however
-        // often the claims are repeated.
-        let claims_sent_at = renewal.claims_sent_at.map(|sent| due.map_or(sent, |due| due.min(sent)));
-        let postponed = claims_sent_at.map(|sent| sent + 2 * self.tick_interval());
-        Some(due.max(postponed).unwrap_or(Time::ZERO))
-    }
-
-    /// Returns after how long an unanswered renewal is repeated. Late answers must not raise a
-    /// voter's load.
-    fn renewal_timeout(&self, renewal: &RenewalState) -> Duration {
-        let ticks = if self.has_many_holders { 2 + renewal.unanswered } else { 1 };
-        (self.tick_interval() * ticks).max(2 * renewal.round_trip).min(self.renewal_interval())
-    }
-
-    /// Sends a renewal that is nearly due along with something else for the same server.
-    pub(crate) fn piggyback_renewal(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
-        if self.holder.count() > 0
-            && cx.grants_leases(to)
-            && self.is_renewal_due(members, to, self.lease / 16, cx.now)
-        {
-            self.renew(cx, to);
-        }
-    }
-
-    /// Asks a voter to renew everything that it has granted.
-    pub(crate) fn renew(&mut self, cx: &mut Ctx, voter: usize) {
-        let Some(digest) = self.holder.digest(voter) else { return };
-        let renewal = self.renewals.entry(voter).or_default();
-        renewal.unanswered = if renewal.is_acknowledged() { 0 } else { renewal.unanswered.saturating_add(1) };
-        renewal.sent = Some(cx.now);
-
-        let renew = RenewRequest {
-            electorate: cx.voters_hash,
-            session: self.holder.session(),
-            sent: cx.now.as_nanos(),
-            lease_ms: self.lease_ms(),
-            digest,
-        };
-        match cx.voting.claim_target(voter) {
-            Some((set, disk)) => cx.send_to_voter(voter, &VoterMessage::Renew(set, disk, renew)),
-            None => cx.send(voter, &Message::Renew(renew)),
-        }
-        cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
-    }
-
-    /// Handles a renewal in the older format (rule R9), as a voter. It counts only if its
+    /// Handles a renewal in the format of release 0.1.0, as a voter. It counts only if its
     /// `electorate`, the hash of the holder's list of voters, equals this node's.
     pub(crate) fn on_renew(
         &mut self,
@@ -187,12 +175,12 @@ impl NodeLeases {
     /// Answers a renewal that this node may grant.
     pub(crate) fn grant_renewal(&mut self, cx: &mut Ctx, from: usize, renew: &RenewRequest) {
         let lease = Duration::from_millis(u64::from(renew.lease_ms)).min(limits::MAX_LEASE_TTL);
-        self.store_lease(cx, lease);
+        self.persist_promise_length(cx, lease);
         self.compare_clocks(cx, from, renew.session, renew.sent);
         self.expect_renewal(cx, from, lease);
 
         let index = &cx.item_index;
-        let done = self.voter.renew(from, renew.digest, lease, |at| index.id(at), cx.now);
+        let done = self.voter.renew(from, renew.digest, lease, |position| index.id(position), cx.now);
         cx.send(from, &Message::Renewed(RenewResponse { session: renew.session, sent: renew.sent, done }));
     }
 
@@ -212,8 +200,8 @@ impl NodeLeases {
 
         if renewed.done {
             self.holder.renewed(voter, sent, cx.now);
-            // The lease timer passes the new deadline on to the fence. With few items that is
-            // cheap, so it runs at once, while the process is awake anyway.
+            // The lease timer passes the new deadline on to the packet filter. With few items that
+            // is cheap, so it runs at once, while the process is awake anyway.
             let has_many =
                 self.shared.detached().len().max(self.kernel_lifetimes.len()) > SLOW_REFRESH_THRESHOLD;
             let pause = if has_many { self.tick_interval() } else { Duration::ZERO };
@@ -221,5 +209,22 @@ impl NodeLeases {
         } else if self.voters_to_resync.insert(voter) {
             cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
         }
+    }
+
+    /// Records how long a voter took to answer a message that was sent at `sent`.
+    pub(super) fn note_round_trip(&mut self, voter: usize, sent: Time, now: Time) {
+        self.renewals.entry(voter).or_default().round_trip = now.since(sent).min(self.lease / 2);
+    }
+
+    /// Returns how long a majority of the voters has lately taken to answer.
+    pub(super) fn quorum_round_trip(&self, cx: &Ctx) -> Duration {
+        let mut round_trips: Vec<_> = cx
+            .config
+            .voters
+            .iter()
+            .map(|voter| self.renewals.get(voter).map_or(Duration::ZERO, |renewal| renewal.round_trip))
+            .collect();
+        round_trips.sort_unstable();
+        round_trips.get(round_trips.len() / 2).copied().unwrap_or_default()
     }
 }

@@ -1,9 +1,13 @@
-//! Keeps the fencing tokens in step with the [shared deadline](crate::rules::lease::shared).
+//! Keeps the fencing tokens of leases in step with the [shared
+//! deadline](crate::rules::lease::shared).
 //!
 //! Settled leases are *attached* to one deadline, so that a renewal need not touch each of them. A
 //! token is valid only while its lease has no gap, and records until when that is certain
 //! (`held_until`). That field is not updated while the claim is attached: the shared deadline
 //! stands in for it, and is copied into it when the claim is *detached*.
+//!
+//! A `position` is an item's index in `ItemIndex`, and a *claim* is this node's request for its
+//! lease.
 
 use crate::base::time::Time;
 use crate::node::leases::NodeLeases;
@@ -38,7 +42,7 @@ impl NodeLeases {
 
     /// Extends the shared deadline by the renewals, or detaches all claims if the deadline is near.
     /// Returns when they will have to be detached; none if no claim is attached any more.
-    pub(crate) fn follow_shared_deadline(&mut self, now: Time) -> Option<Time> {
+    pub(crate) fn extend_shared_deadline(&mut self, now: Time) -> Option<Time> {
         let detach_at = self.shared.extend(&self.holder, now)?;
         if detach_at <= now {
             self.detach_all();

@@ -8,8 +8,7 @@
 //!    higher one.
 //!
 //! Grants are a lease only once the token is confirmed, and only until their first gap. All this
-//! needs an agreed *voter set*. A cluster with a member of release 0.1.0 (rule R9) has none, and no
-//! tokens.
+//! needs an agreed *voter set*. A cluster with a member of release 0.1.0 has none, and no tokens.
 
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ const MAX_DEFERRED_VOTES: usize = 256;
 
 impl NodeLeases {
     /// Confirms the token of a claim, or extends it with the lease.
-    pub(crate) fn follow_token(&mut self, cx: &mut Ctx, position: usize) {
+    pub(crate) fn confirm_or_extend_token(&mut self, cx: &mut Ctx, position: usize) {
         if self.tokens[position].follow(&self.holder, position, cx.now) {
             cx.changes.step_items.push(cx.item_index.id(position));
         }
@@ -35,7 +34,7 @@ impl NodeLeases {
 
     /// Proposes a token for those of these claims that need one. They all get the same token, so
     /// that they can share their messages.
-    pub(super) fn draw_token(&mut self, cx: &Ctx, positions: &[usize]) {
+    pub(super) fn propose_token(&mut self, cx: &Ctx, positions: &[usize]) {
         let mut drawn = None;
         for position in positions {
             let token = &mut self.tokens[*position];
@@ -91,10 +90,10 @@ impl NodeLeases {
 
         let mut items = Vec::new();
         for &(id, counter) in &claim.items {
-            let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
+            let Some(position) = cx.item_index.find(ItemId(id)) else { continue };
             // The item was granted just now if it is promised to the claimant for a whole lease.
-            let is_granted = self.voter.promised_for(at, cx.now) >= promise_duration(lease)
-                && self.voter.promised_to(at, cx.now) == Some(from);
+            let is_granted = self.voter.promised_for(position, cx.now) >= promise_duration(lease)
+                && self.voter.promised_to(position, cx.now) == Some(from);
             if is_granted {
                 let is_accepted =
                     self.token_counter.accept(ItemId(id), ClaimEpoch { session, counter }, token);
@@ -140,7 +139,7 @@ impl NodeLeases {
             let token = &mut self.tokens[position];
             if is_accepted {
                 token.votes.insert(voter, Time::from_nanos(vote.until));
-                self.follow_token(cx, position);
+                self.confirm_or_extend_token(cx, position);
             } else {
                 token.withdraw();
                 self.expedite_claim(cx, ItemId(id));

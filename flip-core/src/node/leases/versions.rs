@@ -1,5 +1,5 @@
-//! A voter has promises for only one version of a system at a time (rule R14). Two quorums share a
-//! voter, so only one version has holders, whatever the members know of each other.
+//! A voter has promises (granted leases) for only one version of a system at a time. Two quorums
+//! share a voter, so only one version has holders, whatever the members know of each other.
 //!
 //! The *versions* of a system are systems that replace each other, as in a rolling update that
 //! changes the number of shards. A voter checks this rule before it grants any claim.
@@ -13,7 +13,7 @@ use crate::node::leases::NodeLeases;
 impl NodeLeases {
     /// Makes a system the only version for which this voter has promises. If another version still
     /// has a promise, the error is the time for which that promise lasts.
-    pub(super) fn switch_version(&mut self, cx: &Ctx, system: usize) -> Result<(), Duration> {
+    pub(super) fn try_switch_version(&mut self, cx: &Ctx, system: usize) -> Result<(), Duration> {
         if self.promised_versions.contains(&system) {
             return Ok(());
         }

@@ -30,8 +30,12 @@ impl Observer<'_> {
         let mut unheld: BTreeMap<(usize, Vec<usize>), Vec<usize>> = BTreeMap::new();
         for at in cx.item_refs() {
             // A holder may keep an item that belongs to a server that is down.
-            let placed = !self.items.assigned_holders(self.base, at).is_empty() || self.is_held(at);
-            if cx.config.item_at(at).retired || placed || self.items.external_owner(self.base, at).is_some() {
+            let has_server = !self.items.assigned_holders(self.base, at).is_empty()
+                || self.is_active_on_reachable_server(at);
+            if cx.config.item_at(at).retired
+                || has_server
+                || self.items.external_owner(self.base, at).is_some()
+            {
                 continue;
             }
 
@@ -46,9 +50,9 @@ impl Observer<'_> {
     }
 
     /// Returns whether a server that answers has an item.
-    fn is_held(&self, at: ItemRef) -> bool {
+    fn is_active_on_reachable_server(&self, at: ItemRef) -> bool {
         let LowerLayers { cx, members, .. } = self.base;
-        if self.items.item_state(at).0 == ItemState::Active {
+        if self.items.local_state(at) == ItemState::Active {
             return true;
         }
 
@@ -150,16 +154,16 @@ impl Observer<'_> {
 
     /// Returns hints about items that follow the primary of a database, while several servers claim
     /// that role.
-    pub(super) fn role_hints(&self) -> Vec<OperatorHint> {
+    pub(super) fn split_brain_hints(&self) -> Vec<OperatorHint> {
         let cx = &self.base.cx;
         cx.item_refs()
             .filter(|at| cx.config.item_checks(*at).any(Check::asks_for_one))
-            .filter_map(|at| self.role_hint(at))
+            .filter_map(|at| self.split_brain_hint(at))
             .collect()
     }
 
     /// Returns the split-brain hint for one item; none if at most one server is fit for it.
-    fn role_hint(&self, at: ItemRef) -> Option<OperatorHint> {
+    fn split_brain_hint(&self, at: ItemRef) -> Option<OperatorHint> {
         let LowerLayers { cx, members, .. } = self.base;
         let primaries: Vec<_> = (0..cx.config.servers.len())
             .filter(|server| {
@@ -175,7 +179,7 @@ impl Observer<'_> {
         let item = cx.config.item_at(at);
         let holder =
             primaries.iter().find(|server| self.items.state_on(self.base, **server, at) == ItemState::Active);
-        let stays = match holder.map(|holder| &cx.config.servers[*holder].id) {
+        let whereabouts = match holder.map(|holder| &cx.config.servers[*holder].id) {
             Some(holder) if item.policy.failback != Failback::Auto => {
                 format!("{} stays on {holder}", item.name)
             }
@@ -186,7 +190,7 @@ impl Observer<'_> {
         let names = cx.ids(&primaries);
         let both = if names.len() == 2 { "both" } else { "all" };
         let problem =
-            format!("{} {both} claim to be the primary of the database; {stays}", join_names(&names));
+            format!("{} {both} claim to be the primary of the database; {whereabouts}", join_names(&names));
         let act = "find the server with the newest data, then stop the others or demote them to standby";
         Some(OperatorHint::new(problem).act(act))
     }

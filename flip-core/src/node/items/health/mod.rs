@@ -1,45 +1,25 @@
-//! Health checks: their results, and the servers that are fit to hold an item. `schedule` runs the
-//! checks, and placement keeps an item away from servers on which they fail.
-//!
-//! Each check has a `Fitness` on this node:
+//! Health checks, and their state on this node. An item is kept away from servers on which its
+//! checks fail. Each check has a `Fitness`, which changes as in HAProxy:
 //!
 //! ```text
-//!              rise successes in a row
-//!  Unproven ────────────────────────────▶ Fit ◀──────┐ rise successes in a row
-//!      │                                   │         │
-//!      └──────────────▶ Unhealthy ◀────────┴─────────┘
-//!        fall failures in a row   fall failures in a row
+//!  Unproven or Unhealthy ── `rise` successes in a row ──▶ Fit
+//!  Unproven or Fit ──────── `fall` failures in a row ───▶ Unhealthy
 //! ```
 //!
-//! `rise` and `fall` work as in HAProxy, with these exceptions:
-//!
-//! - A service that reports its role (primary or standby) does not flap, so one such answer is
-//!   enough.
-//! - An inconclusive run (the check could not query the service) says nothing about the service, so
-//!   a healthy check stays healthy. A server whose check was never conclusive takes an item only if
-//!   no other server may have it.
-//! - A check that an edit has added is inconclusive until it has passed on some server: it may have
-//!   a typo.
-//! - A check of the item's own address can succeed only on the holder, and so can a check of a
-//!   service that runs only there (`first`, `"passes_on": "holder"`). So only the holder runs it,
-//!   and the others count as fit until they have the item themselves.
-//! - A flapping service would move its items each time. From the second time on, it has to succeed
-//!   for a while before it counts as healthy, unless no other server is fit.
-//! - A service that times out on the holder, and answers as soon as the item has left, was
-//!   overloaded by the item's clients. The next holder will be too, so this server waits even if
-//!   that one fails.
-//! - The same holds just after another server has taken an item that is to stay there (`failback`).
-//!   Otherwise one answer of a sick former primary would get it back.
-//!
 //! An item is as fit as the worst of its checks. An `Unproven` item is not taken, but stays if it
-//! is here, so that a restart of the daemon moves nothing. In the first second after the start, the
-//! other servers also wait for it (`Young`): most checks finish in that time, and an item that is
-//! at home here need not move twice. Every server publishes its fitness for each checked item
-//! ([`crate::rules::facts`]), so all servers compute the same placement.
+//! is here, so that a restart of the daemon moves nothing. In the first second after the start, it
+//! counts as `Young` instead, and the other servers wait for it: most checks finish in that time,
+//! and the item need not move twice.
+//!
+//! `schedule` runs the checks, and `results` counts them. `inconclusive` handles runs that could
+//! not query the service, and `hold_down` delays the recovery of a check that flaps.
 
+mod hold_down;
+mod inconclusive;
 #[cfg(test)]
 mod last_resort_tests;
 pub(crate) mod passes;
+mod results;
 pub(crate) mod schedule;
 #[cfg(any(test, feature = "sim"))]
 mod testing;
@@ -48,7 +28,6 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
-use std::time::Duration;
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::fitness::Fitness;
@@ -57,7 +36,7 @@ use crate::base::limits;
 use crate::base::time::{Time, millis};
 use crate::config::checks::PassesOn;
 use crate::config::index_map::IndexMap;
-use crate::config::{Check, Config, System, SystemKind, WhenAllFail};
+use crate::config::{Check, Config, System, WhenAllFail};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -67,11 +46,11 @@ use crate::report::status::{CheckHealth, CheckStatus};
 #[derive(Debug, Default)]
 pub(crate) struct HealthChecks {
     trackers: Vec<CheckTracker>,
-    /// By system, the checks of the whole system.
+    /// By system, the checks of the whole system, as indices in `trackers`.
     systems: Vec<Range<usize>>,
     /// By system, then by item, the checks of the single item.
     items: Vec<Vec<Range<usize>>>,
-    /// The check of each run that has not ended.
+    /// The runs that have not ended, by id, each with the index of its check in `trackers`.
     running: BTreeMap<u64, usize>,
     /// Checks that are due, but have to wait because too many run.
     waiting: VecDeque<usize>,
@@ -80,146 +59,6 @@ pub(crate) struct HealthChecks {
     pub(crate) has_checks: bool,
     /// This node has just started.
     warming_up: bool,
-}
-
-/// A check and its results.
-#[derive(Debug)]
-struct CheckTracker {
-    at: CheckRef,
-    spec: Check,
-    /// The item that must be active here for the check to succeed.
-    required_item: Option<usize>,
-    state: Fitness,
-    since: Time,
-    /// Successes in a row, if the last result was one.
-    successes: u32,
-    /// Failures in a row, if the last result was one.
-    failures: u32,
-    /// The error of the last failure, and its time.
-    error: Option<(String, Time)>,
-    /// Inconclusive runs in a row, if the last run was one.
-    inconclusive_runs: u32,
-    /// At least one run was conclusive.
-    ever_conclusive: bool,
-    /// When an edit of the config added the check; none once it has passed on some server.
-    added_at: Option<Time>,
-    /// The failure that ended its healthy state was a timeout, while this server held an item that
-    /// depends on the check.
-    timed_out_as_holder: bool,
-    flaps: FlapCount,
-    /// Since when it has succeeded again without counting as healthy yet.
-    recovering_since: Option<Time>,
-    run: Option<RunningCheck>,
-}
-
-/// How many times a check became unhealthy after it had been healthy.
-#[derive(Clone, Copy, Debug)]
-struct FlapCount {
-    times: u32,
-    last: Time,
-}
-
-impl FlapCount {
-    /// Returns the count, or zero if the last flap is too long ago to matter.
-    fn recent(self, now: Time) -> u32 {
-        if now.since(self.last) < limits::FLAP_WINDOW { self.times } else { 0 }
-    }
-}
-
-/// Returns the item that must be active on a server for a check to succeed there: one whose service
-/// runs only on its holder (`first`), or whose address the check connects to. `item` is none for a
-/// check of the whole system.
-fn required_item(system: &System, item: Option<usize>, check: &Check) -> Option<usize> {
-    if item.is_some_and(|item| !system.items[item].first.is_empty()) {
-        return item;
-    }
-
-    let address = check.kind.asks()?;
-    let mut candidates = item.map_or(0..system.items.len(), |item| item..item + 1);
-    candidates.find(|candidate| system.items[*candidate].ip.as_ref().is_some_and(|ip| ip.has(address)))
-}
-
-impl CheckTracker {
-    fn new(system: &System, at: CheckRef, spec: &Check, now: Time) -> Self {
-        Self {
-            at,
-            spec: spec.clone(),
-            required_item: required_item(system, at.item, spec),
-            state: Fitness::Unproven,
-            since: now,
-            successes: 0,
-            failures: 0,
-            error: None,
-            inconclusive_runs: 0,
-            ever_conclusive: false,
-            added_at: None,
-            timed_out_as_holder: false,
-            flaps: FlapCount { times: 0, last: now },
-            recovering_since: None,
-            run: None,
-        }
-    }
-
-    /// Returns whether no run has been conclusive so far, and probably none will be. Never true for
-    /// a role check: ignoring that one could put the item on a standby.
-    fn is_never_conclusive(&self) -> bool {
-        !self.ever_conclusive && self.inconclusive_runs >= self.spec.fall && !self.spec.looks_for_role()
-    }
-
-    /// Returns whether the check also runs while its item is elsewhere.
-    fn runs_on_standby(&self) -> bool {
-        self.required_item.is_none() && self.spec.passes_on != Some(PassesOn::Holder)
-    }
-
-    /// Returns whether the check timed out under the load of its item's clients, and passed again
-    /// as soon as the item had left.
-    fn was_overloaded(&self) -> bool {
-        let soon = self.since + self.spec.timeout + 2 * self.spec.interval;
-        self.timed_out_as_holder && self.recovering_since.is_some_and(|since| since <= soon)
-    }
-
-    /// Returns for how long a flapping check has to succeed before it counts as healthy again:
-    /// `max(mature, CHECK_HOLD_DOWN_PERIOD) * 2^(flaps - 1)` up to a limit, from the second flap
-    /// on.
-    fn hold_down(&self, mature: Duration, now: Time) -> Duration {
-        let flaps = self.flaps.recent(now);
-        // A role check is exempt: a server that regains a role is not flapping, and no other server
-        // has that role.
-        if flaps < 2 || self.spec.looks_for_role() {
-            return Duration::ZERO;
-        }
-
-        let doublings = (flaps - 1).min(16);
-        let wait = mature.max(limits::CHECK_HOLD_DOWN_PERIOD) * 2u32.pow(doublings);
-        wait.min(limits::MAX_HOLD_DOWN_PERIOD)
-    }
-
-    fn status(&self, now: Time) -> CheckStatus {
-        CheckStatus {
-            check: self.spec.kind.to_string(),
-            health: match self.state {
-                Fitness::Fit => CheckHealth::Healthy,
-                Fitness::Young | Fitness::Unproven => CheckHealth::Unproven,
-                Fitness::Unhealthy => CheckHealth::Unhealthy,
-            },
-            since_ms: millis(now.since(self.since)),
-            // Inconclusive runs are shown as failures, because the service is not monitored
-            // meanwhile.
-            failures: self.failures.max(self.inconclusive_runs),
-            error: self.error.as_ref().map(|(text, _)| text.clone()),
-            error_ms: self.error.as_ref().map(|(_, at)| millis(now.since(*at))),
-            unanswered: self.inconclusive_runs > 0 && self.state != Fitness::Unhealthy,
-        }
-    }
-}
-
-/// A run of a check that has not ended.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RunningCheck {
-    id: u64,
-    since: Time,
-    /// This process was paused during the run, so the result does not count.
-    invalidated: bool,
 }
 
 impl HealthChecks {
@@ -274,33 +113,34 @@ impl HealthChecks {
         let Self { trackers, systems: _, items: _, running, waiting, next_id, has_checks: _, warming_up } =
             std::mem::replace(self, Self::new(config, now));
 
-        let mut fresh: BTreeSet<_> = (0..self.trackers.len()).collect();
-        let mut moved = Vec::with_capacity(trackers.len());
+        let mut new_checks: BTreeSet<_> = (0..self.trackers.len()).collect();
+        let mut new_positions = Vec::with_capacity(trackers.len());
         for tracker in trackers {
-            let mut candidates = self.checks_after_reindex(to, tracker.at).unwrap_or_default();
-            let place = candidates.find(|at| fresh.contains(at) && self.trackers[*at].spec == tracker.spec);
-            if let Some(place) = place {
-                fresh.remove(&place);
-                let CheckTracker { at, required_item, .. } = self.trackers[place];
-                self.trackers[place] = CheckTracker { at, required_item, ..tracker };
+            let mut candidates = self.checks_in_new_config(to, tracker.at).unwrap_or_default();
+            let position =
+                candidates.find(|at| new_checks.contains(at) && self.trackers[*at].spec == tracker.spec);
+            if let Some(position) = position {
+                new_checks.remove(&position);
+                let CheckTracker { at, required_item, .. } = self.trackers[position];
+                self.trackers[position] = CheckTracker { at, required_item, ..tracker };
             }
-            moved.push(place);
+            new_positions.push(position);
         }
-        for index in &fresh {
+        for index in &new_checks {
             self.trackers[*index].added_at = Some(now);
         }
 
-        let new_index = |index: usize| moved.get(index).copied().flatten();
+        let new_index = |index: usize| new_positions.get(index).copied().flatten();
         self.running = running.into_iter().filter_map(|(id, index)| Some((id, new_index(index)?))).collect();
         self.waiting = waiting.into_iter().filter_map(new_index).collect();
         self.next_id = next_id;
         self.warming_up = warming_up && !self.trackers.is_empty();
-        (moved, fresh.into_iter().collect())
+        (new_positions, new_checks.into_iter().collect())
     }
 
     /// Returns the positions of all checks of the item or system that had this check in the former
     /// config; none if it is gone.
-    fn checks_after_reindex(&self, to: &IndexMap, former: CheckRef) -> Option<Range<usize>> {
+    fn checks_in_new_config(&self, to: &IndexMap, former: CheckRef) -> Option<Range<usize>> {
         let Some(item) = former.item else {
             return Some(self.systems[to.system(former.system)?].clone());
         };
@@ -341,68 +181,130 @@ impl HealthChecks {
     }
 }
 
+/// A check and its results.
+#[derive(Debug)]
+struct CheckTracker {
+    at: CheckRef,
+    spec: Check,
+    /// The item that must be active here for the check to succeed.
+    required_item: Option<usize>,
+    state: Fitness,
+    since: Time,
+    /// Successes in a row, if the last result was one.
+    successes: u32,
+    /// Failures in a row, if the last result was one.
+    failures: u32,
+    /// The error of the last failure, and its time.
+    error: Option<(String, Time)>,
+    /// Inconclusive runs in a row, if the last run was one.
+    inconclusive_runs: u32,
+    /// At least one run was conclusive.
+    ever_conclusive: bool,
+    /// When an edit of the config added the check; none once it has passed on some server.
+    added_at: Option<Time>,
+    /// The failure that ended its healthy state was a timeout, while this server held an item that
+    /// depends on the check.
+    timed_out_as_holder: bool,
+    flaps: FlapCount,
+    /// Since when it has succeeded again without counting as healthy yet.
+    recovering_since: Option<Time>,
+    run: Option<RunningCheck>,
+}
+
+/// How many times a check became unhealthy after it had been healthy.
+#[derive(Clone, Copy, Debug)]
+struct FlapCount {
+    times: u32,
+    last: Time,
+}
+
+impl FlapCount {
+    /// Returns the count, or zero if the last flap is too long ago to matter.
+    fn recent(self, now: Time) -> u32 {
+        if now.since(self.last) < limits::FLAP_WINDOW { self.times } else { 0 }
+    }
+}
+
+impl CheckTracker {
+    fn new(system: &System, at: CheckRef, spec: &Check, now: Time) -> Self {
+        Self {
+            at,
+            spec: spec.clone(),
+            required_item: required_item(system, at.item, spec),
+            state: Fitness::Unproven,
+            since: now,
+            successes: 0,
+            failures: 0,
+            error: None,
+            inconclusive_runs: 0,
+            ever_conclusive: false,
+            added_at: None,
+            timed_out_as_holder: false,
+            flaps: FlapCount { times: 0, last: now },
+            recovering_since: None,
+            run: None,
+        }
+    }
+
+    /// Returns whether no run has been conclusive so far, and probably none will be. Never true for
+    /// a check of a role, such as the primary of a database: ignoring that one could put the item
+    /// on a standby.
+    fn is_never_conclusive(&self) -> bool {
+        !self.ever_conclusive && self.inconclusive_runs >= self.spec.fall && !self.spec.looks_for_role()
+    }
+
+    /// Returns whether the check also runs while its item is elsewhere.
+    fn runs_on_standby(&self) -> bool {
+        self.required_item.is_none() && self.spec.passes_on != Some(PassesOn::Holder)
+    }
+
+    fn status(&self, now: Time) -> CheckStatus {
+        CheckStatus {
+            check: self.spec.kind.to_string(),
+            health: match self.state {
+                Fitness::Fit => CheckHealth::Healthy,
+                Fitness::Young | Fitness::Unproven => CheckHealth::Unproven,
+                Fitness::Unhealthy => CheckHealth::Unhealthy,
+            },
+            since_ms: millis(now.since(self.since)),
+            // Inconclusive runs are shown as failures, because the service is not monitored
+            // meanwhile.
+            failures: self.failures.max(self.inconclusive_runs),
+            error: self.error.as_ref().map(|(text, _)| text.clone()),
+            error_ms: self.error.as_ref().map(|(_, at)| millis(now.since(*at))),
+            unanswered: self.inconclusive_runs > 0 && self.state != Fitness::Unhealthy,
+        }
+    }
+}
+
+/// Returns the item that must be active on a server for a check to succeed there: one whose service
+/// runs only on its holder (`first`), or whose address the check connects to. `item` is none for a
+/// check of the whole system. Only the holder runs such a check, and the other servers count as
+/// fit.
+fn required_item(system: &System, item: Option<usize>, check: &Check) -> Option<usize> {
+    if item.is_some_and(|item| !system.items[item].first.is_empty()) {
+        return item;
+    }
+
+    let target_address = check.kind.asks()?;
+    let mut candidates = item.map_or(0..system.items.len(), |item| item..item + 1);
+    candidates.find(|candidate| system.items[*candidate].ip.as_ref().is_some_and(|ip| ip.has(target_address)))
+}
+
+/// A run of a check that has not ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RunningCheck {
+    id: u64,
+    since: Time,
+    /// This process was paused during the run, so the result does not count.
+    invalidated: bool,
+}
+
 impl Items {
     /// Returns the last results of an item's health checks on this node, and a failed preflight.
     pub(crate) fn check_status(&self, at: ItemRef, now: Time) -> Vec<CheckStatus> {
         let checks = self.health.checks_of(at).map(|tracker| tracker.status(now));
         checks.chain(self.preflights.status(at, now)).collect()
-    }
-
-    /// Returns how fit a server is for an item, by its own facts. A server that has published
-    /// nothing in its present generation counts as fit: otherwise its restart would move items that
-    /// it still has.
-    pub(crate) fn fitness_on(&self, base: &LowerLayers, server: usize, at: ItemRef) -> Fitness {
-        if server == base.cx.config.me {
-            return self.own_fitness(at);
-        }
-        let Some(facts) = base.gossip.current_facts(&base.members, server) else { return Fitness::Fit };
-        facts.unfit.get(&base.cx.item_id(at)).copied().unwrap_or_default()
-    }
-
-    /// Returns the state of an item on a server: the local state, or the one that the server
-    /// published.
-    pub(crate) fn state_on(&self, base: &LowerLayers, server: usize, at: ItemRef) -> ItemState {
-        if server == base.cx.config.me {
-            return self.item_state(at).0;
-        }
-        base.published_state(server, at).unwrap_or(ItemState::Standby)
-    }
-
-    /// Returns whether another server to which an item is assigned has published that it is fit for
-    /// the item. An item that is released before its successor takes it must not be released for an
-    /// unfit successor. For an item without checks, it is enough that the successor's facts are
-    /// current.
-    pub(crate) fn has_fit_successor(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let LowerLayers { cx, members, gossip, .. } = base;
-        let mut successors = self.assigned_holders(base, at).iter().filter(|server| **server != cx.config.me);
-        if !cx.has_health_check(at) {
-            return !successors.any(|server| gossip.has_stale_facts(cx, members, *server, cx.now));
-        }
-        successors.any(|server| {
-            gossip.current_facts(members, *server).is_some()
-                && self.fitness_on(base, *server, at) == Fitness::Fit
-        })
-    }
-
-    /// Returns whether another server that is fit has an item or gets it.
-    pub(crate) fn is_placed_on_fit_peer(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let me = base.cx.config.me;
-        base.cx.config.systems[at.system].kind == SystemKind::Shard
-            && self
-                .assigned_holders(base, at)
-                .iter()
-                .any(|server| *server != me && self.fitness_on(base, *server, at) == Fitness::Fit)
-    }
-
-    /// Returns whether another server has published that it is fit for an item. A server that has
-    /// published nothing does not count.
-    pub(crate) fn has_fit_peer(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        base.cx.others().any(|server| {
-            base.members.view.is_up(server)
-                && base.cx.config.takes_part(server, at.system)
-                && base.gossip.current_facts(&base.members, server).is_some()
-                && self.fitness_on(base, server, at) == Fitness::Fit
-        })
     }
 
     /// Returns whether an item stays although its checks fail. That needs
@@ -414,7 +316,7 @@ impl Items {
         }
 
         let is_here = matches!(state, ItemState::Active | ItemState::Acquiring | ItemState::Releasing);
-        (is_here && !base.members.has_quorum) || self.assigned_holders(base, at).contains(&base.cx.config.me)
+        (is_here && !base.members.has_quorum) || self.is_assigned_here(base, at)
     }
 
     /// Returns why an item leaves the state `Failing`.

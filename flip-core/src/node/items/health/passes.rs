@@ -1,13 +1,13 @@
 //! Finds out whether several servers pass an item's checks at once, if the config does not specify
-//! that (`passes_on`).
+//! that (the setting `passes_on`).
 //!
 //! A server that fails a check is either broken or the standby of an active/standby service. It
 //! counts as broken only if this node has seen two servers pass the checks at the same time. While
-//! a role moves, the former holder still counts as fit until `fall` runs have failed, so an overlap
-//! that begins with a recovery has to last longer than that.
+//! a role moves, the former holder still counts as fit until several (`fall`) runs have failed, so
+//! an overlap that begins with a recovery has to last longer than that.
 //!
 //! No placement depends on the result. It only decides whether the status reports a failing server
-//! as a fault or as an expected standby (`Items::may_be_standby`).
+//! as a fault or as an expected standby (`Items::may_fail_checks_as_standby`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,11 +40,11 @@ enum PassPattern {
 }
 
 impl PassPattern {
-    /// Returns the next state. `switchover` is the longest overlap that a moving role explains.
-    fn next(self, passing: usize, failing: usize, switchover: Duration, now: Time) -> Self {
+    /// Returns the next state. `max_overlap` is the longest overlap that a moving role explains.
+    fn next(self, passing: usize, failing: usize, max_overlap: Duration, now: Time) -> Self {
         match self {
             Self::Several => self,
-            Self::Overlap(since) if now.since(since) > switchover => Self::Several,
+            Self::Overlap(since) if now.since(since) > max_overlap => Self::Several,
             _ if passing < 2 && failing > 0 => Self::One,
             _ if passing < 2 => Self::Unknown,
             // No server was failing before, so no moving role explains the overlap.
@@ -62,6 +62,48 @@ impl PassHistory {
             to.item(*at).is_some_and(|after| old.item_checks(*at).eq(new.item_checks(after)))
         });
         to.by_item(&mut self.0);
+    }
+}
+
+impl Items {
+    /// Records how many servers pass the checks of each item now.
+    pub(crate) fn update_pass_history(&mut self, base: &LowerLayers) {
+        let cx = &base.cx;
+        // The list is computed only if some item needs it.
+        let mut comparable = None;
+
+        for at in cx.item_refs() {
+            let Some(max_overlap) = checks_without_passes_on(&cx.config, at).map(detection_time).max() else {
+                continue;
+            };
+            let before = self.passes.0.get(&at).copied().unwrap_or_default();
+            if before == PassPattern::Several {
+                continue;
+            }
+
+            let servers = comparable.get_or_insert_with(|| comparable_servers(base));
+            let mut passing = 0;
+            let mut failing = 0;
+            for server in servers.iter().filter(|server| cx.config.takes_part(**server, at.system)) {
+                match self.fitness_on(base, *server, at) {
+                    Fitness::Fit => passing += 1,
+                    Fitness::Unhealthy => failing += 1,
+                    Fitness::Young | Fitness::Unproven => {}
+                }
+            }
+            self.passes.0.insert(at, before.next(passing, failing, max_overlap, cx.now));
+        }
+    }
+
+    /// Returns whether a server may fail an item's checks only because it is a standby.
+    pub(crate) fn may_fail_checks_as_standby(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
+        let config = &base.cx.config;
+        let has_link_fault = server == config.me && self.links.is_unusable(at);
+        self.fitness_on(base, server, at) == Fitness::Unhealthy
+            && !has_link_fault
+            && checks_without_passes_on(config, at).next().is_some()
+            && !config.item_checks(at).any(|check| check.passes_on == Some(PassesOn::All))
+            && self.passes.0.get(&at) != Some(&PassPattern::Several)
     }
 }
 
@@ -87,46 +129,4 @@ fn comparable_servers(base: &LowerLayers) -> Vec<usize> {
                 || (members.view.is_up(*server) && has_published && !members.has_other_config(*server))
         })
         .collect()
-}
-
-impl Items {
-    /// Records how many servers pass the checks of each item now.
-    pub(crate) fn note_passes(&mut self, base: &LowerLayers) {
-        let cx = &base.cx;
-        // The list is computed only if some item needs it.
-        let mut comparable = None;
-
-        for at in cx.item_refs() {
-            let Some(switchover) = checks_without_passes_on(&cx.config, at).map(detection_time).max() else {
-                continue;
-            };
-            let before = self.passes.0.get(&at).copied().unwrap_or_default();
-            if before == PassPattern::Several {
-                continue;
-            }
-
-            let servers = comparable.get_or_insert_with(|| comparable_servers(base));
-            let mut passing = 0;
-            let mut failing = 0;
-            for server in servers.iter().filter(|server| cx.config.takes_part(**server, at.system)) {
-                match self.fitness_on(base, *server, at) {
-                    Fitness::Fit => passing += 1,
-                    Fitness::Unhealthy => failing += 1,
-                    Fitness::Young | Fitness::Unproven => {}
-                }
-            }
-            self.passes.0.insert(at, before.next(passing, failing, switchover, cx.now));
-        }
-    }
-
-    /// Returns whether a server may fail an item's checks only because it is a standby.
-    pub(crate) fn may_be_standby(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
-        let config = &base.cx.config;
-        let has_link_fault = server == config.me && self.links.is_unusable(at);
-        self.fitness_on(base, server, at) == Fitness::Unhealthy
-            && !has_link_fault
-            && checks_without_passes_on(config, at).next().is_some()
-            && !config.item_checks(at).any(|check| check.passes_on == Some(PassesOn::All))
-            && self.passes.0.get(&at) != Some(&PassPattern::Several)
-    }
 }

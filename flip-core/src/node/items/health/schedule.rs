@@ -1,22 +1,16 @@
-//! Runs the health checks and counts their results; the parent module describes the rules.
+//! Decides when each health check runs. The driver executes a run and reports to
+//! [`Items::on_check_done`], and `results.rs` counts the result.
 //!
 //! A check is identified by its index in `HealthChecks::trackers`, and has one timer: it starts the
-//! next run, or times out the current one. The driver executes a run and reports to
-//! [`Items::on_check_done`].
+//! next run, or times out the current one. The interval varies by a tenth. At most 64 checks run at
+//! a time, and the others wait. A run during which the daemon was stopped or the machine slept is
+//! discarded and repeated.
 //!
-//! The interval varies by a tenth. At most 64 checks run at a time, and the others wait. A run
-//! during which the daemon was stopped or the machine slept is discarded and repeated.
-//!
-//! A run fails, succeeds, or is *inconclusive* (`CheckFault::NotAsked`: the service could not be
-//! queried). After `fall` failures in a row a check is `Unhealthy`, and after `rise` successes it
-//! is `Fit`. A *hold-down* is a further time for which a recovered check has to succeed. A *role
-//! check* tests for a role that one server has at a time, such as a database's primary.
-
-use std::time::Duration;
+//! A *role check* tests for a role that one server has at a time, such as a database's primary.
 
 use rand::RngExt;
 
-use crate::base::event::{Event, ItemState};
+use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::limits;
@@ -27,10 +21,7 @@ use crate::io::{CheckCall, CheckFault};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::health::{CheckTracker, FlapCount, RunningCheck};
-
-/// How long a server waits after each overload by the clients of its item.
-const OVERLOAD_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(60);
+use crate::node::items::health::{CheckTracker, RunningCheck};
 
 impl Items {
     /// Schedules the first run of every check.
@@ -85,14 +76,14 @@ impl Items {
     fn check_needs_absent_item(&self, base: &LowerLayers, index: usize) -> bool {
         let CheckTracker { at, spec, required_item, .. } = &self.health.trackers[index];
         match *required_item {
-            Some(item) => self.item_state(ItemRef { system: at.system, item }).0 != ItemState::Active,
+            Some(item) => self.local_state(ItemRef { system: at.system, item }) != ItemState::Active,
             None => spec.passes_on == Some(PassesOn::Holder) && !self.holds_item_of(base, index),
         }
     }
 
     /// Returns whether an item that depends on a check is active here.
-    fn holds_item_of(&self, base: &LowerLayers, index: usize) -> bool {
-        self.items_of_check(base, index).any(|at| self.item_state(at).0 == ItemState::Active)
+    pub(super) fn holds_item_of(&self, base: &LowerLayers, index: usize) -> bool {
+        self.items_of_check(base, index).any(|at| self.local_state(at) == ItemState::Active)
     }
 
     /// Skips a check whose item is not active here, and counts it as healthy. Exception: if the
@@ -164,7 +155,7 @@ impl Items {
                     is_holder && base.cx.now.since(run.since) >= tracker.spec.timeout;
             }
 
-            let result = self.excuse_new_check(base, index, result);
+            let result = self.downgrade_failure_of_new_check(base, index, result);
             self.count_run(base, index, result);
         }
 
@@ -182,8 +173,9 @@ impl Items {
         // While another server has the role, this one polls faster, to notice its own promotion. It
         // may stay a standby for years, so only the cheap query for a PostgreSQL primary keeps that
         // pace. Any other check does so only while it still counts as `Fit`.
-        let polls_faster =
-            has_failed && (spec.asks_for_one() || *state == Fitness::Fit) && self.has_lost_role(base, index);
+        let polls_faster = has_failed
+            && (spec.asks_for_one() || *state == Fitness::Fit)
+            && self.is_role_on_peer(base, index);
         let interval =
             if polls_faster { spec.interval.min(limits::MAX_ROLE_CHECK_INTERVAL) } else { spec.interval };
 
@@ -215,239 +207,22 @@ impl Items {
 
     /// Returns whether a check asks for a role that one server has at a time, and another server
     /// reports that it has it.
-    fn has_lost_role(&self, base: &LowerLayers, index: usize) -> bool {
+    pub(super) fn is_role_on_peer(&self, base: &LowerLayers, index: usize) -> bool {
         let tracker = &self.health.trackers[index];
         let at = ItemRef { system: tracker.at.system, item: tracker.at.item.unwrap_or_default() };
         let has_item = at.item < base.cx.config.systems[at.system].items.len();
         tracker.spec.looks_for_role() && has_item && self.has_fit_peer(base, at)
     }
 
-    /// Makes the failure of a new check inconclusive, until it has passed here or on another
-    /// server.
-    fn excuse_new_check(
-        &mut self,
+    /// Returns the items that depend on a check.
+    pub(super) fn items_of_check(
+        &self,
         base: &LowerLayers,
         index: usize,
-        result: Result<(), CheckFault>,
-    ) -> Result<(), CheckFault> {
-        let tracker = &self.health.trackers[index];
-        let Some(added_at) = tracker.added_at else { return result };
-
-        // A fit peer proves that the check can pass only if the peer really runs it. A peer also
-        // counts as fit before it has the new config, and if only the holder runs the check.
-        let peers_run_it = tracker.runs_on_standby()
-            && base.members.all_have_this_config()
-            && base.cx.now.since(added_at) >= limits::CHECK_WARM_UP_PERIOD;
-        let has_passed = result.is_ok()
-            || (peers_run_it && self.items_of_check(base, index).any(|at| self.has_fit_peer(base, at)));
-        if has_passed {
-            self.health.trackers[index].added_at = None;
-            return result;
-        }
-
-        let Err(CheckFault::Failed(error)) = result else { return result };
-        Err(CheckFault::NotAsked(format!("{error} (ignored until this new check passes on some server)")))
-    }
-
-    /// Counts a result, and changes the fitness of the check if there are enough like it in a row.
-    pub(crate) fn count_run(&mut self, base: &mut LowerLayers, index: usize, result: Result<(), CheckFault>) {
-        let tracker = &mut self.health.trackers[index];
-        if matches!(result, Err(CheckFault::NotAsked(_))) {
-            tracker.inconclusive_runs = tracker.inconclusive_runs.saturating_add(1);
-        } else {
-            tracker.inconclusive_runs = 0;
-            tracker.ever_conclusive = true;
-        }
-
-        match result {
-            Ok(()) => self.count_success(base, index),
-            Err(CheckFault::NotAsked(error)) if self.keeps_state_if_inconclusive(base, index) => {
-                self.note_inconclusive(base, index, error);
-            }
-            Err(CheckFault::OtherRole(error)) => {
-                // A role does not flap, so one such answer is enough.
-                self.note_failure(base, index, error);
-                self.set_fitness(base, index, Fitness::Unhealthy);
-            }
-            Err(CheckFault::Failed(error) | CheckFault::NotAsked(error)) => {
-                self.note_failure(base, index, error);
-                let tracker = &self.health.trackers[index];
-                if tracker.failures >= tracker.spec.fall {
-                    self.set_fitness(base, index, Fitness::Unhealthy);
-                }
-            }
-        }
-    }
-
-    /// Records and reports a failed run.
-    fn note_failure(&mut self, base: &mut LowerLayers, index: usize, error: String) {
-        let tracker = &mut self.health.trackers[index];
-        tracker.successes = 0;
-        tracker.recovering_since = None;
-        tracker.failures = tracker.failures.saturating_add(1);
-        tracker.error = Some((error.clone(), base.cx.now));
-
-        let fall = tracker.spec.fall;
-        base.cx.event(Event::CheckFailed { check: tracker.at, error, failures: tracker.failures, fall });
-    }
-
-    /// Counts a successful run. After `rise` of them the check is healthy, unless a hold-down
-    /// applies.
-    fn count_success(&mut self, base: &mut LowerLayers, index: usize) {
-        let tracker = &mut self.health.trackers[index];
-        tracker.failures = 0;
-        tracker.successes = tracker.successes.saturating_add(1);
-        if tracker.successes < tracker.spec.rise {
-            return;
-        }
-
-        if tracker.state == Fitness::Unhealthy {
-            let since = *tracker.recovering_since.get_or_insert(base.cx.now);
-            if let Some((wait, why)) = self.recovery_hold_down(base, index)
-                && base.cx.now < since + wait
-                && self.items_of_check(base, index).all(|at| self.may_hold_down(base, index, at))
-            {
-                // The check stays unhealthy, and the status shows the wait in place of an error.
-                let secs = wait.as_secs();
-                let error = format!(
-                    "check is passing again, but {why}: it must pass for {secs} s to be considered healthy"
-                );
-                self.health.trackers[index].error = Some((error, since));
-                return;
-            }
-        }
-
-        self.set_fitness(base, index, Fitness::Fit);
-    }
-
-    /// Returns for how long an unhealthy check has to succeed before it counts as healthy, and why;
-    /// none if it need not wait.
-    pub(super) fn recovery_hold_down(&self, base: &LowerLayers, index: usize) -> Option<(Duration, String)> {
-        let tracker = &self.health.trackers[index];
-        let flaps = tracker.flaps.times;
-        if tracker.was_overloaded() {
-            let wait = limits::MAX_HOLD_DOWN_PERIOD.min(OVERLOAD_HOLD_DOWN_PERIOD * flaps);
-            return Some((wait, "it timed out while this server had the clients".to_owned()));
-        }
-
-        let wait = tracker.hold_down(base.cx.config.timing.mature, base.cx.now);
-        if !wait.is_zero() {
-            return Some((wait, format!("has failed {flaps} times recently")));
-        }
-
-        let has_moved = self.items_of_check(base, index).any(|at| self.has_unrecorded_stay(base, at));
-        has_moved.then(|| (limits::CHECK_HOLD_DOWN_PERIOD, "another server has just taken over".to_owned()))
-    }
-
-    /// If placement finds no server for an item, stops waiting for things that are no evidence
-    /// against this server: checks that were never conclusive, which then count as `Fit`, and a
-    /// running `notify` program.
-    pub(crate) fn waive_inconclusive_checks(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let is_nowhere = self.table.placed && self.assigned_holders(base, at).is_empty();
-        let may_waive = is_nowhere
-            && self
-                .health
-                .checks_of(at)
-                .all(|tracker| tracker.state == Fitness::Fit || tracker.is_never_conclusive());
-        if !may_waive {
-            return;
-        }
-
-        self.on_preparing(base, at, false);
-        for index in self.health.check_indices(at) {
-            self.set_fitness(base, index, Fitness::Fit);
-        }
-    }
-
-    /// Undoes `waive_inconclusive_checks` once the item is on a fit peer. Otherwise this server
-    /// would count as a standby, although its checks have never passed.
-    pub(crate) fn end_waiver(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        for index in self.health.check_indices(at) {
-            let tracker = &self.health.trackers[index];
-            let is_waived = tracker.state == Fitness::Fit && tracker.is_never_conclusive();
-            if is_waived && tracker.runs_on_standby() && self.is_served_elsewhere(base, index) {
-                self.set_fitness(base, index, Fitness::Unproven);
-            }
-        }
-    }
-
-    /// Returns whether all items of a check are in standby here, and placed on fit peers.
-    fn is_served_elsewhere(&self, base: &LowerLayers, index: usize) -> bool {
-        self.items_of_check(base, index)
-            .all(|at| self.item_state(at).0 == ItemState::Standby && self.is_placed_on_fit_peer(base, at))
-    }
-
-    /// Returns whether a check that passes again may be kept in its hold-down, because the item is
-    /// no worse off on another server.
-    fn may_hold_down(&self, base: &LowerLayers, index: usize, at: ItemRef) -> bool {
-        let is_elsewhere =
-            matches!(self.assigned_holders(base, at)[..], [holder] if holder != base.cx.config.me);
-        self.is_placed_on_fit_peer(base, at) || (is_elsewhere && self.health.trackers[index].was_overloaded())
-    }
-
-    /// Ends the hold-down of an item's checks, if no other server is fit for the item.
-    pub(crate) fn end_hold_down(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        for index in self.health.check_indices(at) {
-            if self.health.trackers[index].recovering_since.is_some() && !self.may_hold_down(base, index, at)
-            {
-                self.set_fitness(base, index, Fitness::Fit);
-            }
-        }
-    }
-
-    /// Returns the items that depend on a check.
-    fn items_of_check(&self, base: &LowerLayers, index: usize) -> impl Iterator<Item = ItemRef> + use<> {
+    ) -> impl Iterator<Item = ItemRef> + use<> {
         let at = self.health.trackers[index].at;
         let all = 0..base.cx.config.systems[at.system].items.len();
         all.filter(move |item| at.item.is_none_or(|own| own == *item))
             .map(move |item| ItemRef { system: at.system, item })
-    }
-
-    /// Returns whether an inconclusive check keeps its state: if it was healthy, or if an item was
-    /// here before the daemon started.
-    fn keeps_state_if_inconclusive(&self, base: &LowerLayers, index: usize) -> bool {
-        // Another server reports that it has the role, which is evidence against this server.
-        if self.has_lost_role(base, index) {
-            return false;
-        }
-        match self.health.trackers[index].state {
-            Fitness::Fit => true,
-            Fitness::Young | Fitness::Unproven => self.holds_item_of(base, index),
-            Fitness::Unhealthy => false,
-        }
-    }
-
-    /// Records an inconclusive run. Only the first one in a row is an event.
-    fn note_inconclusive(&mut self, base: &mut LowerLayers, index: usize, error: String) {
-        let tracker = &mut self.health.trackers[index];
-        let fall = tracker.spec.fall;
-        tracker.error = Some((error.clone(), base.cx.now));
-
-        if tracker.inconclusive_runs == 1 {
-            base.cx.event(Event::CheckFailed { check: tracker.at, error, failures: 0, fall });
-        }
-        if tracker.inconclusive_runs == fall {
-            // An item without a holder may have waited for this.
-            self.table.schedule_all();
-        }
-    }
-
-    fn set_fitness(&mut self, base: &mut LowerLayers, index: usize, state: Fitness) {
-        let tracker = &mut self.health.trackers[index];
-        if state == Fitness::Fit {
-            tracker.recovering_since = None;
-        }
-        if tracker.state == state {
-            return;
-        }
-
-        if tracker.state == Fitness::Fit && state == Fitness::Unhealthy {
-            tracker.flaps = FlapCount { times: tracker.flaps.recent(base.cx.now) + 1, last: base.cx.now };
-        }
-        tracker.state = state;
-        tracker.since = base.cx.now;
-
-        base.cx.event(Event::Health { check: tracker.at, healthy: state == Fitness::Fit });
-        self.table.fitness_changed();
     }
 }

@@ -414,7 +414,7 @@ fn a_check_of_the_system_is_run_once_for_all_its_items() {
     let held = |node: &Node| {
         (0..4)
             .filter(|item| {
-                node.parts.items.item_state(ItemRef { system: 0, item: *item }).0 == ItemState::Active
+                node.parts.items.local_state(ItemRef { system: 0, item: *item }) == ItemState::Active
             })
             .count()
     };

@@ -265,6 +265,6 @@ fn an_item_comes_home_when_its_program_has_made_this_server_ready() {
         assert_eq!(cluster.holders(), [0], "checked: {checked}");
         runs(&mut cluster, 1, true);
         cluster.run(MS(20_100));
-        assert!(!cluster.nodes[1].parts.items.links.is_preparing(ITEM), "the time limit");
+        assert!(!cluster.nodes[1].parts.items.links.is_notify_running(ITEM), "the time limit");
     }
 }

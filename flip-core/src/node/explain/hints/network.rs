@@ -1,0 +1,152 @@
+//! Hints about servers that this node cannot reach: a lost quorum, blocked or lossy paths, missing
+//! servers, and addresses that can never reach each other.
+//!
+//! `hints.rs` collects them for `flip status`. A hint has a text for the problem, to which `act`
+//! adds advice. Each function returns no hint if its problem does not exist.
+
+use std::time::Duration;
+
+use crate::base::event::ItemState;
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::node::explain::Observer;
+use crate::node::items::base::LowerLayers;
+use crate::report::hint::{OperatorHint, join_first_names, pluralize};
+use crate::rules::view::Liveness;
+
+/// How long a server may be missing before there is a hint, so that a restart causes none.
+const MISSING_SERVER_HINT_DELAY: Duration = Duration::from_secs(10);
+
+impl Observer<'_> {
+    /// Returns hints about the paths to other servers; or one about this server, if it stalled so
+    /// recently that it cannot judge them.
+    pub(super) fn network_hints(&self, now: Time) -> Vec<OperatorHint> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let mut hints = Vec::new();
+        hints.extend(self.no_quorum_hint());
+        hints.extend(members.transport_hints(cx).map(OperatorHint::new));
+        hints.extend(members.loss_hints(cx));
+        hints.extend(members.partial_partition_hints(cx, now));
+        hints.extend(members.dead_path_hints(cx).into_iter().map(OperatorHint::new));
+        if hints.is_empty() || !members.has_recent_stall(now) {
+            return hints;
+        }
+
+        let problem =
+            "this server was recently paused or overloaded, and missed responses from other servers";
+        let act = "if this recurs, give flip more CPU time, or reduce the load on this host";
+        vec![OperatorHint::new(problem).act(act)]
+    }
+
+    /// Returns a hint with the likely cause and the remedy if this node has no quorum.
+    fn no_quorum_hint(&self) -> Option<OperatorHint> {
+        let LowerLayers { cx, members, .. } = self.base;
+        if let Some(hint) = self.voters.and_then(|voters| voters.hint(self.base)) {
+            return Some(hint);
+        }
+
+        // A server that does not vote also gets the hint if it reaches no voter at all.
+        let lacks_voter = !cx.is_voter() && members.unreachable_voters(cx).len() == cx.config.voters.len();
+        if (members.has_quorum && !lacks_voter) || members.is_removal_confirmed(cx.now) {
+            return None;
+        }
+
+        // The witness is a host, such as the gateway, whose pings show that the local network
+        // works.
+        if let Some(witness) = cx.config.witness
+            && members.needs_witness(cx)
+        {
+            let problem = format!(
+                "cannot reach another voter or the witness {witness}, so this server will not take over any \
+                 items; the local network may be down"
+            );
+            return Some(
+                OperatorHint::new(problem).act(format!("check the network link, and ping {witness}")),
+            );
+        }
+
+        let mut hint = members.no_quorum_hint(cx)?;
+        let lost = cx.item_refs().filter(|at| !self.silent_holders(*at).is_empty());
+        let lost: Vec<_> = lost.map(|at| cx.config.item_at(at).name.as_str()).collect();
+        if !lost.is_empty() {
+            let verb = pluralize(lost.len(), "was", "were");
+            hint.trouble += &format!(
+                ". {} {verb} active on unreachable servers, and may be down",
+                join_first_names(&lost)
+            );
+        }
+        Some(hint)
+    }
+
+    /// Returns the servers that last reported holding an item and are now unreachable.
+    pub(crate) fn silent_holders(&self, at: ItemRef) -> Vec<usize> {
+        let LowerLayers { cx, members, .. } = self.base;
+        cx.others()
+            .filter(|server| {
+                members.view.is_up(*server)
+                    && members.is_unreachable(*server)
+                    && !members.is_heard_indirectly(cx, *server, cx.now)
+                    && self.base.published_state(*server, at) == Some(ItemState::Active)
+            })
+            .collect()
+    }
+
+    /// Returns a hint about the servers that are missing for longer than a restart takes. Without a
+    /// quorum, [`Self::no_quorum_hint`] names them.
+    pub(super) fn missing_servers_hint(&self, now: Time) -> Option<OperatorHint> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let missing: Vec<_> = cx.others().filter(|server| self.is_missing(*server, now)).collect();
+        if missing.is_empty() || !members.has_quorum || members.is_removed() {
+            return None;
+        }
+
+        let ids: Vec<String> = cx.ids(&missing).into_iter().map(str::to_owned).collect();
+        Some(OperatorHint::unreachable_servers("", &ids).with_removal_step(&ids, false))
+    }
+
+    fn is_missing(&self, server: usize, now: Time) -> bool {
+        let LowerLayers { cx, members, .. } = self.base;
+        let record = members.view.get(server);
+        let since = match record.life {
+            Liveness::Unknown => cx.started,
+            Liveness::Down => record.since,
+            Liveness::Up | Liveness::Left => return false,
+        };
+
+        // A server whose datagrams are refused has a hint of its own.
+        !cx.config.servers[server].retired
+            && now.since(since) >= MISSING_SERVER_HINT_DELAY
+            && !cx.channel.refused.has_recent_from(server, now)
+    }
+
+    /// Returns a hint if a server was never heard, and its address and this one's cannot reach each
+    /// other in any network.
+    pub(super) fn address_mismatch_hint(&self) -> Option<OperatorHint> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let own = cx.config.my().addr.ip().to_canonical();
+
+        for server in cx.others() {
+            if members.view.is_up(server) || members.last_heard(server).is_some() {
+                continue;
+            }
+
+            let spec = &cx.config.servers[server];
+            let other = cx.addr_of(server).ip().to_canonical();
+            if spec.retired || own.is_unspecified() || other.is_unspecified() {
+                continue;
+            }
+            let cause = if own.is_ipv4() != other.is_ipv4() {
+                "IPv4 and IPv6 servers cannot communicate"
+            } else if own.is_loopback() != other.is_loopback() {
+                "a loopback address is unreachable from other hosts"
+            } else {
+                continue;
+            };
+
+            let problem = format!("{} has address {other}, and this server has {own}: {cause}", spec.id);
+            let act = "set `ip` of each server to an address that the others can reach";
+            return Some(OperatorHint::new(problem).act(act));
+        }
+        None
+    }
+}

@@ -1,0 +1,102 @@
+//! Copies this node's knowledge of the cluster into a `ClusterState`, from which `flip plan` and
+//! the status compute where the items would go after a change.
+//!
+//! It comes from the membership, from this node's own items, and from the *facts* that each server
+//! publishes: the items that it holds, and those for which it is unfit. A server's *hold-down* is
+//! the time after its start or recovery in which it gets no items; after that it is *mature*.
+
+use std::collections::BTreeMap;
+
+use crate::base::event::ItemState;
+use crate::base::fitness::Fitness;
+use crate::base::id::ItemId;
+use crate::base::time::Time;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::eligibility::awaits_first_facts;
+use crate::placement::plan::{ClusterSnapshot, ClusterState, ItemCondition, ServerCondition};
+
+impl Items {
+    /// Returns what this node knows of the cluster, as far as placement depends on it.
+    pub(crate) fn cluster_state(&self, base: &LowerLayers, now: Time) -> ClusterState {
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let mut servers = Vec::new();
+        let mut hold_down_ends = Vec::new();
+        for server in 0..cx.config.servers.len() {
+            let hold_down_end = members.hold_down_end(cx, server, now);
+            hold_down_ends.push(hold_down_end);
+            servers.push(ServerCondition {
+                live: members.view.is_live(server),
+                drained: gossip.is_drained(cx, server),
+                inactive: gossip.is_inactive(members, server),
+                leaving: gossip.is_departing(cx, members, server),
+                mature: hold_down_end <= now,
+            });
+        }
+
+        ClusterState {
+            now,
+            mature: hold_down_ends,
+            steady: members.uses_steady_placement(cx),
+            present: ClusterSnapshot { servers, items: self.item_conditions(base) },
+        }
+    }
+
+    fn item_conditions(&self, base: &LowerLayers) -> BTreeMap<ItemId, ItemCondition> {
+        let cx = &base.cx;
+        let mut items = published_conditions(base);
+
+        // A server that has just started counts as `Young` (warming up) for checked items, so that
+        // placement waits for its first results instead of passing it over.
+        for server in (0..cx.config.servers.len()).filter(|server| awaits_first_facts(base, *server)) {
+            for at in cx.item_refs().filter(|at| cx.has_health_check(*at)) {
+                items.entry(cx.item_id(at)).or_default().unfit.insert(server, Fitness::Young);
+            }
+        }
+
+        // This node also knows what it has not published yet.
+        for (item, fitness) in self.unfit(base) {
+            items.entry(item).or_default().unfit.insert(cx.config.me, fitness);
+        }
+        for (item, (state, _)) in self.table.held(&cx.config) {
+            if matches!(state, ItemState::Active | ItemState::Acquiring) {
+                items.entry(item).or_default().holds.insert(cx.config.me);
+            }
+        }
+
+        // An item is unclean while a failed `down` hook may have left it on a server.
+        for at in cx.item_refs() {
+            let item = cx.item_id(at);
+            if base.gossip.unclean_on(cx, item).is_some() {
+                items.entry(item).or_default().unclean = true;
+            }
+        }
+        items
+    }
+}
+
+/// Returns the conditions of items by the published facts. Of this node's own facts, only the
+/// `Failing` items count: the caller adds the rest from the newer local state.
+fn published_conditions(base: &LowerLayers) -> BTreeMap<ItemId, ItemCondition> {
+    let mut items = BTreeMap::<_, ItemCondition>::new();
+    for server in 0..base.cx.config.servers.len() {
+        let Some(published) = base.gossip.current_facts(&base.members, server) else { continue };
+        let is_peer = server != base.cx.config.me;
+
+        for (item, (state, _)) in &published.held {
+            let known = items.entry(*item).or_default();
+            if *state == ItemState::Failing {
+                known.failing.insert(server);
+            } else if is_peer && matches!(state, ItemState::Active | ItemState::Acquiring) {
+                known.holds.insert(server);
+            }
+        }
+
+        if is_peer {
+            for (item, fitness) in &published.unfit {
+                items.entry(*item).or_default().unfit.insert(server, *fitness);
+            }
+        }
+    }
+    items
+}

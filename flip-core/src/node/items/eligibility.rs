@@ -1,0 +1,119 @@
+//! Answers the questions that the pure rules of `placement::eligible` ask about each server, from
+//! this node's view of the cluster. The rules then decide which servers may hold an item.
+//!
+//! Of other servers, this node knows the *facts* that they publish: the items that they hold, and
+//! those for which they are unfit, for example because a health check fails. A server's *hold-down*
+//! is the time after its start or recovery in which it gets no items. An operator *drains* a server
+//! to move all items off it.
+
+use crate::base::event::ItemState;
+use crate::base::fitness::Fitness;
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::time::Time;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::host_items::ExternalCopyOwners;
+use crate::placement::HolderList;
+use crate::placement::eligible::{EligibilitySource, SystemRules};
+
+impl Items {
+    /// Returns the rules for the holders of a system's items, over the `usable` servers.
+    pub(crate) fn eligibility_rules<'a>(
+        &'a self,
+        base: &'a LowerLayers,
+        system: usize,
+        usable: &'a [bool],
+        now: Time,
+    ) -> SystemRules<'a, NodeEligibilitySource<'a>> {
+        let source = NodeEligibilitySource {
+            items: self,
+            base,
+            usable,
+            external_owners: self.host_item_owners(base),
+            now,
+        };
+        SystemRules::new(&base.cx.config, system, source)
+    }
+}
+
+/// The inputs with which a node places items over the `usable` servers.
+pub(crate) struct NodeEligibilitySource<'a> {
+    items: &'a Items,
+    base: &'a LowerLayers,
+    /// By server: true if it may hold items, as far as the membership is concerned.
+    usable: &'a [bool],
+    external_owners: ExternalCopyOwners,
+    now: Time,
+}
+
+impl EligibilitySource for NodeEligibilitySource<'_> {
+    fn now(&self) -> Time {
+        self.now
+    }
+
+    fn hold_down_end(&self, server: usize) -> Option<Time> {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let may_get_items = self.usable[server] && !gossip.must_release_all(cx, members, server);
+        may_get_items.then(|| members.hold_down_end(cx, server, self.now))
+    }
+
+    fn is_only_drained(&self, server: usize) -> bool {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let is_inactive_or_leaving =
+            gossip.is_inactive(members, server) || gossip.is_departing(cx, members, server);
+        self.usable[server] && gossip.is_drained(cx, server) && !is_inactive_or_leaving
+    }
+
+    fn is_any_unfit(&self) -> bool {
+        self.items.is_any_unfit(self.base)
+    }
+
+    fn fitness(&self, server: usize, at: ItemRef) -> Fitness {
+        if self.base.cx.has_health_check(at) && awaits_first_facts(self.base, server) {
+            // The server counts as warming up, so that placement waits for its first results.
+            return Fitness::Young;
+        }
+        self.items.fitness_on(self.base, server, at)
+    }
+
+    fn check_results(&self, server: usize, at: ItemRef, ids: &[ItemId]) -> Vec<bool> {
+        if server == self.base.cx.config.me {
+            return self.items.own_check_results(at).take(ids.len()).collect();
+        }
+
+        // A server publishes each check that fails under an id of its own, like an unfit item.
+        let unfit = &self.base.gossip.facts.of(server).unfit;
+        ids.iter().map(|id| !unfit.contains_key(id)).collect()
+    }
+
+    fn is_failing(&self, server: usize, at: ItemRef) -> bool {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        gossip.facts.is_failing(server, cx.item_id(at)) && gossip.current_facts(members, server).is_some()
+    }
+
+    fn holds(&self, server: usize, at: ItemRef) -> bool {
+        matches!(self.items.state_on(self.base, server, at), ItemState::Active | ItemState::Acquiring)
+    }
+
+    fn holders(&self, at: ItemRef) -> HolderList {
+        let servers = self.base.other_reporters(at).chain([self.base.cx.config.me]);
+        servers.filter(|server| self.holds(*server, at)).collect()
+    }
+
+    /// An item is barred while it is unclean (a failed `down` hook may have left it on a server),
+    /// or while a host has it outside of flip. In a system in trial mode, another failover tool is
+    /// expected to have it.
+    fn is_barred(&self, server: usize, at: ItemRef) -> bool {
+        let id = self.base.cx.item_id(at);
+        let spec = &self.base.cx.config.systems[at.system];
+        self.base.gossip.unclean_on(&self.base.cx, id).is_some()
+            || (!spec.trial && self.external_owners.excludes(spec.kind, server, id))
+    }
+}
+
+/// Returns whether another server has started, and has not published the results of its checks yet.
+pub(super) fn awaits_first_facts(base: &LowerLayers, server: usize) -> bool {
+    server != base.cx.config.me
+        && base.members.view.is_live(server)
+        && base.gossip.current_facts(&base.members, server).is_none()
+}

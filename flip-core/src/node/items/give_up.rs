@@ -1,0 +1,106 @@
+//! Gives up an item that keeps failing on this server, so that another server takes it.
+//!
+//! ```text
+//!  Active ──▶ `giving_up` is set ──▶ `down` hook ──▶ Failing ──── cool-down ────▶ Standby
+//! ```
+//!
+//! The *cool-down* is the time for which the item stays `Failing`. Failed hooks lead here
+//! (`hooks.rs`), and so do a handler that resigns and a command that keeps failing. A *handler* is
+//! the task that a program which embeds flip runs for an item.
+
+use crate::base::event::{ItemState, Reason};
+use crate::base::id::ItemRef;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::RUN_HANDLERS;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::local_item::CommandFailures;
+
+/// The most times that the cool-down doubles for an item whose handler keeps failing here.
+const MAX_COOL_DOWN_DOUBLINGS: u32 = 4;
+
+impl Items {
+    /// Gives up an item at its handler's wish. That is no failure, so the cool-down is the shortest
+    /// one.
+    pub(crate) fn on_resigned(&mut self, at: ItemRef) {
+        let item = self.table.item_mut(at);
+        // A handler can also resign while its item is `Acquiring`: in the pause after a failure
+        // during its warm-up.
+        if !matches!(item.state, ItemState::Acquiring | ItemState::Active) {
+            return;
+        }
+
+        item.hooks.error = Some("the handler has resigned".into());
+        item.hooks.giving_up = true;
+        item.hooks.give_up_count = 0;
+        self.table.schedule(at);
+    }
+
+    /// Counts a command of `flip run` that has failed right after its start. After too many
+    /// (`fall`) such failures, a job is given up like an item whose hooks fail. An address stays,
+    /// because its clients do not depend on the command.
+    pub(crate) fn on_command_failed(&mut self, base: &LowerLayers, at: ItemRef, why: String, now: Time) {
+        let system = &base.cx.config.systems[at.system];
+        let item = self.table.item_mut(at);
+        let recent = item
+            .hooks
+            .command_failures
+            .take()
+            .filter(|failures| now.since(failures.last_at) < limits::DRIFT_WINDOW);
+        if recent.is_none() && now.since(item.since) >= limits::DRIFT_WINDOW {
+            // It has worked here for a while.
+            item.hooks.give_up_count = 0;
+        }
+
+        let failures = recent.map_or(0, |failures| failures.count) + 1;
+        let is_job = system.alive == RUN_HANDLERS.0;
+        if failures < system.hooks.fall {
+            item.hooks.command_failures = Some(CommandFailures { count: failures, last_at: now });
+        } else if is_job && item.state == ItemState::Active {
+            item.hooks.error = Some(why);
+            item.hooks.giving_up = true;
+            self.table.schedule(at);
+        }
+    }
+
+    /// Makes an item `Failing` that was given up here, once its `down` hook has succeeded. The item
+    /// goes elsewhere for a while.
+    pub(crate) fn enter_failing(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        self.set_state(base, at, ItemState::Failing, Reason::HookFailed);
+        let item = self.table.item_mut(at);
+        item.hooks.give_up_count = item.hooks.give_up_count.saturating_add(1);
+
+        // Only a handler's cool-down grows. The only way to test a handler is to give it the item,
+        // so each attempt interrupts the service.
+        let system = &base.cx.config.systems[at.system];
+        let doublings = if system.is_embedded() { item.hooks.give_up_count - 1 } else { 0 };
+        let pause = system.hooks.cool_down * 2u32.pow(doublings.min(MAX_COOL_DOWN_DOUBLINGS));
+        self.delay_next_hook(base, at, pause);
+    }
+
+    /// Shortens the cool-down of a `Failing` item if placement finds no other server for it. The
+    /// cool-down is meant to leave the item to another server. Without one, this server tries again
+    /// soon, and each time a little later.
+    pub(crate) fn shorten_cool_down(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let item = self.table.item(at);
+        // After a conflict, the foreign host may still have the address.
+        if item.state != ItemState::Failing || item.reason == Reason::Conflict {
+            return;
+        }
+
+        let Some(not_before) = item.hooks.not_before else { return };
+        let pause =
+            limits::SOLE_CANDIDATE_BACKOFF * 2u32.pow(item.hooks.give_up_count.saturating_sub(1).min(12));
+        let until = item.since + pause.min(base.cx.config.systems[at.system].hooks.cool_down);
+
+        let may_take = self.may_be_taken(base, at);
+        if until >= not_before || !may_take || !self.assigned_holders(base, at).is_empty() {
+            return;
+        }
+
+        self.table.item_mut(at).hooks.not_before = Some(until);
+        base.cx.timers.set_earlier(NodeTimer::Item(at), until);
+    }
+}

@@ -1,0 +1,89 @@
+//! The *hold-down* of a health check: a further time for which a check that has recovered must
+//! succeed before it counts as healthy. It keeps an item from moving back and forth. There are
+//! three causes:
+//!
+//! - The check has timed out under the load of the item's clients, which would come back with the
+//!   item.
+//! - The check *flaps*: it has failed several times recently.
+//! - Another server has just taken the item and is to keep it, but the config does not say so yet.
+//!
+//! A hold-down applies only while it does no harm, because another server serves the item. `index`
+//! is the position of a check in `HealthChecks::trackers`.
+
+use std::time::Duration;
+
+use crate::base::fitness::Fitness;
+use crate::base::id::ItemRef;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::health::CheckTracker;
+
+/// How long a server waits after each overload by the clients of its item.
+const OVERLOAD_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(60);
+
+impl Items {
+    /// Returns for how long an unhealthy check has to succeed before it counts as healthy, and why;
+    /// none if it need not wait.
+    pub(super) fn recovery_hold_down(&self, base: &LowerLayers, index: usize) -> Option<(Duration, String)> {
+        let tracker = &self.health.trackers[index];
+        let flaps = tracker.flaps.times;
+        if tracker.was_overloaded() {
+            let wait = limits::MAX_HOLD_DOWN_PERIOD.min(OVERLOAD_HOLD_DOWN_PERIOD * flaps);
+            return Some((wait, "it timed out while this server had the clients".to_owned()));
+        }
+
+        let wait = tracker.flap_hold_down(base.cx.config.timing.mature, base.cx.now);
+        if !wait.is_zero() {
+            return Some((wait, format!("has failed {flaps} times recently")));
+        }
+
+        let has_moved = self.items_of_check(base, index).any(|at| self.has_unrecorded_stay(base, at));
+        has_moved.then(|| (limits::CHECK_HOLD_DOWN_PERIOD, "another server has just taken over".to_owned()))
+    }
+
+    /// Ends the hold-down of an item's checks, if no other server is fit for the item.
+    pub(crate) fn end_hold_down_if_harmful(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        for index in self.health.check_indices(at) {
+            if self.health.trackers[index].recovering_since.is_some()
+                && !self.is_hold_down_harmless(base, index, at)
+            {
+                self.set_fitness(base, index, Fitness::Fit);
+            }
+        }
+    }
+
+    /// Returns whether a check that passes again may be kept in its hold-down, because the item is
+    /// no worse off on another server.
+    pub(super) fn is_hold_down_harmless(&self, base: &LowerLayers, index: usize, at: ItemRef) -> bool {
+        let is_elsewhere =
+            matches!(self.assigned_holders(base, at)[..], [holder] if holder != base.cx.config.me);
+        self.is_placed_on_fit_peer(base, at) || (is_elsewhere && self.health.trackers[index].was_overloaded())
+    }
+}
+
+impl CheckTracker {
+    /// Returns whether the check timed out under the load of its item's clients, and passed again
+    /// as soon as the item had left.
+    fn was_overloaded(&self) -> bool {
+        let soon = self.since + self.spec.timeout + 2 * self.spec.interval;
+        self.timed_out_as_holder && self.recovering_since.is_some_and(|since| since <= soon)
+    }
+
+    /// Returns for how long a flapping check has to succeed before it counts as healthy again:
+    /// `max(mature, CHECK_HOLD_DOWN_PERIOD) * 2^(flaps - 1)` up to a limit, from the second flap
+    /// on. `mature` is the configured hold-down of a server.
+    pub(super) fn flap_hold_down(&self, mature: Duration, now: Time) -> Duration {
+        let flaps = self.flaps.recent(now);
+        // A check for a role, such as the primary of a database, is exempt: a server that regains a
+        // role is not flapping, and no other server has that role.
+        if flaps < 2 || self.spec.looks_for_role() {
+            return Duration::ZERO;
+        }
+
+        let doublings = (flaps - 1).min(16);
+        let wait = mature.max(limits::CHECK_HOLD_DOWN_PERIOD) * 2u32.pow(doublings);
+        wait.min(limits::MAX_HOLD_DOWN_PERIOD)
+    }
+}

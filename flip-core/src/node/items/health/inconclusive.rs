@@ -1,0 +1,115 @@
+//! Handles *inconclusive* runs of health checks (`CheckFault::NotAsked`): the service could not be
+//! queried, so the run is no evidence against it.
+//!
+//! - A healthy check stays healthy.
+//! - A check that an edit has added may have a typo, so its failures count as inconclusive until it
+//!   has passed on some server.
+//! - A check that was never conclusive keeps its item away. If no other server can hold the item,
+//!   the check is *waived*: it counts as `Fit`.
+//!
+//! `index` is the position of a check in `HealthChecks::trackers`.
+
+use crate::base::event::{Event, ItemState};
+use crate::base::fitness::Fitness;
+use crate::base::id::ItemRef;
+use crate::base::limits;
+use crate::io::CheckFault;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+
+impl Items {
+    /// Returns whether an inconclusive check keeps its state: if it was healthy, or if an item was
+    /// here before the daemon started.
+    pub(super) fn keeps_state_if_inconclusive(&self, base: &LowerLayers, index: usize) -> bool {
+        // The check tests for a role, such as primary, and another server reports that it has the
+        // role, which is evidence against this server.
+        if self.is_role_on_peer(base, index) {
+            return false;
+        }
+        match self.health.trackers[index].state {
+            Fitness::Fit => true,
+            Fitness::Young | Fitness::Unproven => self.holds_item_of(base, index),
+            Fitness::Unhealthy => false,
+        }
+    }
+
+    /// Records an inconclusive run. Only the first one in a row is an event.
+    pub(super) fn note_inconclusive(&mut self, base: &mut LowerLayers, index: usize, error: String) {
+        let tracker = &mut self.health.trackers[index];
+        let fall = tracker.spec.fall;
+        tracker.error = Some((error.clone(), base.cx.now));
+
+        if tracker.inconclusive_runs == 1 {
+            base.cx.event(Event::CheckFailed { check: tracker.at, error, failures: 0, fall });
+        }
+        if tracker.inconclusive_runs == fall {
+            // An item without a holder may have waited for this.
+            self.table.schedule_all();
+        }
+    }
+
+    /// Makes the failure of a new check inconclusive, until it has passed here or on another
+    /// server.
+    pub(super) fn downgrade_failure_of_new_check(
+        &mut self,
+        base: &LowerLayers,
+        index: usize,
+        result: Result<(), CheckFault>,
+    ) -> Result<(), CheckFault> {
+        let tracker = &self.health.trackers[index];
+        let Some(added_at) = tracker.added_at else { return result };
+
+        // A fit peer proves that the check can pass only if the peer really runs it. A peer also
+        // counts as fit before it has the new config, and if only the holder runs the check.
+        let peers_run_it = tracker.runs_on_standby()
+            && base.members.all_have_this_config()
+            && base.cx.now.since(added_at) >= limits::CHECK_WARM_UP_PERIOD;
+        let has_passed = result.is_ok()
+            || (peers_run_it && self.items_of_check(base, index).any(|at| self.has_fit_peer(base, at)));
+        if has_passed {
+            self.health.trackers[index].added_at = None;
+            return result;
+        }
+
+        let Err(CheckFault::Failed(error)) = result else { return result };
+        Err(CheckFault::NotAsked(format!("{error} (ignored until this new check passes on some server)")))
+    }
+
+    /// If placement finds no server for an item, stops waiting for things that are no evidence
+    /// against this server: checks that were never conclusive, which then count as `Fit`, and a
+    /// running `notify` program.
+    pub(crate) fn waive_inconclusive_checks(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let is_unassigned = self.placement_found_no_server(base, at);
+        let may_waive = is_unassigned
+            && self
+                .health
+                .checks_of(at)
+                .all(|tracker| tracker.state == Fitness::Fit || tracker.is_never_conclusive());
+        if !may_waive {
+            return;
+        }
+
+        self.end_notify_wait(at);
+        for index in self.health.check_indices(at) {
+            self.set_fitness(base, index, Fitness::Fit);
+        }
+    }
+
+    /// Undoes `waive_inconclusive_checks` once the item is on a fit peer. Otherwise this server
+    /// would count as a standby, although its checks have never passed.
+    pub(crate) fn end_waiver_if_served_elsewhere(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        for index in self.health.check_indices(at) {
+            let tracker = &self.health.trackers[index];
+            let is_waived = tracker.state == Fitness::Fit && tracker.is_never_conclusive();
+            if is_waived && tracker.runs_on_standby() && self.is_served_elsewhere(base, index) {
+                self.set_fitness(base, index, Fitness::Unproven);
+            }
+        }
+    }
+
+    /// Returns whether all items of a check are in standby here, and placed on fit peers.
+    fn is_served_elsewhere(&self, base: &LowerLayers, index: usize) -> bool {
+        self.items_of_check(base, index)
+            .all(|at| self.local_state(at) == ItemState::Standby && self.is_placed_on_fit_peer(base, at))
+    }
+}

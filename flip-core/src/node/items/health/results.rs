@@ -1,0 +1,106 @@
+//! Counts the results of a health check, and changes its `Fitness`. As in HAProxy, a check is
+//! `Unhealthy` after `fall` failures in a row, and `Fit` after `rise` successes in a row.
+//!
+//! `schedule.rs` passes each result to `Items::count_run`. `index` is the position of the check in
+//! `HealthChecks::trackers`. A run is *inconclusive* (`CheckFault::NotAsked`) if the service could
+//! not be queried. A *hold-down* is a further time for which a recovered check has to succeed.
+
+use crate::base::event::Event;
+use crate::base::fitness::Fitness;
+use crate::io::CheckFault;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::health::FlapCount;
+
+impl Items {
+    /// Counts a result, and changes the fitness of the check if there are enough like it in a row.
+    pub(crate) fn count_run(&mut self, base: &mut LowerLayers, index: usize, result: Result<(), CheckFault>) {
+        let tracker = &mut self.health.trackers[index];
+        if matches!(result, Err(CheckFault::NotAsked(_))) {
+            tracker.inconclusive_runs = tracker.inconclusive_runs.saturating_add(1);
+        } else {
+            tracker.inconclusive_runs = 0;
+            tracker.ever_conclusive = true;
+        }
+
+        match result {
+            Ok(()) => self.count_success(base, index),
+            Err(CheckFault::NotAsked(error)) if self.keeps_state_if_inconclusive(base, index) => {
+                self.note_inconclusive(base, index, error);
+            }
+            Err(CheckFault::OtherRole(error)) => {
+                // The service has answered that it has another role, such as standby instead of
+                // primary. A role does not flap, so one such answer is enough.
+                self.note_failure(base, index, error);
+                self.set_fitness(base, index, Fitness::Unhealthy);
+            }
+            Err(CheckFault::Failed(error) | CheckFault::NotAsked(error)) => {
+                self.note_failure(base, index, error);
+                let tracker = &self.health.trackers[index];
+                if tracker.failures >= tracker.spec.fall {
+                    self.set_fitness(base, index, Fitness::Unhealthy);
+                }
+            }
+        }
+    }
+
+    /// Counts a successful run. After `rise` of them the check is healthy, unless a hold-down
+    /// applies.
+    fn count_success(&mut self, base: &mut LowerLayers, index: usize) {
+        let tracker = &mut self.health.trackers[index];
+        tracker.failures = 0;
+        tracker.successes = tracker.successes.saturating_add(1);
+        if tracker.successes < tracker.spec.rise {
+            return;
+        }
+
+        if tracker.state == Fitness::Unhealthy {
+            let since = *tracker.recovering_since.get_or_insert(base.cx.now);
+            if let Some((wait, why)) = self.recovery_hold_down(base, index)
+                && base.cx.now < since + wait
+                && self.items_of_check(base, index).all(|at| self.is_hold_down_harmless(base, index, at))
+            {
+                // The check stays unhealthy, and the status shows the wait in place of an error.
+                let secs = wait.as_secs();
+                let error = format!(
+                    "check is passing again, but {why}: it must pass for {secs} s to be considered healthy"
+                );
+                self.health.trackers[index].error = Some((error, since));
+                return;
+            }
+        }
+
+        self.set_fitness(base, index, Fitness::Fit);
+    }
+
+    /// Records and reports a failed run.
+    fn note_failure(&mut self, base: &mut LowerLayers, index: usize, error: String) {
+        let tracker = &mut self.health.trackers[index];
+        tracker.successes = 0;
+        tracker.recovering_since = None;
+        tracker.failures = tracker.failures.saturating_add(1);
+        tracker.error = Some((error.clone(), base.cx.now));
+
+        let fall = tracker.spec.fall;
+        base.cx.event(Event::CheckFailed { check: tracker.at, error, failures: tracker.failures, fall });
+    }
+
+    pub(super) fn set_fitness(&mut self, base: &mut LowerLayers, index: usize, state: Fitness) {
+        let tracker = &mut self.health.trackers[index];
+        if state == Fitness::Fit {
+            tracker.recovering_since = None;
+        }
+        if tracker.state == state {
+            return;
+        }
+
+        if tracker.state == Fitness::Fit && state == Fitness::Unhealthy {
+            tracker.flaps = FlapCount { times: tracker.flaps.recent(base.cx.now) + 1, last: base.cx.now };
+        }
+        tracker.state = state;
+        tracker.since = base.cx.now;
+
+        base.cx.event(Event::Health { check: tracker.at, healthy: state == Fitness::Fit });
+        self.table.fitness_changed();
+    }
+}

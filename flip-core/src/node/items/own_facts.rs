@@ -1,0 +1,64 @@
+//! Publishes this node's *facts* to all servers: the items that it has, and those that it is unfit
+//! to hold. All servers compute the *placement* (which server should hold each item) from such
+//! facts.
+//!
+//! A change only sets `ItemTable::facts_dirty`. The item loop then calls
+//! `Items::publish_changed_facts`, which limits the rate.
+
+use std::time::Duration;
+
+use crate::base::limits;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::rules::facts::MemberFacts;
+use crate::wire::message::facts_fit;
+
+impl Items {
+    /// Publishes the facts if they have changed. With many items or servers, that waits until one
+    /// publication can have many changes.
+    pub(super) fn publish_changed_facts(&mut self, base: &mut LowerLayers) {
+        if !self.table.facts_dirty {
+            return;
+        }
+        let next = self.table.facts_published_at.map(|at| at + facts_interval(base));
+        if let Some(next) = next.filter(|next| *next > base.cx.now) {
+            return base.cx.timers.set_earlier(NodeTimer::PublishFacts, next);
+        }
+
+        self.table.facts_dirty = false;
+        self.table.facts_published_at = Some(base.cx.now);
+        self.publish_facts(base);
+
+        // The other servers compute placement anew when they receive these facts, so this node does
+        // too. If placement is put off (`stale`), a timer will compute it anyway.
+        if std::mem::take(&mut self.table.placement_dirty) && !self.table.stale {
+            self.request_placement(base);
+        }
+    }
+
+    /// Publishes to all servers which items this node has, and for which ones it is unfit.
+    pub(crate) fn publish_facts(&mut self, base: &mut LowerLayers) {
+        let facts = MemberFacts {
+            held: self.table.held(&base.cx.config),
+            unfit: self.unfit(base),
+            host_has: self.external_copies.ids(),
+            ..MemberFacts::default()
+        };
+        base.gossip.publish_own_facts(&mut base.cx, &base.members, facts);
+    }
+}
+
+/// Returns the shortest pause between two publications of facts.
+fn facts_interval(base: &LowerLayers) -> Duration {
+    let items = base.cx.item_index.len();
+    let for_servers = base.members.broadcast_interval(&base.cx);
+    if facts_fit(items) {
+        return for_servers;
+    }
+
+    // The list of items may not fit into a datagram. Publishing it is also costly for a receiver of
+    // an older release, which then takes a step of every item.
+    let for_items = limits::PER_ITEM_FACTS_INTERVAL * u32::try_from(items).unwrap_or(u32::MAX);
+    limits::MIN_LONG_FACTS_INTERVAL.max(for_items).max(for_servers)
+}

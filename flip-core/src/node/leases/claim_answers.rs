@@ -1,0 +1,126 @@
+//! Handles the voters' answers to this node's *claims*, its requests for the leases of items. A
+//! voter grants or refuses each item, and the grants of a quorum are a lease.
+//!
+//! A claim is *pending*, and is repeated, until all voters have granted it. A `position` is an
+//! item's index in `ItemIndex`. Settled leases share one deadline, from which a claim is *detached*
+//! before its grants change (`shared.rs`).
+
+use std::time::Duration;
+
+use rand::RngExt;
+
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::time::Time;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::leases::{NodeLeases, PendingClaim};
+use crate::rules::lease::ClaimResponse;
+use crate::wire::message::Grant;
+
+impl NodeLeases {
+    /// Handles a voter's answer to a claim of this node.
+    pub(crate) fn on_grant(&mut self, cx: &mut Ctx, voter: usize, grant: &Grant) {
+        let sent = Time::from_nanos(grant.sent);
+        // The answer may be for an earlier process, or from a disk that no longer votes.
+        if grant.session != self.holder.session() || sent < self.disks_changed_at {
+            return;
+        }
+        self.note_round_trip(voter, sent, cx.now);
+        self.renewals.entry(voter).or_default().claims_sent_at = None;
+
+        for &(id, counter) in &grant.granted {
+            let id = ItemId(id);
+            let Some(position) = cx.item_index.find(id) else { continue };
+            self.detach(position);
+            self.holder.answered(voter, (position, id), counter, sent, ClaimResponse::Granted, cx.now);
+            self.on_item_granted(cx, voter, position);
+        }
+
+        for &(id, counter, wait_ms) in &grant.refused {
+            let id = ItemId(id);
+            let Some(position) = cx.item_index.find(id) else { continue };
+            self.detach(position);
+            self.holder.answered(voter, (position, id), counter, sent, ClaimResponse::Refused, cx.now);
+            self.on_item_refused(cx, voter, position, Duration::from_millis(wait_ms.into()));
+        }
+    }
+
+    fn on_item_granted(&mut self, cx: &mut Ctx, voter: usize, position: usize) {
+        let id = cx.item_index.id(position);
+        self.record_first_grant(position, ClaimResponse::Granted, cx.now);
+        self.confirm_or_extend_token(cx, position);
+
+        cx.history.record_claim_response(id, cx.hash_of(voter), None, cx.now);
+        cx.counters.leases.got += 1;
+        cx.changes.step_items.push(id);
+
+        // While the voters change, new voters may be asked only once the former ones have granted
+        // the item.
+        let awaits_new_voters = cx.voting.former.is_some() && self.holder.deadline(position) <= Some(cx.now);
+        if awaits_new_voters && self.holder.has_former_quorum(position, cx.now) {
+            self.expedite_claim(cx, id);
+        }
+    }
+
+    /// Schedules the next attempt of a claim that a voter refuses for the time of `wait`.
+    fn on_item_refused(&mut self, cx: &mut Ctx, voter: usize, position: usize, wait: Duration) {
+        let id = cx.item_index.id(position);
+        cx.history.record_claim_response(id, cx.hash_of(voter), Some(wait), cx.now);
+        cx.counters.leases.denied += 1;
+        cx.changes.step_items.push(id);
+        if !self.is_claimed(position) {
+            return;
+        }
+
+        let earliest = cx.now + wait.min(self.lease / 16);
+        let pending = self.pending_claims.entry(position).or_insert(PendingClaim::new(earliest));
+        let refused_until = pending.note_refusal(wait, cx.now);
+        if pending.fast_retries == 0 {
+            pending.retry_at = pending.retry_at.min(refused_until).max(earliest);
+        }
+        cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
+    }
+
+    /// Records when a claim got its first grant.
+    pub(crate) fn record_first_grant(&mut self, position: usize, answer: ClaimResponse, now: Time) {
+        if answer == ClaimResponse::Granted
+            && let Some(pending) = self.pending_claims.get_mut(&position)
+        {
+            pending.first_granted_at.get_or_insert(now);
+        }
+    }
+
+    /// Returns the claims that have to begin anew: those that some voters granted a while ago, but
+    /// no quorum, and those whose lease has had a gap, which voids its fencing token.
+    pub(crate) fn stalled_claims(&self, now: Time) -> Vec<usize> {
+        // The other grants may be on their way.
+        let slowest = self.renewals.values().map(|renewal| renewal.round_trip).max().unwrap_or_default();
+        let timeout = self.lease / 4 + 2 * slowest;
+
+        let split = self.pending_claims.iter().filter_map(|(&position, pending)| {
+            let is_split = pending.first_granted_at.is_some_and(|since| now.since(since) > timeout)
+                && !self.kernel_lifetimes.contains_key(&position)
+                && self.holder.epoch(position).is_some()
+                && self.holder.deadline(position).is_none_or(|deadline| deadline <= now);
+            is_split.then_some(position)
+        });
+        let lapsed =
+            self.shared.detached().iter().copied().filter(|position| self.tokens[*position].has_lapsed(now));
+        split.chain(lapsed).collect()
+    }
+
+    /// Gives up claims, and claims the items again after a random pause, so that rivals do not
+    /// split the votes again. All items get the same pause, so that they stay in the same
+    /// datagrams.
+    pub(crate) fn back_off_claims(&mut self, cx: &mut Ctx, items: &[ItemRef]) {
+        if items.is_empty() {
+            return;
+        }
+
+        let retry_at = cx.now + Duration::from_millis(cx.rng.random_range(0..500));
+        for &item in items {
+            self.release_lease(cx, item);
+            self.pending_claims.insert(cx.item_index.at(item), PendingClaim::new(retry_at));
+            cx.timers.set_earlier(NodeTimer::Item(item), retry_at);
+        }
+    }
+}

@@ -55,11 +55,12 @@ impl AssignedItems {
             };
 
             let first = self.addresses.len();
-            for part in &ip.parts {
+            for configured in &ip.parts {
                 // All addresses of the item on one interface share a macvlan.
-                let nth = ip.parts.iter().position(|other| other.interface == part.interface).unwrap_or(0);
-                let macvlan = part.mac.map(|mac| MacvlanLink::new(item.id, nth, mark, mac));
-                self.addresses.push(ItemAddress { macvlan, ..ItemAddress::new(part) });
+                let nth =
+                    ip.parts.iter().position(|other| other.interface == configured.interface).unwrap_or(0);
+                let macvlan = configured.mac.map(|mac| MacvlanLink::new(item.id, nth, mark, mac));
+                self.addresses.push(ItemAddress { macvlan, ..ItemAddress::new(configured) });
             }
 
             let mut managed = ManagedItem {
@@ -78,8 +79,9 @@ impl AssignedItems {
 
     /// Returns whether an address comes with routes or rules.
     pub(crate) fn has_routes(&self) -> bool {
-        let mut parts = self.addresses.iter();
-        parts.any(|part| !part.routes.is_empty() || !part.rules.is_empty() || part.prefix_route.is_some())
+        self.addresses.iter().any(|address| {
+            !address.routes.is_empty() || !address.rules.is_empty() || address.prefix_route.is_some()
+        })
     }
 }
 
@@ -116,7 +118,7 @@ pub(crate) struct ManagedItem {
     pub(crate) trial: bool,
     /// True during a migration from or to another tool, in which both that tool and flip may have
     /// the item's addresses (`"trial": "both"`).
-    pub(crate) shared_with_tool: bool,
+    pub(crate) shared_with_other_tool: bool,
     /// True while flip hands it back to that tool.
     pub(crate) is_handing_back: bool,
 }
@@ -133,7 +135,7 @@ impl ManagedItem {
 
         self.notify = Arc::clone(notify);
         self.single_holder = system.kind == SystemKind::Shard && system.hooks.via.is_none();
-        self.shared_with_tool = system.both;
+        self.shared_with_other_tool = system.both;
     }
 }
 
@@ -160,17 +162,17 @@ pub(crate) struct ItemAddress {
 }
 
 impl ItemAddress {
-    pub(crate) fn new(part: &IpItemAddress) -> Self {
+    pub(crate) fn new(configured: &IpItemAddress) -> Self {
         Self {
-            net: part.net,
-            interface: part.interface.clone(),
-            options: AddressOptions { scope: part.scope, noprefixroute: part.noprefixroute },
+            net: configured.net,
+            interface: configured.interface.clone(),
+            options: AddressOptions { scope: configured.scope, noprefixroute: configured.noprefixroute },
             macvlan: None,
-            routes: part.routes.clone(),
-            rules: part.rules.clone(),
+            routes: configured.routes.clone(),
+            rules: configured.rules.clone(),
             present: false,
             installed: None,
-            prefix_route: prefix_route::route_for(part),
+            prefix_route: prefix_route::route_for(configured),
             has_prefix_route: false,
             acd: AcdState::Idle,
         }
@@ -188,7 +190,7 @@ impl ItemAddress {
     }
 
     /// Returns whether it comes without a macvlan, routes and rules.
-    pub(crate) fn is_plain(&self) -> bool {
+    pub(crate) fn has_no_macvlan_or_routing(&self) -> bool {
         self.macvlan.is_none() && self.routes.is_empty() && self.rules.is_empty()
     }
 

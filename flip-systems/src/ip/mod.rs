@@ -1,51 +1,31 @@
-//! The ip system: puts addresses on interfaces and announces them to the neighbours.
+//! The ip system: puts floating addresses on interfaces, and announces them to the neighbours.
 //!
-//! The *core* (`flip-core`) decides which server holds an item, and calls the *hooks* in the module
-//! `system` to bring the item up or take it down. The hooks call `IpManager`, which this file
-//! defines and most submodules extend. *Here* means on this host.
+//! The *core* (`flip-core`) decides which server holds an *item*, a group of addresses that moves
+//! as a unit. It then calls the *hooks* in the module `system` to bring the item up or take it
+//! down. The hooks call `IpManager`, which this file defines and the submodules extend:
 //!
-//! An item is a group of addresses (`IpItem`), often just one. The group is handled as a unit: the
-//! item is here when all its addresses are, and a partial one is taken down again. If one address
-//! is lost, the others are removed too until all are back. In the code, `part` is one address of an
-//! item, or its index in `AddressState::addresses`.
+//! - `address` adds, refreshes and removes addresses. Each has a lifetime in the kernel, so it
+//!   disappears even if this process is dead.
+//! - `arp` announces them, and detects other hosts that use them.
+//! - `fence` blocks an address as soon as its *lease* has expired. A lease is a time-limited grant
+//!   for an item that must never be on two servers.
+//! - `tcp` resets or drains the connections of an address that moves.
+//! - `monitor` and `notifications` find *drift*: changes that flip did not make.
 //!
-//! **Planning.** The module `address::plan` decides what to do, as a pure function of the wanted
-//! and the existing addresses. `IpManager` reads the kernel's state and carries out the steps.
+//! Every address that flip adds carries a *mark* (IFA_PROTO [`PROTOCOL`]), by which the daemon
+//! recognises it after a restart. Servers of one config that share an IP address are assumed to be
+//! on one host, and use consecutive marks.
 //!
-//! **Marks.** Every address that flip adds carries IFA_PROTO [`PROTOCOL`], so that the daemon
-//! recognises it after a restart. Before Linux 5.18, a metric and a label serve that purpose.
-//! Servers of one config that share an IP address are assumed to be *siblings* on one host, as in a
-//! demo on one machine, and use consecutive marks. A sibling's address does not count as present or
-//! as a leftover, and is not taken down. Bringing up an item whose address a sibling has takes the
-//! address over from the sibling.
+//! A takeover is one exchange with the kernel and one or two frames, on open sockets. It is
+//! synchronous, because the kernel answers within the system call.
 //!
-//! **Takeover** takes one exchange with the kernel and one or two frames, on open sockets and with
-//! a link table that netlink notifications keep up to date: some tens of microseconds. All of it is
-//! synchronous, because the kernel answers within the system call. The only exception is the
-//! announcement of an IPv6 address that the kernel has not completed, see the module
-//! `address::ipv6_ready`.
-//!
-//! **Lifetimes.** The kernel itself removes an address when its lifetime ends, whether this process
-//! runs or not; see the module `address::lifetime`. An item that must never be on two servers
-//! (`"isolated": "drop"`) also needs a *lease*, a time-limited grant from a majority of the voters.
-//! The *fence* blocks the item's packets as soon as the lease expires; see the module `fence`.
-//!
-//! **TCP connections** to an address that moves are reset or drained, if the config asks for it;
-//! see the module `tcp`.
-//!
-//! **Announcements** continue for as long as an item is here, under one rate limit for the whole
-//! daemon. Known neighbours are also notified by unicast, and another server checks who answers for
-//! the address; see the module `arp`.
-//!
-//! **Drift** is a change of an item's addresses that flip did not make, and is reported to the
-//! core. Netlink notifications only show that something may have changed. The reported state comes
-//! from the kernel's list, which is read under the same lock that hooks hold. So our own changes
-//! are never reported, in whatever order notifications arrive.
+//! *Here* means on this host, and `item` is an index into `AddressState::items`.
 
 mod address;
 pub(crate) mod arp;
 mod fence;
 mod item;
+mod leftovers;
 mod monitor;
 mod notifications;
 mod reconfigure;
@@ -93,7 +73,7 @@ use flip_runtime::os::lock;
 pub(crate) struct IpManager {
     state: Mutex<AddressState>,
     /// The queue of reports to the core: items that came or went without a hook, and problems.
-    drift: Arc<Drift>,
+    core_reports: Arc<Drift>,
     /// Sends frames; receives nothing, because its protocol is 0 (packet(7)).
     packet_socket: Socket,
     /// Resets the TCP connections of addresses that move. Unset in the manager for the addresses of
@@ -143,7 +123,7 @@ struct IpManagerTasks {
 }
 
 /// Returns the conversion of a system call's error, for `map_err`. `doing` is read after "cannot".
-fn kernel(doing: &'static str) -> impl FnOnce(io::Error) -> OpenError {
+fn kernel_error(doing: &'static str) -> impl FnOnce(io::Error) -> OpenError {
     move |source| OpenError::Kernel { doing, source }
 }
 
@@ -163,19 +143,20 @@ impl IpManager {
         let packet_socket = open_packet_socket()?;
         // Opened before the first list is read, so that no change in between is missed.
         let watch_routes = assigned_items.has_routes();
-        let monitor =
-            RtnetlinkMonitor::open(mark, watch_routes).map_err(kernel("subscribe to address changes"))?;
-        let netlink = Netlink::open().map_err(kernel("open a netlink socket"))?;
+        let monitor = RtnetlinkMonitor::open(mark, watch_routes)
+            .map_err(kernel_error("subscribe to address changes"))?;
+        let netlink = Netlink::open().map_err(kernel_error("open a netlink socket"))?;
 
         let mut state = AddressState::new(netlink, mark, assigned_items, announcer, Arc::clone(&bus.fenced));
         state.set_peers(peers);
-        state.load_links().map_err(kernel("list the interfaces"))?;
-        let leftovers = state.reconcile_leftovers(remove_leftovers).map_err(kernel("list the addresses"))?;
+        state.load_links().map_err(kernel_error("list the interfaces"))?;
+        let leftovers =
+            state.reconcile_leftovers(remove_leftovers).map_err(kernel_error("list the addresses"))?;
         state.start_fence();
         state.enable_nonlocal_bind();
 
         let listeners = FrameListener::for_conflicts(state.conflicts.addresses())
-            .map_err(kernel("listen for conflicts"))?;
+            .map_err(kernel_error("listen for conflicts"))?;
         let manager = Arc::new(Self::new(state, drift, packet_socket, Some(Arc::clone(bus))));
         manager.check_links(&mut manager.lock());
         manager.check_addresses(&mut manager.lock());
@@ -197,7 +178,7 @@ impl IpManager {
         Self {
             draining: ConnectionDrain::new(state.mark),
             state: Mutex::new(state),
-            drift,
+            core_reports: drift,
             packet_socket,
             connections: OnceLock::new(),
             tasks: Mutex::default(),
@@ -231,12 +212,12 @@ impl IpManager {
     ) -> Result<Vec<(Ipv6Addr, u32)>, String> {
         let mut state = self.lock();
         // This hook changes the item, so a drift report that is still queued is out of date.
-        self.drift.forget(state.items[item].item_ref);
+        self.core_reports.forget(state.items[item].item_ref);
         state.remove_dad_failed(item)?;
         // The hook has spent part of the lease waiting for probes and for other tasks.
         state.install(item, lease::adjust_for_delay(lifetime, clock::now()))?;
 
-        if state.fence.take_watch_request() {
+        if state.fence.claim_watch_task() {
             lock(&self.tasks).background.push(BackgroundTask::spawn(fence::watch(Arc::downgrade(self))));
         }
 
@@ -275,18 +256,19 @@ impl IpManager {
         // The resets come after the announcement, so that the clients' replies arrive here. An
         // address whose old connections are forwarded to the former holder is skipped, because
         // those connections still work.
-        for part in state.items[item].addresses.clone() {
-            if !self.draining.is_forwarding(state.addresses[part].net.addr()) {
-                self.start_client_resets(state, part);
+        for address_index in state.items[item].addresses.clone() {
+            if !self.draining.is_forwarding(state.addresses[address_index].net.addr()) {
+                self.start_client_resets(state, address_index);
             }
         }
     }
 
     /// Starts to reset the connections that clients had with the former holder of an address.
-    fn start_client_resets(&self, state: &AddressState, part: usize) {
+    fn start_client_resets(&self, state: &AddressState, address_index: usize) {
         if let Some(connections) = self.connections.get() {
-            let part = &state.addresses[part];
-            connections.start_tickling(part.net.addr(), state.link_of(part).map_or(0, |link| link.index));
+            let address = &state.addresses[address_index];
+            connections
+                .start_tickling(address.net.addr(), state.link_of(address).map_or(0, |link| link.index));
         }
     }
 
@@ -303,17 +285,17 @@ impl IpManager {
     fn addresses_with_shared_connections(&self) -> Vec<IpAddr> {
         let Some(connections) = self.connections.get() else { return Vec::new() };
         let state = self.lock();
-        let here = state.addresses.iter().filter(|part| part.present).map(|part| part.net.addr());
-        here.filter(|address| connections.is_shared(*address)).collect()
+        let here = state.addresses.iter().filter(|address| address.present).map(|address| address.net.addr());
+        here.filter(|address| connections.shares_clients_of(*address)).collect()
     }
 
-    /// Removes an item's addresses. The connections in `kept` are not dropped: this host keeps
+    /// Removes an item's addresses. The connections in `to_drain` are not dropped: this host keeps
     /// serving them on a hidden copy of their address (the module `tcp::drain`).
-    fn take_down(self: &Arc<Self>, item: usize, kept: ConnectionsByAddress) -> Result<(), String> {
+    fn take_down(self: &Arc<Self>, item: usize, to_drain: ConnectionsByAddress) -> Result<(), String> {
         let mut state = self.lock();
-        self.drift.forget(state.items[item].item_ref);
+        self.core_reports.forget(state.items[item].item_ref);
         self.stop_client_resets(&state, item);
-        self.start_draining(&mut state, item, kept);
+        self.start_draining(&mut state, item, to_drain);
         state.linger_for_route_withdrawal(item);
         state.remove_item(item)
     }
@@ -334,7 +316,7 @@ impl IpManager {
         let mut state = self.lock();
         let gone = state.refresh(items, lifetime);
         for item in &gone {
-            self.drift.forget(state.items[*item].item_ref);
+            self.core_reports.forget(state.items[*item].item_ref);
         }
         gone
     }
@@ -350,18 +332,19 @@ impl IpManager {
     /// Returns for each of these items whether it is here.
     fn observe(&self, items: &[usize]) -> Result<Vec<bool>, String> {
         let mut state = self.lock();
-        let actual = state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
-        let found = state.match_addresses(&actual);
+        let kernel_entries =
+            state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        let found = state.match_addresses(&kernel_entries);
 
         for item in items.iter().copied() {
-            for part in state.items[item].addresses.clone() {
+            for address_index in state.items[item].addresses.clone() {
                 // No drift is reported for a change found here, because the result tells the core.
-                let address = &mut state.addresses[part];
-                address.present = found[part].ours.is_some();
-                address.installed = match (address.installed, found[part].ours) {
+                let address = &mut state.addresses[address_index];
+                address.present = found[address_index].ours.is_some();
+                address.installed = match (address.installed, found[address_index].ours) {
                     // The known entry is kept, because only it has `expires_at`.
-                    (Some(known), Some(actual)) if known.is_same_as(&actual) => Some(known),
-                    (_, Some(actual)) => Some(InstalledAddress::from(&actual)),
+                    (Some(known), Some(entry)) if known.is_same_as(&entry) => Some(known),
+                    (_, Some(entry)) => Some(InstalledAddress::from(&entry)),
                     (_, None) => None,
                 };
             }
@@ -379,7 +362,7 @@ impl IpManager {
 fn open_packet_socket() -> Result<Socket, OpenError> {
     let allowed = rustix::thread::capabilities(None)
         .map_err(io::Error::from)
-        .map_err(kernel("read the capabilities of this process"))?;
+        .map_err(kernel_error("read the capabilities of this process"))?;
     if !allowed.effective.contains(CapabilitySet::NET_ADMIN) {
         return Err(OpenError::Capability { missing: "CAP_NET_ADMIN" });
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use netlink_packet_route::RouteNetlinkMessage;
 
 use super::address::{AddressOwner, InterfaceAddress};
+use super::state::AddressChange;
 use super::{AddressState, IpManager};
 use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::messages;
@@ -82,7 +83,7 @@ impl IpManager {
         self.wake_announcer(state, crate::linux::clock::now());
 
         for item in 0..state.items.len() {
-            let mut links = state.addresses_of(item).iter().filter_map(|part| state.link_of(part));
+            let mut links = state.addresses_of(item).iter().filter_map(|address| state.link_of(address));
             if !state.items[item].present || !links.any(|link| recovered_links.contains(&link.index)) {
                 continue;
             }
@@ -110,11 +111,9 @@ impl IpManager {
         }
 
         let mut recovered_links = Vec::new();
-        for (index, old) in old_links {
-            if let Some(link) = state.links.get(&index).cloned()
-                && state.on_link_change(&old, &link)
-            {
-                recovered_links.push(index);
+        for (ifindex, old) in old_links {
+            if let Some(link) = state.links.get(&ifindex).cloned() {
+                state.on_link_change(&old, &link, &mut recovered_links);
             }
         }
 
@@ -132,21 +131,22 @@ impl IpManager {
     /// items that lost an address.
     fn report_lost_routes(&self, state: &AddressState, items: BTreeSet<usize>) {
         for item in items {
-            self.drift.put(state.items[item].item_ref, false);
+            let is_present = false;
+            self.core_reports.put(state.items[item].item_ref, is_present);
         }
     }
 
     /// Compares the known state with the kernel's, and reports the differences. Returns false if
     /// the kernel's addresses could not be read.
     pub(crate) fn check_addresses(&self, state: &mut AddressState) -> bool {
-        let actual = match state.load_addresses() {
-            Ok(actual) => actual,
+        let kernel_entries = match state.load_addresses() {
+            Ok(kernel_entries) => kernel_entries,
             Err(error) => {
                 tracing::warn!(%error, "cannot list the addresses");
                 return false;
             }
         };
-        let found = state.match_addresses(&actual);
+        let found = state.match_addresses(&kernel_entries);
         self.check_host_items(state, &found);
 
         for (address, entries) in state.addresses.iter_mut().zip(found) {
@@ -164,7 +164,7 @@ impl IpManager {
             let present = state.has_all_addresses(item);
             if state.items[item].present != present {
                 state.update_present(item);
-                self.drift.put(state.items[item].item_ref, present);
+                self.core_reports.put(state.items[item].item_ref, present);
             }
         }
         true
@@ -185,10 +185,8 @@ impl AddressState {
                 // belongs.
                 work.needs_address_check |= !has_same_names;
                 work.links_changed = true;
-                if let Some(old) = old
-                    && self.on_link_change(&old, &link)
-                {
-                    work.recovered_links.push(link.index);
+                if let Some(old) = old {
+                    self.on_link_change(&old, &link, &mut work.recovered_links);
                 }
             }
             RouteNetlinkMessage::DelLink(message) => {
@@ -198,18 +196,19 @@ impl AddressState {
                 work.links_changed = true;
             }
             RouteNetlinkMessage::NewAddress(message) => {
-                let Some(actual) = InterfaceAddress::from_message(&message, self.mark) else { return };
-                self.announcer.on_address_change(actual.net);
-                work.needs_address_check |= actual.dad_failed || self.is_unexpected_change(&actual, true);
-                work.networks_changed |= actual.owner == AddressOwner::Host;
-                work.needs_reordering |= self.shares_link_with_item(&actual);
-                self.note_sibling_takeover(&actual);
+                let Some(kernel_entry) = InterfaceAddress::from_message(&message, self.mark) else { return };
+                self.announcer.on_address_change(kernel_entry.net);
+                work.needs_address_check |=
+                    kernel_entry.dad_failed || self.is_unexpected_change(&kernel_entry, AddressChange::Added);
+                work.networks_changed |= kernel_entry.owner == AddressOwner::Host;
+                work.needs_reordering |= self.shares_link_with_item(&kernel_entry);
+                self.note_sibling_takeover(&kernel_entry);
             }
             RouteNetlinkMessage::DelAddress(message) => {
-                let Some(actual) = InterfaceAddress::from_message(&message, self.mark) else { return };
-                self.announcer.on_address_change(actual.net);
-                work.needs_address_check |= self.is_unexpected_change(&actual, false);
-                work.networks_changed |= actual.owner == AddressOwner::Host;
+                let Some(kernel_entry) = InterfaceAddress::from_message(&message, self.mark) else { return };
+                self.announcer.on_address_change(kernel_entry.net);
+                work.needs_address_check |= self.is_unexpected_change(&kernel_entry, AddressChange::Deleted);
+                work.networks_changed |= kernel_entry.owner == AddressOwner::Host;
             }
             RouteNetlinkMessage::DelRoute(message) => {
                 work.lost_routes.extend(self.on_route_deleted(&message))
@@ -219,12 +218,15 @@ impl AddressState {
         }
     }
 
-    /// Handles a change of a link. Returns true if the neighbours, or the switch in between, may
-    /// have missed announcements because it was down or had another MAC address.
-    fn on_link_change(&mut self, old: &KernelLink, link: &KernelLink) -> bool {
+    /// Handles a change of a link. The link is added to `recovered_links` if the neighbours, or the
+    /// switch in between, may have missed announcements because it was down or had another MAC
+    /// address.
+    fn on_link_change(&mut self, old: &KernelLink, link: &KernelLink, recovered_links: &mut Vec<u32>) {
         for name in old.altnames.iter().chain([&old.name]).filter(|name| !link.has_name(name)) {
             self.remove_from_renamed_link(link.index, name);
         }
-        link.is_operational() && (!old.is_operational() || old.mac != link.mac)
+        if link.is_operational() && (!old.is_operational() || old.mac != link.mac) {
+            recovered_links.push(link.index);
+        }
     }
 }

@@ -18,7 +18,7 @@ use super::monitor::RtnetlinkMonitor;
 use super::state::AddressState;
 use super::system::peers;
 use super::tcp::reset::{ConnectionPolicy, ConnectionResetter, connection_policy};
-use super::{BackgroundTask, IpManager, kernel};
+use super::{BackgroundTask, IpManager, kernel_error};
 use crate::system::{OpenError, SystemAssignment};
 use flip_runtime::os::lock;
 
@@ -26,8 +26,14 @@ use flip_runtime::os::lock;
 #[derive(Default)]
 pub(crate) struct RegisteredSystems {
     last_id: u64,
-    /// The settings of each system for TCP connections and for announcements, by its id.
-    settings: BTreeMap<u64, (ConnectionPolicy, NotifySettings)>,
+    /// The settings of each system, by its id.
+    settings: BTreeMap<u64, SystemSettings>,
+}
+
+/// The settings of a system that apply to the whole manager.
+struct SystemSettings {
+    connections: ConnectionPolicy,
+    notify: NotifySettings,
 }
 
 impl IpManager {
@@ -45,9 +51,14 @@ impl IpManager {
     /// Registers or updates the settings of one system, and applies the combined settings of all.
     pub(crate) fn configure_system(self: &Arc<Self>, id: u64, system: &System, items: &[&Item]) {
         let mut systems = lock(&self.systems);
-        systems.settings.insert(id, (connection_policy(system, items), NotifySettings::read(&system.config)));
-        let policy = ConnectionPolicy::union(systems.settings.values().map(|(policy, _)| policy));
-        let notify = systems.settings.values().map(|(_, notify)| notify.clone());
+        let settings = SystemSettings {
+            connections: connection_policy(system, items),
+            notify: NotifySettings::read(&system.config),
+        };
+        systems.settings.insert(id, settings);
+
+        let policy = ConnectionPolicy::union(systems.settings.values().map(|settings| &settings.connections));
+        let notify = systems.settings.values().map(|settings| settings.notify.clone());
         let notify = notify.reduce(|all, one| all.together(&one)).unwrap_or_default();
         drop(systems);
 
@@ -69,7 +80,11 @@ impl IpManager {
             let opened = ConnectionResetter::open(policy, bus);
             // The previous run may have lost addresses without killing their connections.
             opened.schedule_sweep(
-                self.lock().addresses.iter().filter(|part| !part.present).map(|part| part.net.addr()),
+                self.lock()
+                    .addresses
+                    .iter()
+                    .filter(|address| !address.present)
+                    .map(|address| address.net.addr()),
             );
             // No other code sets it.
             let _ = self.connections.set(opened);
@@ -115,13 +130,17 @@ impl IpManager {
         let mut state = self.lock();
         let monitors_routes = lock(&self.tasks).monitors_routes;
         let monitor = if assigned.has_routes() && !monitors_routes {
-            Some(RtnetlinkMonitor::open(state.mark, true).map_err(kernel("subscribe to route changes"))?)
+            let includes_routes = true;
+            Some(
+                RtnetlinkMonitor::open(state.mark, includes_routes)
+                    .map_err(kernel_error("subscribe to route changes"))?,
+            )
         } else {
             None
         };
-        let added = assigned.addresses.iter().map(|part| part.net.addr());
+        let added = assigned.addresses.iter().map(|address| address.net.addr());
         let listeners = FrameListener::for_conflicts(state.conflicts.addresses().chain(added))
-            .map_err(kernel("listen for conflicts"))?;
+            .map_err(kernel_error("listen for conflicts"))?;
 
         let slots = state.add_items(assigned);
         state.check_fence_support();
@@ -144,7 +163,7 @@ impl IpManager {
     /// Forgets an item that is no longer served.
     pub(crate) fn forget_item(&self, item: usize) {
         let mut state = self.lock();
-        self.drift.forget(state.items[item].item_ref);
+        self.core_reports.forget(state.items[item].item_ref);
         self.stop_client_resets(&state, item);
         state.forget_item(item);
     }
@@ -180,9 +199,9 @@ impl IpManager {
 
 impl AddressState {
     fn add_items(&mut self, assigned: AssignedItems) -> Vec<usize> {
-        let AssignedItems { items, addresses: parts, peer_ips } = assigned;
+        let AssignedItems { items, addresses: new_addresses, peer_ips } = assigned;
         self.peer_ips = peer_ips;
-        let mut parts = parts.into_iter();
+        let mut new_addresses = new_addresses.into_iter();
         let mut slots = Vec::with_capacity(items.len());
         for managed in items {
             let len = managed.addresses.len();
@@ -197,7 +216,7 @@ impl AddressState {
 
             // Replaces the placeholders of a vacant slot, or appends.
             let replaced = range.start..range.end.min(self.addresses.len());
-            self.addresses.splice(replaced, parts.by_ref().take(len));
+            self.addresses.splice(replaced, new_addresses.by_ref().take(len));
             self.conflicts.insert_addresses(range.clone(), &self.addresses);
 
             let managed = ManagedItem { addresses: range, needs_host_copy_report: true, ..managed };
@@ -216,8 +235,8 @@ impl AddressState {
         self.stop_announcing(item);
         self.conflicts.remove_item(item, self.items[item].addresses.clone(), &self.addresses);
         self.macvlan_deletions.remove(&item);
-        for part in self.items[item].addresses.clone() {
-            self.addresses[part] = ItemAddress::placeholder();
+        for address_index in self.items[item].addresses.clone() {
+            self.addresses[address_index] = ItemAddress::placeholder();
         }
 
         let managed = &mut self.items[item];

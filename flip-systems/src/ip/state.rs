@@ -22,7 +22,7 @@ use ipnet::IpNet;
 use tokio::task::JoinHandle;
 
 use super::address::link_state::WatchedLinks;
-use super::address::macvlan::SysctlRestoreLimiter;
+use super::address::macvlan_sysctls::SysctlRestoreLimiter;
 use super::address::plan::{self, AddressMatch, LinkTable, WantedAddress};
 use super::address::{self, AddressOwner, InterfaceAddress};
 use super::arp::announcer::AnnouncerState;
@@ -32,10 +32,9 @@ use super::item::{AssignedItems, ItemAddress, ManagedItem};
 use crate::linux::clock;
 use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::Netlink;
-use crate::system::Leftover;
 
-/// The state behind the lock of [`super::IpManager`]. `item` is an index into `items`, and `part`
-/// an index into `addresses`.
+/// The state behind the lock of [`super::IpManager`]. `item` is an index into `items`, and
+/// `address_index` an index into `addresses`.
 pub(crate) struct AddressState {
     pub(crate) netlink: Netlink,
     /// The IFA_PROTO of the addresses that this daemon adds.
@@ -43,10 +42,10 @@ pub(crate) struct AddressState {
     pub(crate) links: LinkTable,
     pub(crate) watched_links: WatchedLinks,
     /// The state of conflict detection. It also has the lookup from an IP address to its indexes in
-    /// `addresses` (`indexes_of`), which all modules use.
+    /// `addresses` (`address_indexes_of`), which all modules use.
     pub(crate) conflicts: ConflictDetector,
     pub(crate) items: Vec<ManagedItem>,
-    /// The addresses of all items, grouped by item. An index into this list is called `part`.
+    /// The addresses of all items, grouped by item.
     pub(crate) addresses: Vec<ItemAddress>,
     /// The addresses at which this server reaches the others.
     pub(crate) peer_ips: Vec<IpAddr>,
@@ -68,15 +67,14 @@ pub(crate) struct AddressState {
     pub(crate) macvlan_deletions: BTreeMap<usize, JoinHandle<()>>,
 }
 
+/// The change of an address that a notification reports.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AddressChange {
+    Added,
+    Deleted,
+}
+
 impl AddressState {
-    pub(crate) fn addresses_of(&self, item: usize) -> &[ItemAddress] {
-        &self.addresses[self.items[item].addresses.clone()]
-    }
-
-    pub(crate) fn ips_of(&self, item: usize) -> impl Iterator<Item = IpAddr> {
-        self.addresses_of(item).iter().map(|part| part.net.addr())
-    }
-
     pub(crate) fn new(
         netlink: Netlink,
         mark: u8,
@@ -108,6 +106,20 @@ impl AddressState {
         }
     }
 
+    pub(crate) fn addresses_of(&self, item: usize) -> &[ItemAddress] {
+        &self.addresses[self.items[item].addresses.clone()]
+    }
+
+    /// Returns the item to which an address belongs.
+    pub(crate) fn item_of(&self, address_index: usize) -> usize {
+        // The ranges are in ascending order, also after a slot was reused.
+        self.items.partition_point(|managed| managed.addresses.end <= address_index)
+    }
+
+    pub(crate) fn ips_of(&self, item: usize) -> impl Iterator<Item = IpAddr> {
+        self.addresses_of(item).iter().map(|address| address.net.addr())
+    }
+
     pub(crate) fn set_peers(&mut self, peers: Vec<(usize, Vec<IpAddr>)>) {
         self.conflicts.member_macs.set_members(peers.iter().map(|(number, _)| *number));
         self.peers = peers;
@@ -121,9 +133,9 @@ impl AddressState {
 
     /// Returns the addresses of an item in the form that they have on their links.
     pub(crate) fn link_addresses_of(&self, item: usize) -> Vec<LinkAddress> {
-        let addresses = self.addresses_of(item).iter().map(|part| {
-            let ifindex = self.link_of(part).map_or(0, |link| link.index);
-            (address::installed_form(part.net), ifindex)
+        let addresses = self.addresses_of(item).iter().map(|address| {
+            let ifindex = self.link_of(address).map_or(0, |link| link.index);
+            (address::installed_form(address.net), ifindex)
         });
         addresses.collect()
     }
@@ -158,23 +170,24 @@ impl AddressState {
     /// lease has expired, so the item would block all other addresses for good.
     pub(crate) fn unfence_absent_items(&mut self) {
         let protected = self.fence.protected_items();
-        let absent: Vec<_> =
-            protected.filter(|item| self.addresses_of(*item).iter().all(|part| !part.present)).collect();
+        let absent: Vec<_> = protected
+            .filter(|item| self.addresses_of(*item).iter().all(|address| !address.present))
+            .collect();
         self.fence.unprotect(&absent);
     }
 
     /// Returns the index of an address that is on this host.
-    pub(crate) fn present_part(&self, ip: IpAddr) -> Option<usize> {
-        self.conflicts.indexes_of(ip).find(|part| self.addresses[*part].present)
+    pub(crate) fn present_index_of(&self, ip: IpAddr) -> Option<usize> {
+        self.conflicts.address_indexes_of(ip).find(|address_index| self.addresses[*address_index].present)
     }
 
     pub(crate) fn is_announcing(&self, item: usize) -> bool {
-        self.items[item].addresses.clone().any(|part| self.announcer.is_announcing(part))
+        self.items[item].addresses.clone().any(|address_index| self.announcer.is_announcing(address_index))
     }
 
     pub(crate) fn stop_announcing(&mut self, item: usize) {
-        for part in self.items[item].addresses.clone() {
-            self.announcer.stop(part);
+        for address_index in self.items[item].addresses.clone() {
+            self.announcer.stop(address_index);
         }
     }
 
@@ -191,16 +204,16 @@ impl AddressState {
 
     /// Returns whether all addresses of an item are here, as far as is known.
     pub(crate) fn has_all_addresses(&self, item: usize) -> bool {
-        self.addresses_of(item).iter().all(|part| part.present)
+        self.addresses_of(item).iter().all(|address| address.present)
     }
 
     /// Fails with the reason if an item cannot be announced: one of its addresses is not here, or
     /// its lifetime has ended.
     pub(crate) fn ensure_present(&self, item: usize) -> Result<(), String> {
-        for part in self.items[item].addresses.clone() {
-            let address = &self.addresses[part];
+        for address_index in self.items[item].addresses.clone() {
+            let address = &self.addresses[address_index];
             if !address.present || address.is_expired() {
-                return Err(format!("{} is not on {}", address.net, self.interface_name_of(part)));
+                return Err(format!("{} is not on {}", address.net, self.interface_name_of(address_index)));
             }
         }
         Ok(())
@@ -215,20 +228,20 @@ impl AddressState {
     }
 
     /// Returns the link on which an address is, or the one that the config names for it.
-    pub(crate) fn link_of(&self, part: &ItemAddress) -> Option<&KernelLink> {
-        self.links.get(&part.wanted().current_ifindex(&self.links, &[])?)
+    pub(crate) fn link_of(&self, address: &ItemAddress) -> Option<&KernelLink> {
+        self.links.get(&address.wanted().current_ifindex(&self.links, &[])?)
     }
 
     /// The same for an index into `addresses`.
-    pub(crate) fn link_at(&self, part: usize) -> Option<&KernelLink> {
-        self.link_of(&self.addresses[part])
+    pub(crate) fn link_at(&self, address_index: usize) -> Option<&KernelLink> {
+        self.link_of(&self.addresses[address_index])
     }
 
     /// Returns the link over which neighbours are reached for an address: its own, or the interface
     /// on which it will be put.
-    pub(crate) fn arp_link_of(&self, part: &ItemAddress) -> Option<&KernelLink> {
-        self.link_of(part).or_else(|| {
-            let on_parent = WantedAddress { macvlan: None, ifindex: None, ..part.wanted() };
+    pub(crate) fn arp_link_of(&self, address: &ItemAddress) -> Option<&KernelLink> {
+        self.link_of(address).or_else(|| {
+            let on_parent = WantedAddress { macvlan: None, ifindex: None, ..address.wanted() };
             self.links.get(&on_parent.current_ifindex(&self.links, &self.kernel_addresses)?)
         })
     }
@@ -239,21 +252,21 @@ impl AddressState {
     }
 
     /// Returns the name of an address's interface for messages.
-    pub(crate) fn interface_name_of(&self, part: usize) -> String {
-        let part = &self.addresses[part];
-        self.arp_link_of(part).map_or_else(|| part.interface.to_string(), |link| link.name.clone())
+    pub(crate) fn interface_name_of(&self, address_index: usize) -> String {
+        let address = &self.addresses[address_index];
+        self.arp_link_of(address).map_or_else(|| address.interface.to_string(), |link| link.name.clone())
     }
 
     /// Returns whether any address has `"interface": "auto"`.
     pub(crate) fn has_auto_interface(&self) -> bool {
-        self.addresses.iter().any(|part| part.interface == Interface::Auto)
+        self.addresses.iter().any(|address| address.interface == Interface::Auto)
     }
 
     pub(crate) fn load_addresses(&mut self) -> io::Result<Vec<InterfaceAddress>> {
         let addresses = self.netlink.addresses()?;
-        let actual =
+        let kernel_entries =
             addresses.iter().filter_map(|message| InterfaceAddress::from_message(message, self.mark));
-        self.kernel_addresses = actual.collect();
+        self.kernel_addresses = kernel_entries.collect();
 
         let of_host = self.kernel_addresses.iter().filter(|entry| entry.owner == AddressOwner::Host);
         self.host_addresses = of_host.map(|entry| entry.net).collect();
@@ -261,67 +274,28 @@ impl AddressState {
     }
 
     /// Returns the kernel's entries for each address.
-    pub(crate) fn match_addresses(&self, actual: &[InterfaceAddress]) -> Vec<AddressMatch> {
-        plan::match_addresses(self.addresses.iter().map(ItemAddress::wanted), &self.links, actual)
+    pub(crate) fn match_addresses(&self, kernel_entries: &[InterfaceAddress]) -> Vec<AddressMatch> {
+        plan::match_addresses(self.addresses.iter().map(ItemAddress::wanted), &self.links, kernel_entries)
     }
 
-    /// Returns whether the notification that `actual` was added (`present`) or deleted contradicts
-    /// the known state, so that the kernel's list has to be read again.
+    /// Returns whether the notification that `kernel_entry` was added or deleted contradicts the
+    /// known state, so that the kernel's list has to be read again.
     ///
     /// A sibling's address matters only if the sibling took it over from this daemon and it is now
     /// deleted. An item's address that was configured outside of flip always matters, because such
     /// copies are reported to the core.
-    pub(crate) fn is_unexpected_change(&self, actual: &InterfaceAddress, present: bool) -> bool {
-        self.conflicts.indexes_of(actual.net.addr()).any(|part| match actual.owner {
-            AddressOwner::ThisDaemon => self.addresses[part].present != present,
-            AddressOwner::SiblingDaemon => self.addresses[part].present && !present,
-            AddressOwner::Host => true,
-        })
-    }
-
-    /// Finds the addresses that the previous run left behind. Adopts the addresses of items that
-    /// are completely here, as configured, and removes the other addresses if `remove` is true.
-    /// Returns the addresses that were adopted or removed.
-    pub(crate) fn reconcile_leftovers(&mut self, remove: bool) -> io::Result<Vec<Leftover>> {
-        let actual = self.load_addresses()?;
-        let wanted: Vec<_> = self.addresses.iter().map(ItemAddress::wanted).collect();
-        // In trial mode another tool manages the item, so flip must not adopt any of its addresses.
-        let items =
-            self.items.iter().filter(|managed| !managed.trial).map(|managed| managed.addresses.clone());
-        let classified = plan::classify_leftovers(&wanted, items, &self.links, &actual);
-
-        let mut leftovers = Vec::new();
-        for (entry, adopted) in classified {
-            let what = format!("{} on {}", entry.net, self.link_name(entry.ifindex));
-            if adopted {
-                tracing::info!("adopted {what} from a previous run");
-            } else if !remove {
-                tracing::info!(
-                    "ignoring {what} from a previous run: not in the config, and cleanup is disabled"
-                );
-                continue;
-            } else if let Err(error) = self.delete_address(entry.net, entry.ifindex) {
-                tracing::warn!(%error, "cannot remove {what}, left by a previous run and not in the config");
-                continue;
-            } else {
-                tracing::info!("removed {what}, left by a previous run and not in the config");
+    pub(crate) fn is_unexpected_change(
+        &self,
+        kernel_entry: &InterfaceAddress,
+        change: AddressChange,
+    ) -> bool {
+        let is_added = change == AddressChange::Added;
+        self.conflicts.address_indexes_of(kernel_entry.net.addr()).any(|address_index| {
+            match kernel_entry.owner {
+                AddressOwner::ThisDaemon => self.addresses[address_index].present != is_added,
+                AddressOwner::SiblingDaemon => self.addresses[address_index].present && !is_added,
+                AddressOwner::Host => true,
             }
-            leftovers.push(Leftover { what, adopted });
-        }
-
-        let actual = self.load_addresses()?;
-        for (part, found) in self.match_addresses(&actual).into_iter().enumerate() {
-            self.addresses[part].present = found.ours.is_some();
-        }
-        for item in 0..self.items.len() {
-            self.items[item].present = self.has_all_addresses(item);
-        }
-
-        // Links and routes are kept only for the items that are present now.
-        if remove {
-            self.remove_leftover_macvlans();
-            self.remove_leftover_routes()?;
-        }
-        Ok(leftovers)
+        })
     }
 }

@@ -27,6 +27,7 @@ use flip_core::event::Reason;
 use super::address::ipv6_ready::LOCAL_ROUTE_TIMEOUT;
 use super::arp::announcer::AnnouncerState;
 use super::item::AssignedItems;
+use super::tcp::reset::ConnectionResetter;
 use super::{IpManager, address};
 use crate::system::bus::topic;
 use crate::system::{
@@ -153,7 +154,7 @@ impl IpSystem {
     }
 
     /// Returns the manager, and the index that an item has there.
-    fn find(&self, item: usize) -> Option<(Arc<IpManager>, usize)> {
+    fn manager_and_index(&self, item: usize) -> Option<(Arc<IpManager>, usize)> {
         Some((Arc::clone(&self.manager), *self.items.get(item)?))
     }
 }
@@ -164,45 +165,15 @@ impl Drop for IpSystem {
     }
 }
 
-fn no_item(item: usize) -> HookFuture {
+fn unknown_item(item: usize) -> HookFuture {
     Box::pin(ready(Err(format!("no item {item}"))))
 }
 
 impl System for IpSystem {
     fn alive(&self, item: usize, context: &Context) -> HookFuture {
         let &Context { lifetime, reason, timeout, .. } = context;
-        let Some((manager, item)) = self.find(item) else { return no_item(item) };
-        Box::pin(async move {
-            // The item may be coming back while its macvlan is still being deleted.
-            manager.wait_for_macvlan_deletion(item).await;
-            manager.wait_for_free_mac(item, FOREIGN_MACVLAN_TIMEOUT.min(timeout / 2)).await;
-
-            // Two questions go out at the same time: whether a host outside of the cluster uses the
-            // address, and whether the current holder has connections to drain.
-            let probe = manager.probe_before_taking(item, reason);
-            let (probed, ()) = tokio::join!(probe, manager.query_former_holder(item, reason));
-            probed?;
-
-            // Forwarding is set up before the address is added. Otherwise this host would answer
-            // the packets of the former holder's connections with resets.
-            manager.start_item_forwarding(item, reason).await;
-            let result = match manager.bring_up(item, lifetime, reason) {
-                Ok(Some(deferred)) => {
-                    manager.announce_when_ready(deferred, LOCAL_ROUTE_TIMEOUT.min(timeout / 2)).await
-                }
-                Ok(None) => Ok(()),
-                Err(error) => Err(error),
-            };
-
-            if result.is_err() {
-                manager.cancel_forwarding(item);
-                manager.wait_for_macvlan_deletion(item).await;
-            } else {
-                manager.confirm_forwarding(item);
-                manager.probe_after_failover(item, reason);
-            }
-            result
-        })
+        let Some((manager, item)) = self.manager_and_index(item) else { return unknown_item(item) };
+        Box::pin(async move { manager.run_alive_hook(item, lifetime, reason, timeout).await })
     }
 
     fn refresh(&self, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
@@ -218,55 +189,24 @@ impl System for IpSystem {
     }
 
     fn down(&self, item: usize, context: &Context) -> HookFuture {
-        let Some((manager, item)) = self.find(item) else { return no_item(item) };
+        let Some((manager, item)) = self.manager_and_index(item) else { return unknown_item(item) };
         let reason = context.reason;
-        let to_kill = manager.connections.get().map(|connections| {
-            let addresses = connections.to_kill(manager.lock().ips_of(item));
+        let addresses_to_kill = manager.connections.get().map(|connections| {
+            let addresses = connections.addresses_to_kill(manager.lock().ips_of(item));
             (connections.clone(), addresses)
         });
         let kill_timeout = CONNECTION_KILL_TIMEOUT.min(context.timeout / 2);
 
-        Box::pin(async move {
-            // The config has changed, and may give the item back to another failover tool.
-            // `hand_back` does nothing unless the item is shared with such a tool.
-            if reason == Reason::Redefined {
-                manager.hand_back(item).await;
-            }
-
-            // `kept` has the connections that the new holder forwards to this host. Their addresses
-            // are exempt from the kill below.
-            let kept = manager.request_forwarding(item, reason).await;
-            // When a lease has expired, nothing may delay the release.
-            if reason != Reason::LeaseLost
-                && let Some((connections, mut addresses)) = to_kill
-            {
-                addresses.retain(|address| kept.iter().all(|(drained, _)| drained != address));
-                connections.kill(addresses, kill_timeout).await;
-            }
-
-            let result = manager.take_down(item, kept);
-            manager.report_draining(item);
-            manager.wait_for_macvlan_deletion(item).await;
-
-            // The sweep destroys the sockets that the removed addresses leave behind, after a
-            // delay.
-            if result.is_ok()
-                && let Some(connections) = manager.connections.get()
-            {
-                let addresses: Vec<_> = manager.lock().ips_of(item).collect();
-                connections.schedule_sweep(addresses.into_iter());
-            }
-            result
-        })
+        Box::pin(async move { manager.run_down_hook(item, reason, addresses_to_kill, kill_timeout).await })
     }
 
     fn announce(&self, item: usize, _: &Context) -> HookFuture {
-        let Some((manager, item)) = self.find(item) else { return no_item(item) };
+        let Some((manager, item)) = self.manager_and_index(item) else { return unknown_item(item) };
         Box::pin(async move { manager.announce(item) })
     }
 
     fn hush(&self, item: usize) {
-        if let Some((manager, item)) = self.find(item) {
+        if let Some((manager, item)) = self.manager_and_index(item) {
             let mut state = manager.lock();
             state.stop_announcing(item);
             manager.stop_client_resets(&state, item);
@@ -274,13 +214,13 @@ impl System for IpSystem {
     }
 
     fn look(&self, item: usize) {
-        if let Some((manager, item)) = self.find(item) {
+        if let Some((manager, item)) = self.manager_and_index(item) {
             tokio::spawn(async move { manager.probe_for_holder(item).await });
         }
     }
 
     fn forget(&self, item: usize) {
-        if let Some((manager, item)) = self.find(item) {
+        if let Some((manager, item)) = self.manager_and_index(item) {
             manager.forget_item(item);
         }
     }
@@ -322,6 +262,87 @@ impl System for IpSystem {
 }
 
 impl IpManager {
+    /// Takes an item: checks that its addresses are free, adds them, and announces them. `timeout`
+    /// is the time limit of the whole hook.
+    async fn run_alive_hook(
+        self: &Arc<Self>,
+        item: usize,
+        lifetime: Lifetime,
+        reason: Reason,
+        timeout: Duration,
+    ) -> Result<(), String> {
+        // The item may be coming back while its macvlan is still being deleted.
+        self.wait_for_macvlan_deletion(item).await;
+        self.wait_for_free_mac(item, FOREIGN_MACVLAN_TIMEOUT.min(timeout / 2)).await;
+
+        // Two questions go out at the same time: whether a host outside of the cluster uses the
+        // address, and whether the current holder has connections to drain.
+        let probe = self.probe_before_taking(item, reason);
+        let (probed, ()) = tokio::join!(probe, self.query_former_holder(item, reason));
+        probed?;
+
+        // Forwarding is set up before the address is added. Otherwise this host would answer
+        // the packets of the former holder's connections with resets.
+        self.start_item_forwarding(item, reason).await;
+        let result = match self.bring_up(item, lifetime, reason) {
+            Ok(Some(deferred)) => {
+                self.announce_when_ready(deferred, LOCAL_ROUTE_TIMEOUT.min(timeout / 2)).await
+            }
+            Ok(None) => Ok(()),
+            Err(error) => Err(error),
+        };
+
+        if result.is_err() {
+            self.cancel_forwarding(item);
+            self.wait_for_macvlan_deletion(item).await;
+        } else {
+            self.confirm_forwarding(item);
+            self.probe_after_failover(item, reason);
+        }
+        result
+    }
+
+    /// Releases an item: drains or kills its TCP connections, and removes its addresses.
+    /// `addresses_to_kill` has the addresses with the setting `kill_connections`.
+    async fn run_down_hook(
+        self: &Arc<Self>,
+        item: usize,
+        reason: Reason,
+        addresses_to_kill: Option<(ConnectionResetter, Vec<IpAddr>)>,
+        kill_timeout: Duration,
+    ) -> Result<(), String> {
+        // The config has changed, and may give the item back to another failover tool.
+        // `hand_back` does nothing unless the item is shared with such a tool.
+        if reason == Reason::Redefined {
+            self.hand_back(item).await;
+        }
+
+        // The new holder forwards the packets of these connections to this host, so their addresses
+        // are exempt from the kill below.
+        let to_drain = self.request_forwarding(item, reason).await;
+        // When a lease has expired, nothing may delay the release.
+        if reason != Reason::LeaseLost
+            && let Some((connections, mut addresses)) = addresses_to_kill
+        {
+            addresses.retain(|address| to_drain.iter().all(|(drained, _)| drained != address));
+            connections.kill(addresses, kill_timeout).await;
+        }
+
+        let result = self.take_down(item, to_drain);
+        self.report_draining(item);
+        self.wait_for_macvlan_deletion(item).await;
+
+        // The sweep destroys the sockets that the removed addresses leave behind, after a
+        // delay.
+        if result.is_ok()
+            && let Some(connections) = self.connections.get()
+        {
+            let addresses: Vec<_> = self.lock().ips_of(item).collect();
+            connections.schedule_sweep(addresses.into_iter());
+        }
+        result
+    }
+
     /// Waits until no link of another tool has the virtual MAC address of an item on the same
     /// interface.
     async fn wait_for_free_mac(&self, item: usize, timeout: Duration) {
@@ -333,9 +354,9 @@ impl IpManager {
 
     fn is_mac_taken(&self, item: usize) -> bool {
         let state = self.lock();
-        state.addresses_of(item).iter().any(|part| {
-            let Some(own) = &part.macvlan else { return false };
-            let Some(parent) = state.arp_link_of(part) else { return false };
+        state.addresses_of(item).iter().any(|address| {
+            let Some(own) = &address.macvlan else { return false };
+            let Some(parent) = state.arp_link_of(address) else { return false };
 
             let mut on_parent = state.links.values().filter(|link| link.parent == Some(parent.index));
             on_parent.any(|link| link.up && link.mac == Some(own.mac) && link.name != own.name)

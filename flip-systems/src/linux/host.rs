@@ -116,7 +116,7 @@ fn dad_state(message: &AddressMessage) -> DadState {
 
 /// Returns why this host cannot listen on one of its addresses; `None` if it can, or does not have
 /// the address.
-pub(crate) fn why_unusable(ip: std::net::IpAddr) -> Option<String> {
+pub(crate) fn describe_dad_problem(ip: std::net::IpAddr) -> Option<String> {
     let host = read().ok()?;
     let (nic, address) = host.nics.iter().find_map(|nic| {
         let address = nic.addresses.iter().find(|address| address.net.addr() == ip)?;
@@ -140,6 +140,6 @@ mod tests {
         let host = read().unwrap();
         let lo = host.nic("lo").unwrap();
         assert!(!lo.has_neighbours);
-        assert_eq!(why_unusable([127, 0, 0, 1].into()), None);
+        assert_eq!(describe_dad_problem([127, 0, 0, 1].into()), None);
     }
 }

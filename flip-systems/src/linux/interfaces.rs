@@ -79,7 +79,7 @@ pub(crate) const MAX_MARKS: u8 = 16;
 pub(crate) const HIDDEN_METRIC_BASE: u32 = 103_000_000;
 
 /// For a hidden address, returns the number of the daemon on this host that added it.
-pub(crate) fn hidden_by(message: &AddressMessage) -> Option<u32> {
+pub(crate) fn hidden_address_owner(message: &AddressMessage) -> Option<u32> {
     message.attributes.iter().find_map(|attribute| match attribute {
         AddressAttribute::RoutePriority(metric) => {
             metric.checked_sub(HIDDEN_METRIC_BASE).filter(|nth| *nth < MAX_MARKS.into())
@@ -141,7 +141,7 @@ impl AddressWatch {
     }
 
     fn entry(message: &AddressMessage) -> Option<(IpAddr, u32, u8)> {
-        if hidden_by(message).is_some() {
+        if hidden_address_owner(message).is_some() {
             return None;
         }
         address_of(message).map(|net| (net.addr(), message.header.index, net.prefix_len()))
@@ -280,6 +280,13 @@ pub(crate) fn address_of(message: &AddressMessage) -> Option<IpNet> {
 /// Returns whether the kernel has set a flag (`IFA_F_*`) of an address.
 pub(crate) fn has_flag(message: &AddressMessage, flag: AddressFlags) -> bool {
     message.attributes.iter().any(|a| matches!(a, AddressAttribute::Flags(flags) if flags.contains(flag)))
+}
+
+pub(crate) fn is_link_local(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    }
 }
 
 pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {

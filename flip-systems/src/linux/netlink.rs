@@ -27,7 +27,8 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use crate::linux::interfaces::KernelLink;
 use crate::linux::mac::Mac;
 use crate::linux::netlink_socket::{
-    NLMSG_HDRLEN, RawMessage, RequestSocket, attributes, ignore, put_attribute, put_message, raw_messages,
+    NLMSG_HDRLEN, RawMessage, RequestSocket, attributes, ignore_errors, put_attribute, put_message,
+    raw_messages,
 };
 
 /// How many addresses [`Netlink::set_addresses`] takes. Their replies fit into the socket's queue
@@ -111,7 +112,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's; EADDRNOTAVAIL when there is no such address.
     pub(crate) fn delete_address(&mut self, message: AddressMessage) -> io::Result<()> {
-        self.change(RouteNetlinkMessage::DelAddress(message), 0)
+        self.request_with_ack(RouteNetlinkMessage::DelAddress(message), 0)
     }
 
     /// Lists all addresses of this network namespace.
@@ -148,13 +149,13 @@ impl Netlink {
             LinkAttribute::Address(mac.0.to_vec()),
             LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::MacVlan), LinkInfo::Data(data)]),
         ];
-        self.change(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL)?;
+        self.request_with_ack(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL)?;
 
         // The kernel ignores an alias in the request that creates a link.
         let mut message = LinkMessage::default();
         message.attributes =
             vec![LinkAttribute::IfName(name.to_owned()), LinkAttribute::IfAlias(alias.to_owned())];
-        self.change(RouteNetlinkMessage::SetLink(message), 0)
+        self.request_with_ack(RouteNetlinkMessage::SetLink(message), 0)
     }
 
     /// Sets a link up.
@@ -166,7 +167,7 @@ impl Netlink {
         message.header.flags = LinkFlags::Up;
         message.header.change_mask = LinkFlags::Up;
         message.attributes = vec![LinkAttribute::IfName(name.to_owned())];
-        self.change(RouteNetlinkMessage::SetLink(message), 0)
+        self.request_with_ack(RouteNetlinkMessage::SetLink(message), 0)
     }
 
     /// Deletes a link. It is no error if the link does not exist.
@@ -176,7 +177,8 @@ impl Netlink {
     pub(crate) fn delete_link(&mut self, index: u32) -> io::Result<()> {
         let mut message = LinkMessage::default();
         message.header.index = index;
-        self.change(RouteNetlinkMessage::DelLink(message), 0).or_else(ignore(&[libc::ENODEV]))
+        self.request_with_ack(RouteNetlinkMessage::DelLink(message), 0)
+            .or_else(ignore_errors(&[libc::ENODEV]))
     }
 
     /// Adds a route. An existing one with the same destination and metric stays.
@@ -184,7 +186,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's; EEXIST if there is one.
     pub(crate) fn add_route(&mut self, message: RouteMessage) -> io::Result<()> {
-        self.change(RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_EXCL)
+        self.request_with_ack(RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_EXCL)
     }
 
     /// Deletes a route. It is no error if the route does not exist.
@@ -192,7 +194,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's.
     pub(crate) fn delete_route(&mut self, message: RouteMessage) -> io::Result<()> {
-        self.change(RouteNetlinkMessage::DelRoute(message), 0).or_else(ignore(NOT_FOUND))
+        self.request_with_ack(RouteNetlinkMessage::DelRoute(message), 0).or_else(ignore_errors(NOT_FOUND))
     }
 
     /// Lists all routes of this network namespace, of both families and all tables.
@@ -240,7 +242,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's; EEXIST if there is an equal one.
     pub(crate) fn add_rule(&mut self, message: RuleMessage) -> io::Result<()> {
-        self.change(RouteNetlinkMessage::NewRule(message), NLM_F_CREATE | NLM_F_EXCL)
+        self.request_with_ack(RouteNetlinkMessage::NewRule(message), NLM_F_CREATE | NLM_F_EXCL)
     }
 
     /// Deletes a rule. It is no error if the rule does not exist.
@@ -248,7 +250,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's.
     pub(crate) fn delete_rule(&mut self, message: RuleMessage) -> io::Result<()> {
-        self.change(RouteNetlinkMessage::DelRule(message), 0).or_else(ignore(NOT_FOUND))
+        self.request_with_ack(RouteNetlinkMessage::DelRule(message), 0).or_else(ignore_errors(NOT_FOUND))
     }
 
     /// Lists all rules of this network namespace, of both families.
@@ -279,10 +281,12 @@ impl Netlink {
         Ok(found)
     }
 
-    fn change(&mut self, request: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
+    /// Sends a request that changes something, and waits for the acknowledgement.
+    fn request_with_ack(&mut self, request: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
         self.request(request, NLM_F_ACK | flags, Some).map(drop)
     }
 
+    /// Sends a request, and returns the replies that `select` accepts.
     fn request<T>(
         &mut self,
         request: RouteNetlinkMessage,

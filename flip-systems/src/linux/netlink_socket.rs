@@ -238,7 +238,7 @@ fn u32_at(header: &[u8], at: usize) -> u32 {
 }
 
 /// Returns an error handler for `or_else` that takes these error numbers for success.
-pub(crate) fn ignore(codes: &[i32]) -> impl Fn(io::Error) -> io::Result<()> {
+pub(crate) fn ignore_errors(codes: &[i32]) -> impl Fn(io::Error) -> io::Result<()> {
     move |error| {
         if error.raw_os_error().is_some_and(|code| codes.contains(&code)) { Ok(()) } else { Err(error) }
     }

@@ -18,12 +18,12 @@ pub(crate) async fn watch(own: IpAddr, changes: UnboundedSender<bool>) {
     if own.is_loopback() || own.is_unspecified() {
         return;
     }
-    if let Err(error) = follow(own, &changes).await {
+    if let Err(error) = report_changes(own, &changes).await {
         tracing::warn!(%error, "cannot monitor this host's address {own}");
     }
 }
 
-async fn follow(own: IpAddr, changes: &UnboundedSender<bool>) -> io::Result<()> {
+async fn report_changes(own: IpAddr, changes: &UnboundedSender<bool>) -> io::Result<()> {
     let groups = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR, libc::RTNLGRP_LINK];
     let mut subscription = Subscription::open(NETLINK_ROUTE, &groups, &[])?;
     let mut netlink = Netlink::open()?;

@@ -99,7 +99,7 @@ impl std::error::Error for Error {
 }
 
 /// Returns the conversion of a system call's error, for `map_err`.
-fn kernel<E: Into<io::Error>>(doing: &'static str) -> impl Fn(E) -> Error {
+fn kernel_error<E: Into<io::Error>>(doing: &'static str) -> impl Fn(E) -> Error {
     move |error| Error::Kernel { doing, source: error.into() }
 }
 
@@ -114,13 +114,13 @@ pub fn find_user(user: &str) -> Result<Identity, Error> {
         Some(uid) => User::from_uid(Uid::from_raw(uid)),
         None => User::from_name(user),
     };
-    let Some(found) = found.map_err(kernel("read the user database"))? else {
+    let Some(found) = found.map_err(kernel_error("read the user database"))? else {
         let uid = number.ok_or_else(|| Error::NoUser(user.to_owned()))?;
         return Ok(Identity { name: user.to_owned(), uid, gid: uid, groups: Vec::new() });
     };
 
     let name = CString::new(found.name.clone()).map_err(|_| Error::NoUser(user.to_owned()))?;
-    let groups = getgrouplist(&name, found.gid).map_err(kernel("read the user database"))?;
+    let groups = getgrouplist(&name, found.gid).map_err(kernel_error("read the user database"))?;
     let groups = groups.into_iter().map(Gid::as_raw).collect();
     Ok(Identity { name: found.name, uid: found.uid.as_raw(), gid: found.gid.as_raw(), groups })
 }
@@ -164,9 +164,9 @@ pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Res
         return Err(Error::Threads(threads));
     }
 
-    let current = capabilities(None).map_err(kernel("read the capabilities of this process"))?;
-    let other = identity.filter(|identity| identity.uid != geteuid().as_raw());
-    if let Some(identity) = other
+    let current = capabilities(None).map_err(kernel_error("read the capabilities of this process"))?;
+    let new_user = identity.filter(|identity| identity.uid != geteuid().as_raw());
+    if let Some(identity) = new_user
         && !current.effective.contains(CapabilitySet::SETUID | CapabilitySet::SETGID)
     {
         return Err(Error::NotAllowed(identity.name.clone()));
@@ -179,27 +179,27 @@ pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Res
         reduce_bounding_set(keep)?;
     }
 
-    if let Some(identity) = other {
+    if let Some(identity) = new_user {
         let doing = "become another user";
         // Without this flag, the kernel clears all capabilities when root becomes another user.
-        set_keep_capabilities(true).map_err(kernel(doing))?;
-        become_user(identity).map_err(kernel(doing))?;
-        set_keep_capabilities(false).map_err(kernel(doing))?;
+        set_keep_capabilities(true).map_err(kernel_error(doing))?;
+        become_user(identity).map_err(kernel_error(doing))?;
+        set_keep_capabilities(false).map_err(kernel_error(doing))?;
     }
 
     // Programs that the daemon starts get the capabilities in `pass_on`, through the ambient set.
     // The kernel allows a capability there only if it is also permitted and inheritable.
     let pass_on = capability_set(&plan.pass_on) & keep;
     let sets = CapabilitySets { effective: keep, permitted: keep, inheritable: pass_on };
-    set_capabilities(None, sets).map_err(kernel("drop capabilities"))?;
-    clear_ambient_capability_set().map_err(kernel("drop capabilities"))?;
+    set_capabilities(None, sets).map_err(kernel_error("drop capabilities"))?;
+    clear_ambient_capability_set().map_err(kernel_error("drop capabilities"))?;
     for capability in pass_on {
         configure_capability_in_ambient_set(capability, true)
-            .map_err(kernel("set ambient capabilities for hooks"))?;
+            .map_err(kernel_error("set ambient capabilities for hooks"))?;
     }
 
     if plan.no_new_privileges {
-        set_no_new_privs(true).map_err(kernel("set no_new_privs"))?;
+        set_no_new_privs(true).map_err(kernel_error("set no_new_privs"))?;
     }
     Ok(())
 }
@@ -208,7 +208,7 @@ fn reduce_bounding_set(keep: CapabilitySet) -> Result<(), Error> {
     for capability in CapabilitySet::all().difference(keep) {
         if capability_is_in_bounding_set(capability).unwrap_or(false) {
             remove_capability_from_bounding_set(capability)
-                .map_err(kernel("reduce the capability bounding set"))?;
+                .map_err(kernel_error("reduce the capability bounding set"))?;
         }
     }
     Ok(())
@@ -219,14 +219,14 @@ fn reduce_bounding_set(keep: CapabilitySet) -> Result<(), Error> {
 /// # Errors
 /// When the kernel does not answer.
 pub fn current_privileges() -> Result<ProcessPrivileges, Error> {
-    let current = capabilities(None).map_err(kernel("read the capabilities of this process"))?;
+    let current = capabilities(None).map_err(kernel_error("read the capabilities of this process"))?;
     let uid = geteuid().as_raw();
     // An unreadable list of users must not keep the daemon from running.
     let name = User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.name);
     Ok(ProcessPrivileges {
         user: name.unwrap_or_else(|| uid.to_string()),
         capabilities: current.effective.iter_names().map(|(name, _)| format!("CAP_{name}")).collect(),
-        no_new_privileges: no_new_privs().map_err(kernel("read the privileges of this process"))?,
+        no_new_privileges: no_new_privs().map_err(kernel_error("read the privileges of this process"))?,
     })
 }
 

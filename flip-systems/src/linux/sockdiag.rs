@@ -13,7 +13,7 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
 use crate::linux::interfaces::octets;
-use crate::linux::netlink_socket::{RequestSocket, ignore, put_attribute, put_message};
+use crate::linux::netlink_socket::{RequestSocket, ignore_errors, put_attribute, put_message};
 
 /// Message types (linux/sock_diag.h).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -137,7 +137,7 @@ impl SockDiag {
         body[8..].copy_from_slice(&connection.id);
         let mut request = Vec::new();
         put_message(&mut request, SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, |payload| payload.extend(body));
-        self.0.request(request, |_| Some(())).map(drop).or_else(ignore(&[libc::ENOENT, libc::ESTALE]))
+        self.0.request(request, |_| Some(())).map(drop).or_else(ignore_errors(&[libc::ENOENT, libc::ESTALE]))
     }
 }
 

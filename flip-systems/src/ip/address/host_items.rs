@@ -41,7 +41,7 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
     // Any daemon's mark will do: an address with the mark of another flip daemon is no host copy
     // either.
     let mark = address::mark(0);
-    let actual: Vec<_> = netlink
+    let kernel_entries: Vec<_> = netlink
         .addresses()?
         .iter()
         .filter_map(|message| InterfaceAddress::from_message(message, mark))
@@ -50,10 +50,10 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
     let mut found = Vec::new();
     for system in config.my().systems.iter().copied() {
         for (item, spec) in config.systems[system].items.iter().enumerate() {
-            let parts = spec.ip.iter().flat_map(|ip| &ip.parts).filter(|part| part.mac.is_none());
-            let addresses: Vec<_> = parts.map(ItemAddress::new).collect();
+            let configured = spec.ip.iter().flat_map(|ip| &ip.parts).filter(|address| address.mac.is_none());
+            let addresses: Vec<_> = configured.map(ItemAddress::new).collect();
             let wanted = addresses.iter().map(ItemAddress::wanted);
-            let matches = plan::match_addresses(wanted, &links, &actual);
+            let matches = plan::match_addresses(wanted, &links, &kernel_entries);
 
             if let Some(copy) = matches.into_iter().find_map(|entries| entries.host_copy) {
                 let link = links.get(&copy.ifindex).map_or("?", |link| link.name.as_str());
@@ -73,14 +73,14 @@ impl IpManager {
             let host_copy = if managed.vacant {
                 None
             } else {
-                managed.addresses.clone().find_map(|part| found.get(part)?.host_copy)
+                managed.addresses.clone().find_map(|address_index| found.get(address_index)?.host_copy)
             };
             let text = host_copy.map(|copy| format!("{} on {}", copy.net, state.link_name(copy.ifindex)));
 
             let managed = &mut state.items[item];
             if text == managed.host_copy {
                 if std::mem::take(&mut managed.needs_host_copy_report) {
-                    self.drift.report(managed.item_ref, SystemReport::HostHas(text));
+                    self.core_reports.report(managed.item_ref, SystemReport::HostHas(text));
                 }
                 continue;
             }
@@ -90,7 +90,7 @@ impl IpManager {
             if !managed.trial {
                 log_host_copy_change(&managed.name, text.as_deref());
             }
-            self.drift.report(managed.item_ref, SystemReport::HostHas(text.clone()));
+            self.core_reports.report(managed.item_ref, SystemReport::HostHas(text.clone()));
             managed.host_copy = text;
             self.host_items_changed.notify_waiters();
         }

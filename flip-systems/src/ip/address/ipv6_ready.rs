@@ -116,7 +116,7 @@ impl IpManager {
                 // Notifications were dropped, so query the routes.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
                     let mut state = self.lock();
-                    unready.retain(|(ip, index)| !state.has_local_route(*ip, *index));
+                    unready.retain(|(ip, ifindex)| !state.has_local_route(*ip, *ifindex));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot receive local route notifications");
@@ -133,9 +133,9 @@ impl AddressState {
     /// has to wait for them.
     pub(crate) fn unready_addresses(&mut self, item: usize) -> Vec<UnreadyAddress> {
         let mut unready = Vec::new();
-        for part in self.addresses_of(item) {
-            let IpAddr::V6(ip) = part.net.addr() else { continue };
-            if let Some(link) = self.link_of(part)
+        for address in self.addresses_of(item) {
+            let IpAddr::V6(ip) = address.net.addr() else { continue };
+            if let Some(link) = self.link_of(address)
                 && link.has_arp()
                 && link.is_operational()
             {
@@ -143,14 +143,16 @@ impl AddressState {
             }
         }
 
-        unready.retain(|(ip, index)| !self.has_local_route(*ip, *index));
+        unready.retain(|(ip, ifindex)| !self.has_local_route(*ip, *ifindex));
         unready
     }
 
     /// Returns whether the kernel would accept a packet for this address on this link; false also
     /// if the query fails.
-    fn has_local_route(&mut self, ip: Ipv6Addr, index: u32) -> bool {
-        self.netlink.route_to(ip.into(), Some(index)).is_ok_and(|routes| routes.first().is_some_and(is_local))
+    fn has_local_route(&mut self, ip: Ipv6Addr, ifindex: u32) -> bool {
+        self.netlink
+            .route_to(ip.into(), Some(ifindex))
+            .is_ok_and(|routes| routes.first().is_some_and(is_local))
     }
 }
 

@@ -17,6 +17,152 @@ use crate::ip::{AddressState, IpManager, address};
 use crate::linux::interfaces::KernelLink;
 use crate::system::SystemReport;
 
+/// The state of the links that one item needs.
+#[derive(Default)]
+struct ItemLinkStatus {
+    /// The reason why one of its addresses cannot be reached here.
+    problem: Option<String>,
+    /// The name of its interface, if none of its links has ARP.
+    no_arp_interface: Option<String>,
+}
+
+impl IpManager {
+    /// Checks the links that each item needs, and reports changes to the core.
+    pub(crate) fn check_links(&self, state: &mut AddressState) {
+        let statuses = state.link_status_of_items();
+        self.report_interfaces_without_arp(state, &statuses);
+        self.report_link_problems(state, statuses);
+    }
+
+    /// Tells the core which items are on an interface without ARP, where no neighbour hears their
+    /// announcements.
+    fn report_interfaces_without_arp(&self, state: &mut AddressState, statuses: &[ItemLinkStatus]) {
+        for (managed, status) in state.items.iter_mut().zip(statuses) {
+            if managed.no_arp_interface != status.no_arp_interface {
+                self.core_reports
+                    .report(managed.item_ref, SystemReport::Quiet(status.no_arp_interface.clone()));
+                managed.no_arp_interface.clone_from(&status.no_arp_interface);
+            }
+        }
+    }
+
+    /// Reports and logs each problem that has begun or ended since the last check.
+    fn report_link_problems(&self, state: &mut AddressState, statuses: Vec<ItemLinkStatus>) {
+        // The number of affected items, by the text of the problem.
+        let mut failed: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut recovered: BTreeMap<&str, usize> = BTreeMap::new();
+        for (managed, status) in state.items.iter().zip(&statuses) {
+            if managed.link_problem == status.problem {
+                continue;
+            }
+            if let Some(text) = &status.problem {
+                *failed.entry(text).or_default() += 1;
+            } else if let Some(text) = &managed.link_problem {
+                *recovered.entry(text).or_default() += 1;
+            }
+            self.core_reports.report(managed.item_ref, SystemReport::Usable(status.problem.clone()));
+        }
+
+        // One line for each link, regardless of the number of items on it.
+        for (text, items) in failed {
+            tracing::warn!(items, "{text}: moving the affected items to other servers");
+        }
+        for (text, items) in recovered {
+            tracing::info!(items, "resolved: {text}");
+        }
+
+        for (managed, status) in state.items.iter_mut().zip(statuses) {
+            managed.link_problem = status.problem;
+        }
+    }
+}
+
+impl AddressState {
+    /// Returns the status of each item, in their order.
+    fn link_status_of_items(&mut self) -> Vec<ItemLinkStatus> {
+        self.watched_links.update(self.addresses.iter().map(|address| &address.interface), &self.links);
+        // If the list cannot be read, the previous one is used.
+        let kernel_entries = if self.has_auto_interface() {
+            self.load_addresses().unwrap_or_else(|_| self.kernel_addresses.clone())
+        } else {
+            Vec::new()
+        };
+        let networks = self.lan_networks();
+
+        let statuses = self.items.iter().map(|managed| {
+            if managed.vacant {
+                return ItemLinkStatus::default();
+            }
+
+            let addresses = &self.addresses[managed.addresses.clone()];
+            let no_arp_interface = self.no_arp_interface(addresses, &kernel_entries);
+            let problem = addresses
+                .iter()
+                .find_map(|address| {
+                    self.watched_links.problem(&address.wanted(), &self.links, &kernel_entries)
+                })
+                // A link may work and still not reach the clients (the module `arp::lan`).
+                .or_else(|| self.lan_problem(addresses, &networks));
+            ItemLinkStatus { problem, no_arp_interface }
+        });
+        statuses.collect()
+    }
+
+    /// Returns the name of the first address's link, if each address has a link and none has ARP.
+    fn no_arp_interface(
+        &self,
+        addresses: &[ItemAddress],
+        kernel_entries: &[InterfaceAddress],
+    ) -> Option<String> {
+        let mut first = None;
+        for address in addresses {
+            let link = required_link(&address.wanted(), &self.links, kernel_entries).ok()?;
+            if link.has_arp() {
+                return None;
+            }
+            first.get_or_insert(link);
+        }
+        first.map(|link| link.name.clone())
+    }
+
+    /// Removes the addresses of items from a link that was renamed: items refer to it by the old
+    /// name, so flip would never find them there again.
+    pub(crate) fn remove_from_renamed_link(&mut self, ifindex: u32, old: &str) {
+        for address_index in 0..self.addresses.len() {
+            let address = &self.addresses[address_index];
+            let has_old_name = matches!(&address.interface, Interface::Name(name) if name == old);
+            if has_old_name
+                && let Some(installed) = address.installed
+                && installed.ifindex == ifindex
+            {
+                // The error is ignored, because the caller reads the kernel's list again after
+                // this.
+                let _ = self.delete_address(installed.net, ifindex);
+            }
+        }
+    }
+
+    /// Removes the addresses of an item that failed the kernel's duplicate address detection. They
+    /// cannot be repaired, only added again.
+    pub(crate) fn remove_dad_failed(&mut self, item: usize) -> Result<(), String> {
+        for address_index in self.items[item].addresses.clone() {
+            let address = &self.addresses[address_index];
+            let Some(ifindex) = self.link_of(address).map(|link| link.index) else { continue };
+            let failed = self.kernel_addresses.iter().find(|entry| {
+                entry.dad_failed && entry.net.addr() == address.net.addr() && entry.ifindex == ifindex
+            });
+            let Some(net) = failed.map(|entry| entry.net) else { continue };
+
+            tracing::warn!("{net} failed duplicate address detection: adding it again");
+            self.netlink
+                .delete_address(address::delete_request(net, ifindex))
+                .map_err(|error| format!("cannot delete duplicate address {net}: {error}"))?;
+            self.kernel_addresses.retain(|entry| (entry.net, entry.ifindex) != (net, ifindex));
+        }
+        Ok(())
+    }
+}
+
 /// The interfaces that items name, with the last known index of each, to distinguish a renamed
 /// interface from a missing one.
 #[derive(Debug, Default)]
@@ -38,14 +184,15 @@ impl WatchedLinks {
     }
 
     /// Returns why an address cannot be reached on this host, as one line for the operator; `None`
-    /// if it can. `actual` lists the host's addresses, which matter if an interface is `auto`.
+    /// if it can. `kernel_entries` lists the host's addresses, which matter if an interface is
+    /// `auto`.
     pub(crate) fn problem(
         &self,
         wanted: &WantedAddress<'_>,
         links: &LinkTable,
-        actual: &[InterfaceAddress],
+        kernel_entries: &[InterfaceAddress],
     ) -> Option<String> {
-        match required_link(wanted, links, actual) {
+        match required_link(wanted, links, kernel_entries) {
             Ok(link) => link_problem(link, wanted.net.addr(), links),
             Err(InterfaceError::Missing { interface, .. }) => Some(self.describe_missing(&interface, links)),
             Err(InterfaceError::Down { interface }) => Some(format!("{interface} is down")),
@@ -54,7 +201,7 @@ impl WatchedLinks {
     }
 
     fn describe_missing(&self, interface: &str, links: &LinkTable) -> String {
-        match self.indices.get(interface).and_then(|index| links.get(index)) {
+        match self.indices.get(interface).and_then(|ifindex| links.get(ifindex)) {
             Some(link) => format!(
                 "{interface} was renamed to {}: rename it back, or change \"interface\" in the config",
                 link.name
@@ -97,7 +244,7 @@ fn link_problem(link: &KernelLink, address: IpAddr, links: &LinkTable) -> Option
 fn required_link<'l>(
     wanted: &WantedAddress<'_>,
     links: &'l LinkTable,
-    actual: &[InterfaceAddress],
+    kernel_entries: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
     // A macvlan exists only while its item is here, so the check looks at the host's interface on
     // which the macvlan is created.
@@ -106,140 +253,12 @@ fn required_link<'l>(
 
     // The current interface of the address counts, not the one that would be chosen now.
     if *on_host.interface == Interface::Auto
-        && let Some(link) = on_host.current_ifindex(links, actual).and_then(|index| links.get(&index))
+        && let Some(link) =
+            on_host.current_ifindex(links, kernel_entries).and_then(|ifindex| links.get(&ifindex))
     {
         return Ok(link);
     }
-    on_host.choose_link(links, actual)
-}
-
-/// The state of the links that one item needs.
-#[derive(Default)]
-struct ItemLinkStatus {
-    /// The reason why one of its addresses cannot be reached here.
-    problem: Option<String>,
-    /// The name of its interface, if none of its links has ARP.
-    no_arp_interface: Option<String>,
-}
-
-impl IpManager {
-    /// Checks the links that each item needs, and reports changes.
-    pub(crate) fn check_links(&self, state: &mut AddressState) {
-        let statuses = state.link_status_of_items();
-        // `Quiet` tells the core that the item's interface has no ARP, so nobody hears its
-        // announcements.
-        for (managed, status) in state.items.iter_mut().zip(&statuses) {
-            if managed.no_arp_interface != status.no_arp_interface {
-                self.drift.report(managed.item_ref, SystemReport::Quiet(status.no_arp_interface.clone()));
-                managed.no_arp_interface.clone_from(&status.no_arp_interface);
-            }
-        }
-
-        let mut failed: BTreeMap<&str, usize> = BTreeMap::new();
-        let mut recovered: BTreeMap<&str, usize> = BTreeMap::new();
-        for (managed, status) in state.items.iter().zip(&statuses) {
-            if managed.link_problem == status.problem {
-                continue;
-            }
-            if let Some(text) = &status.problem {
-                *failed.entry(text).or_default() += 1;
-            } else if let Some(text) = &managed.link_problem {
-                *recovered.entry(text).or_default() += 1;
-            }
-            self.drift.report(managed.item_ref, SystemReport::Usable(status.problem.clone()));
-        }
-
-        // One line for each link, regardless of the number of items on it.
-        for (text, items) in failed {
-            tracing::warn!(items, "{text}: moving the affected items to other servers");
-        }
-        for (text, items) in recovered {
-            tracing::info!(items, "resolved: {text}");
-        }
-
-        for (managed, status) in state.items.iter_mut().zip(statuses) {
-            managed.link_problem = status.problem;
-        }
-    }
-}
-
-impl AddressState {
-    /// Returns the status of each item, in their order.
-    fn link_status_of_items(&mut self) -> Vec<ItemLinkStatus> {
-        self.watched_links.update(self.addresses.iter().map(|part| &part.interface), &self.links);
-        // If the list cannot be read, the previous one is used.
-        let actual = if self.has_auto_interface() {
-            self.load_addresses().unwrap_or_else(|_| self.kernel_addresses.clone())
-        } else {
-            Vec::new()
-        };
-        let networks = self.lan_networks();
-
-        let statuses = self.items.iter().map(|managed| {
-            if managed.vacant {
-                return ItemLinkStatus::default();
-            }
-
-            let parts = &self.addresses[managed.addresses.clone()];
-            let no_arp_interface = self.no_arp_interface(parts, &actual);
-            let problem = parts
-                .iter()
-                .find_map(|part| self.watched_links.problem(&part.wanted(), &self.links, &actual))
-                .or_else(|| self.lan_problem(parts, &networks));
-            ItemLinkStatus { problem, no_arp_interface }
-        });
-        statuses.collect()
-    }
-
-    /// Returns the name of the first address's link, if each address has a link and none has ARP.
-    fn no_arp_interface(&self, parts: &[ItemAddress], actual: &[InterfaceAddress]) -> Option<String> {
-        let mut first = None;
-        for part in parts {
-            let link = required_link(&part.wanted(), &self.links, actual).ok()?;
-            if link.has_arp() {
-                return None;
-            }
-            first.get_or_insert(link);
-        }
-        first.map(|link| link.name.clone())
-    }
-
-    /// Removes the addresses of items from a link that was renamed: items refer to it by the old
-    /// name, so flip would never find them there again.
-    pub(crate) fn remove_from_renamed_link(&mut self, index: u32, old: &str) {
-        for at in 0..self.addresses.len() {
-            let part = &self.addresses[at];
-            let has_old_name = matches!(&part.interface, Interface::Name(name) if name == old);
-            if has_old_name
-                && let Some(installed) = part.installed
-                && installed.ifindex == index
-            {
-                // The error is ignored, because the caller reads the kernel's list again after
-                // this.
-                let _ = self.delete_address(installed.net, index);
-            }
-        }
-    }
-
-    /// Removes the addresses of an item that failed the kernel's duplicate address detection. They
-    /// cannot be repaired, only added again.
-    pub(crate) fn remove_dad_failed(&mut self, item: usize) -> Result<(), String> {
-        for at in self.items[item].addresses.clone() {
-            let part = &self.addresses[at];
-            let Some(index) = self.link_of(part).map(|link| link.index) else { continue };
-            let failed = self.kernel_addresses.iter().find(|entry| {
-                entry.dad_failed && entry.net.addr() == part.net.addr() && entry.ifindex == index
-            });
-            let Some(net) = failed.map(|entry| entry.net) else { continue };
-
-            tracing::warn!("{net} failed duplicate address detection: adding it again");
-            self.netlink
-                .delete_address(address::delete_request(net, index))
-                .map_err(|error| format!("cannot delete duplicate address {net}: {error}"))?;
-            self.kernel_addresses.retain(|entry| (entry.net, entry.ifindex) != (net, index));
-        }
-        Ok(())
-    }
+    on_host.choose_link(links, kernel_entries)
 }
 
 #[cfg(test)]

@@ -8,20 +8,27 @@
 //! A *hidden address* is a copy that stays for a while after its item has moved away, to accept
 //! packets that still arrive here. It has a special metric, and never counts as the item's address.
 //!
-//! Among the submodules, `plan` decides which steps an item needs, and `lifetime` carries them out.
+//! Among the submodules, `plan` decides which steps an item needs, and `install`, `refresh` and
+//! `removal` carry them out.
 
 pub(crate) mod host_items;
+mod install;
 pub(crate) mod ipv6_ready;
 pub(crate) mod lifetime;
 pub(crate) mod link_state;
 pub(crate) mod loopback_copy;
 pub(crate) mod macvlan;
+pub(crate) mod macvlan_sysctls;
 pub(crate) mod multicast;
 pub(crate) mod nonlocal_bind;
 pub(crate) mod order;
 pub(crate) mod plan;
 pub(crate) mod prefix_route;
+mod refresh;
 pub(crate) mod release;
+pub(crate) mod removal;
+pub(crate) mod route_message;
+mod route_repair;
 pub(crate) mod route_withdrawal;
 pub(crate) mod routes;
 pub(crate) mod script_addresses;
@@ -36,7 +43,7 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
 };
 
-use crate::linux::interfaces::{HIDDEN_METRIC_BASE, MAX_MARKS, address_of, has_flag, hidden_by};
+use crate::linux::interfaces::{HIDDEN_METRIC_BASE, MAX_MARKS, address_of, has_flag, hidden_address_owner};
 
 /// The IFA_PROTO of flip's addresses, which identifies who added them. Linux keeps it since 5.18,
 /// and uses the values 1 to 3 itself.
@@ -54,7 +61,8 @@ fn supports_ifa_proto() -> bool {
 }
 
 fn is_since_5_18(release: &str) -> bool {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
+    let mut numbers =
+        release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok());
     let major = numbers.next().unwrap_or(u32::MAX);
     let minor = numbers.next().unwrap_or(0);
     (major, minor) >= (5, 18)
@@ -120,13 +128,13 @@ pub(crate) struct AddressOptions {
 /// gives an existing address that lifetime.
 pub(crate) fn add_request(
     net: IpNet,
-    index: u32,
+    ifindex: u32,
     interface: &str,
     mark: u8,
     seconds: u32,
     options: AddressOptions,
 ) -> AddressMessage {
-    let mut message = delete_request(net, index);
+    let mut message = delete_request(net, ifindex);
     message.attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(mark)));
     if !supports_ifa_proto() {
         let metric = MARK_METRIC_BASE + u32::from(mark - PROTOCOL);
@@ -137,10 +145,10 @@ pub(crate) fn add_request(
     // of the host's own connections (RFC 6724 §5 rule 3). For IPv4 the kernel displays the
     // deprecation but ignores it; there, the /32 prefix keeps the address from being chosen as the
     // source for other destinations.
-    let mut lifetime = CacheInfo::default();
-    lifetime.ifa_preferred = 0;
-    lifetime.ifa_valid = seconds;
-    message.attributes.push(AddressAttribute::CacheInfo(lifetime));
+    let mut cache_info = CacheInfo::default();
+    cache_info.ifa_preferred = 0;
+    cache_info.ifa_valid = seconds;
+    message.attributes.push(AddressAttribute::CacheInfo(cache_info));
 
     match net {
         IpNet::V4(_) => {
@@ -174,9 +182,9 @@ pub(crate) fn add_request(
 
 /// Returns the request that adds a hidden address for `seconds`. It only accepts packets that still
 /// arrive here after its item has moved away.
-pub(crate) fn hidden_request(ip: IpAddr, index: u32, link: &str, mark: u8, seconds: u32) -> AddressMessage {
+pub(crate) fn hidden_request(ip: IpAddr, ifindex: u32, link: &str, mark: u8, seconds: u32) -> AddressMessage {
     let options = AddressOptions { noprefixroute: true, ..AddressOptions::default() };
-    let mut message = add_request(IpNet::from(ip), index, link, mark, seconds, options);
+    let mut message = add_request(IpNet::from(ip), ifindex, link, mark, seconds, options);
     message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::RoutePriority(_)));
     message.attributes.push(AddressAttribute::RoutePriority(HIDDEN_METRIC_BASE + u32::from(mark - PROTOCOL)));
     message
@@ -184,15 +192,15 @@ pub(crate) fn hidden_request(ip: IpAddr, index: u32, link: &str, mark: u8, secon
 
 /// Returns whether an address is a hidden one of the daemon with this mark.
 pub(crate) fn is_hidden(message: &AddressMessage, mark: u8) -> bool {
-    hidden_by(message) == Some(u32::from(mark - PROTOCOL))
+    hidden_address_owner(message) == Some(u32::from(mark - PROTOCOL))
 }
 
 /// Returns the request that deletes `net` from an interface.
-pub(crate) fn delete_request(net: IpNet, index: u32) -> AddressMessage {
+pub(crate) fn delete_request(net: IpNet, ifindex: u32) -> AddressMessage {
     let mut message = AddressMessage::default();
-    message.header.family = routes::family(net.addr());
+    message.header.family = route_message::family(net.addr());
     message.header.prefix_len = net.prefix_len();
-    message.header.index = index;
+    message.header.index = ifindex;
     message.attributes = vec![AddressAttribute::Local(net.addr()), AddressAttribute::Address(net.addr())];
     message
 }
@@ -214,34 +222,36 @@ pub(crate) struct InterfaceAddress {
 impl InterfaceAddress {
     /// Parses an address from the view of the daemon with this mark; `None` for a hidden address.
     pub(crate) fn from_message(message: &AddressMessage, mark: u8) -> Option<Self> {
-        if hidden_by(message).is_some() {
+        if hidden_address_owner(message).is_some() {
             return None;
         }
 
         let mut protocol = None;
-        let mut labelled = false;
-        let mut metric = None;
+        let mut has_flip_label = false;
+        let mut daemon_number = None;
         let mut cstamp = 0;
         for attribute in &message.attributes {
             match attribute {
                 AddressAttribute::Protocol(found) => protocol = Some(u8::from(*found)),
                 // Only the suffix is compared, because the label stays when the interface is
                 // renamed.
-                AddressAttribute::Label(label) => labelled = label.ends_with(LABEL_SUFFIX),
-                AddressAttribute::RoutePriority(found) => metric = found.checked_sub(MARK_METRIC_BASE),
+                AddressAttribute::Label(label) => has_flip_label = label.ends_with(LABEL_SUFFIX),
+                AddressAttribute::RoutePriority(found) => daemon_number = found.checked_sub(MARK_METRIC_BASE),
                 AddressAttribute::CacheInfo(info) => cstamp = info.cstamp,
                 _ => {}
             }
         }
 
-        let by_metric = metric.and_then(|nth| u8::try_from(nth).ok()).map(|nth| PROTOCOL.saturating_add(nth));
-        let protocol = protocol.filter(|protocol| *protocol > 0).or(by_metric);
+        // A kernel without IFA_PROTO has the mark in the metric, as the number of the daemon.
+        let mark_in_metric =
+            daemon_number.and_then(|nth| u8::try_from(nth).ok()).map(|nth| PROTOCOL.saturating_add(nth));
+        let protocol = protocol.filter(|protocol| *protocol > 0).or(mark_in_metric);
         let owner = match protocol {
             Some(found) if found == mark => AddressOwner::ThisDaemon,
             Some(found) if (PROTOCOL..PROTOCOL + MAX_MARKS).contains(&found) => AddressOwner::SiblingDaemon,
             // No mark of flip was found, but the label is flip's: the kernel has no IFA_PROTO, or
             // an older release added the address.
-            Some(_) | None if labelled => AddressOwner::ThisDaemon,
+            Some(_) | None if has_flip_label => AddressOwner::ThisDaemon,
             Some(_) | None => AddressOwner::Host,
         };
 

@@ -13,7 +13,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::ip::arp::frames::solicited_node;
 use crate::ip::{AddressState, IpManager};
-use crate::linux::netlink_socket::ignore;
+use crate::linux::netlink_socket::ignore_errors;
 
 impl IpManager {
     /// Joins the groups of an item's IPv6 addresses. Dropping the result leaves them; `None` if
@@ -35,16 +35,18 @@ impl IpManager {
 impl AddressState {
     fn join_solicited_node_groups(&self, item: usize) -> io::Result<Option<Socket>> {
         let mut socket = None;
-        for part in self.addresses_of(item) {
-            let IpAddr::V6(ip) = part.net.addr() else { continue };
-            let Some(link) = self.arp_link_of(part).filter(|link| link.has_arp()) else { continue };
+        for address in self.addresses_of(item) {
+            let IpAddr::V6(ip) = address.net.addr() else { continue };
+            let Some(link) = self.arp_link_of(address).filter(|link| link.has_arp()) else { continue };
 
             let socket = match &mut socket {
                 Some(socket) => socket,
                 none => none.insert(Socket::new(Domain::IPV6, Type::DGRAM.cloexec(), None)?),
             };
             // Addresses with the same last three bytes share a group.
-            socket.join_multicast_v6(&solicited_node(ip), link.index).or_else(ignore(&[libc::EADDRINUSE]))?;
+            socket
+                .join_multicast_v6(&solicited_node(ip), link.index)
+                .or_else(ignore_errors(&[libc::EADDRINUSE]))?;
         }
         Ok(socket)
     }

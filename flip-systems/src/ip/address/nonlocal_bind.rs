@@ -26,11 +26,11 @@ impl AddressState {
             return;
         }
 
-        for (at, name) in NONLOCAL_BIND_SYSCTLS.iter().enumerate() {
+        for (position, name) in NONLOCAL_BIND_SYSCTLS.iter().enumerate() {
             let path = format!("/proc/sys/{name}");
             // Without IPv6 in the kernel there is nothing to set.
             let is_off = fs::read_to_string(&path).is_ok_and(|text| text.trim() == "0");
-            if !is_off || disabled_by_host()[at] {
+            if !is_off || disabled_by_host()[position] {
                 continue;
             }
 
@@ -47,15 +47,15 @@ impl AddressState {
 fn disabled_by_host() -> &'static [bool; 2] {
     static DISABLED: OnceLock<[bool; 2]> = OnceLock::new();
     DISABLED.get_or_init(|| {
-        let host = read_sysctl_files();
+        let settings = read_sysctl_files();
         NONLOCAL_BIND_SYSCTLS.map(|name| {
-            let forbidden = is_set_to_zero(&host, name);
-            if forbidden {
+            let is_disabled = is_set_to_zero(&settings, name);
+            if is_disabled {
                 tracing::info!(
                     "not enabling {name}: this host's sysctl configuration explicitly sets it to 0"
                 );
             }
-            forbidden
+            is_disabled
         })
     })
 }

@@ -6,8 +6,7 @@
 //! floating addresses. `restore_address_order` then deletes each floating address and adds it
 //! again, which moves it to the end.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
-//! addresses in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`.
 
 use std::io;
 
@@ -23,25 +22,26 @@ use crate::ip::{AddressState, address};
 
 impl AddressState {
     /// Returns whether an address of the host is on the link of an item.
-    pub(crate) fn shares_link_with_item(&self, actual: &InterfaceAddress) -> bool {
-        let mut installed = self.addresses.iter().filter_map(|part| part.installed);
-        actual.owner == AddressOwner::Host
-            && actual.net.addr().is_ipv4()
-            && installed.any(|installed| installed.ifindex == actual.ifindex)
+    pub(crate) fn shares_link_with_item(&self, kernel_entry: &InterfaceAddress) -> bool {
+        let mut installed = self.addresses.iter().filter_map(|address| address.installed);
+        kernel_entry.owner == AddressOwner::Host
+            && kernel_entry.net.addr().is_ipv4()
+            && installed.any(|installed| installed.ifindex == kernel_entry.ifindex)
     }
 
     /// Moves addresses of items behind those of the host, on all links.
     pub(crate) fn restore_address_order(&mut self) {
         let Ok(all) = self.netlink.addresses() else { return };
-        for actual in misplaced(&all, self.mark) {
-            let parts: Vec<_> = self.conflicts.indexes_of(actual.net.addr()).collect();
-            for part in parts {
-                if let Some(installed) = self.addresses[part].installed
-                    && installed.is_same_as(&actual)
-                    && let Err(error) = self.move_to_end(part, installed)
+        for kernel_entry in misplaced(&all, self.mark) {
+            let address_indexes: Vec<_> =
+                self.conflicts.address_indexes_of(kernel_entry.net.addr()).collect();
+            for address_index in address_indexes {
+                if let Some(installed) = self.addresses[address_index].installed
+                    && installed.is_same_as(&kernel_entry)
+                    && let Err(error) = self.move_to_end(address_index, installed)
                 {
                     tracing::warn!(%error, "cannot reorder the interface's addresses so that {} follows the \
-                        host's own addresses", actual.net);
+                        host's own addresses", kernel_entry.net);
                 }
             }
         }
@@ -51,32 +51,36 @@ impl AddressState {
     /// has a temporary copy of the address with the prefix /31, so that no packet is lost. The
     /// kernel treats that copy as a separate entry, because the prefix differs from the /32 of the
     /// original.
-    fn move_to_end(&mut self, part: usize, installed: InstalledAddress) -> io::Result<()> {
+    fn move_to_end(&mut self, address_index: usize, installed: InstalledAddress) -> io::Result<()> {
         let seconds = installed.seconds_left();
-        let InstalledAddress { net, ifindex: index, .. } = installed;
+        let InstalledAddress { net, ifindex, .. } = installed;
         // The lifetime must not become longer, and 0 is invalid, so the address stays where it is.
         if seconds == 0 {
             return Ok(());
         }
 
-        let name = self.links.get(&index).map_or("", |link| &link.name);
-        let options = self.effective_options(part);
+        let name = self.links.get(&ifindex).map_or("", |link| &link.name);
+        let options = self.effective_options(address_index);
         let temporary_net = IpNet::new(net.addr(), 31).map_err(io::Error::other)?;
-        let add_again = address::add_request(net, index, name, self.mark, seconds, options);
-        let mut add_temporary = address::add_request(temporary_net, index, name, self.mark, seconds, options);
+        let add_again = address::add_request(net, ifindex, name, self.mark, seconds, options);
+        let mut add_temporary =
+            address::add_request(temporary_net, ifindex, name, self.mark, seconds, options);
         add_temporary.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
 
         self.set_address(add_temporary)?;
-        let removed = self.netlink.delete_address(address::delete_request(net, index));
+        let removed = self.netlink.delete_address(address::delete_request(net, ifindex));
         let moved = removed.and_then(|()| self.set_address(add_again));
         // The temporary entry is deleted even if the move has failed.
-        let deleted = self.netlink.delete_address(address::delete_request(temporary_net, index));
+        let deleted = self.netlink.delete_address(address::delete_request(temporary_net, ifindex));
 
         // The new entry has a new creation time, which is recorded so that the next refresh
         // recognises the entry. If the address is gone instead, the notification of its deletion
         // triggers a repair.
-        if let Some(actual) = moved?.and_then(|message| InterfaceAddress::from_message(&message, self.mark)) {
-            self.addresses[part].installed = Some(InstalledAddress { cstamp: actual.cstamp, ..installed });
+        if let Some(kernel_entry) =
+            moved?.and_then(|message| InterfaceAddress::from_message(&message, self.mark))
+        {
+            self.addresses[address_index].installed =
+                Some(InstalledAddress { cstamp: kernel_entry.cstamp, ..installed });
         }
         deleted
     }

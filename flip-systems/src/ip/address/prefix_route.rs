@@ -12,8 +12,7 @@
 //! route would cut them off. In such a case (`would_divert_traffic`), flip adds no IPv4 route, and
 //! adds an IPv6 address with `noprefixroute`, so that the kernel adds no route either.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
-//! addresses in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -22,7 +21,7 @@ use flip_core::config::{IpItemAddress, IpRoute};
 use ipnet::IpNet;
 use rustix::io::Errno;
 
-use super::{AddressOptions, routes};
+use super::{AddressOptions, route_message};
 use crate::ip::{AddressState, ItemAddress};
 use crate::linux::interfaces::has_subnet;
 
@@ -31,16 +30,16 @@ use crate::linux::interfaces::has_subnet;
 const PREFIX_ROUTE_METRIC: u32 = 102_000_000;
 
 /// Returns the route to the network that comes with an address of an item.
-pub(crate) fn route_for(part: &IpItemAddress) -> Option<IpRoute> {
-    let IpNet::V4(net) = part.net else { return None };
-    if net.prefix_len() == 0 || net.prefix_len() == 32 || part.noprefixroute {
+pub(crate) fn route_for(configured: &IpItemAddress) -> Option<IpRoute> {
+    let IpNet::V4(net) = configured.net else { return None };
+    if net.prefix_len() == 0 || net.prefix_len() == 32 || configured.noprefixroute {
         return None;
     }
 
     Some(IpRoute {
-        to: part.net.trunc(),
+        to: configured.net.trunc(),
         via: None,
-        src: Some(part.net.addr()),
+        src: Some(configured.net.addr()),
         table: None,
         metric: Some(PREFIX_ROUTE_METRIC),
     })
@@ -57,41 +56,42 @@ impl ItemAddress {
 impl AddressState {
     /// Returns how an address is added: without the kernel's route to its network if that would
     /// change how this server reaches the others.
-    pub(crate) fn effective_options(&self, part: usize) -> AddressOptions {
-        let part = &self.addresses[part];
-        let has_route = part.net.addr().is_ipv6() && has_subnet(part.net) && !part.options.noprefixroute;
-        let diverts = has_route && would_divert_traffic(part.net, &self.host_addresses, &self.peer_ips);
-        AddressOptions { noprefixroute: part.options.noprefixroute || diverts, ..part.options }
+    pub(crate) fn effective_options(&self, address_index: usize) -> AddressOptions {
+        let address = &self.addresses[address_index];
+        let has_route =
+            address.net.addr().is_ipv6() && has_subnet(address.net) && !address.options.noprefixroute;
+        let diverts = has_route && would_divert_traffic(address.net, &self.host_addresses, &self.peer_ips);
+        AddressOptions { noprefixroute: address.options.noprefixroute || diverts, ..address.options }
     }
 
     /// Updates the routes after an address of the host came or went.
     pub(crate) fn recheck_prefix_routes(&mut self) {
         // If the list cannot be read, the next notification or resync repeats this.
-        if self.addresses.iter().any(|part| has_subnet(part.net)) && self.load_addresses().is_ok() {
+        if self.addresses.iter().any(|address| has_subnet(address.net)) && self.load_addresses().is_ok() {
             self.sync_prefix_routes(0..self.addresses.len());
         }
     }
 
     /// Adds or removes the routes to the networks of these addresses, as needed.
-    pub(crate) fn sync_prefix_routes(&mut self, parts: Range<usize>) {
-        for at in parts {
-            let part = &self.addresses[at];
-            let Some(network) = part.prefix_route.as_ref() else { continue };
-            let needed = part.present
-                && !is_in_host_network(part.net, &self.host_addresses)
-                && !would_divert_traffic(part.net, &self.host_addresses, &self.peer_ips);
-            if part.has_prefix_route == needed {
+    pub(crate) fn sync_prefix_routes(&mut self, address_indexes: Range<usize>) {
+        for address_index in address_indexes {
+            let address = &self.addresses[address_index];
+            let Some(network) = address.prefix_route.as_ref() else { continue };
+            let needed = address.present
+                && !is_in_host_network(address.net, &self.host_addresses)
+                && !would_divert_traffic(address.net, &self.host_addresses, &self.peer_ips);
+            if address.has_prefix_route == needed {
                 continue;
             }
 
-            let Some(index) = self.link_of(part).map(|link| link.index) else { continue };
-            let message = routes::route_message(network, index, self.mark);
+            let Some(ifindex) = self.link_of(address).map(|link| link.index) else { continue };
+            let message = route_message::route_message(network, ifindex, self.mark);
             let to = network.to;
             let changed =
                 if needed { self.netlink.add_route(message) } else { self.netlink.delete_route(message) };
 
             match changed.as_ref().map_err(Errno::from_io_error) {
-                Ok(()) | Err(Some(Errno::EXIST)) => self.addresses[at].has_prefix_route = needed,
+                Ok(()) | Err(Some(Errno::EXIST)) => self.addresses[address_index].has_prefix_route = needed,
                 // The address was removed a moment ago, and its notification is on the way.
                 Err(Some(Errno::INVAL)) => {}
                 Err(_) => tracing::warn!("cannot update the prefix route to {to}: {changed:?}"),
@@ -100,27 +100,28 @@ impl AddressState {
     }
 }
 
-/// Returns whether the address of `net` lies in the network of one of the host's own addresses
-/// (`own`).
-fn is_in_host_network(net: IpNet, own: &[IpNet]) -> bool {
-    own.iter().any(|own| has_subnet(*own) && own.addr() != net.addr() && own.contains(&net.addr()))
+/// Returns whether the address of `net` lies in the network of one of the host's own addresses.
+fn is_in_host_network(net: IpNet, host_addresses: &[IpNet]) -> bool {
+    host_addresses.iter().any(|own| has_subnet(*own) && own.addr() != net.addr() && own.contains(&net.addr()))
 }
 
 /// Returns whether a route to the network of an address would divert existing traffic: to another
 /// server that is in none of the host's own networks, or to the neighbours of a host that has only
 /// a /32 or /128 there.
-fn would_divert_traffic(net: IpNet, own: &[IpNet], servers: &[IpAddr]) -> bool {
+fn would_divert_traffic(net: IpNet, host_addresses: &[IpNet], servers: &[IpAddr]) -> bool {
     let network = net.trunc();
-    let has_host_address_there =
-        own.iter().any(|own| !has_subnet(*own) && own.addr() != net.addr() && network.contains(&own.addr()));
-    if has_host_address_there {
+    let has_single_address_there = host_addresses
+        .iter()
+        .any(|own| !has_subnet(*own) && own.addr() != net.addr() && network.contains(&own.addr()));
+    if has_single_address_there {
         return true;
     }
 
     // A route of the host that is at least as specific still takes precedence.
-    let mut covered = servers.iter().filter(|server| network.contains(*server));
-    covered
-        .any(|server| !own.iter().any(|own| own.prefix_len() >= network.prefix_len() && own.contains(server)))
+    let has_preferred_route = |server: &IpAddr| {
+        host_addresses.iter().any(|own| own.prefix_len() >= network.prefix_len() && own.contains(server))
+    };
+    servers.iter().any(|server| network.contains(server) && !has_preferred_route(server))
 }
 
 #[cfg(test)]

@@ -5,12 +5,12 @@
 use std::io;
 use std::ops::RangeInclusive;
 
-use super::{AddressOwner, InterfaceAddress, macvlan, routes};
+use super::{AddressOwner, InterfaceAddress, macvlan, route_message};
 use crate::ip::address;
 use crate::ip::tcp::drain::{self, hidden_address};
 use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::{NOT_FOUND, Netlink};
-use crate::linux::netlink_socket::ignore;
+use crate::linux::netlink_socket::ignore_errors;
 
 /// How many times the kernel's addresses are listed at most, to find those that were added
 /// meanwhile.
@@ -57,7 +57,7 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     removed.extend(remove_rules_and_routes(&mut netlink, &marks)?);
 
     for link in links.iter().filter(|link| marks.clone().any(|mark| macvlan::is_created_by(link, mark))) {
-        let error = netlink.delete_link(link.index).or_else(ignore(NOT_FOUND)).err();
+        let error = netlink.delete_link(link.index).or_else(ignore_errors(NOT_FOUND)).err();
         removed.push(RemovalResult { what: format!("the link {}", link.name), error });
     }
     Ok(removed)
@@ -71,10 +71,10 @@ fn remove_addresses(
     let mark = address::mark(siblings.unwrap_or(0));
     let mut removed: Vec<RemovalResult> = Vec::new();
     for _ in 0..MAX_SCAN_ROUNDS {
-        let mut found = false;
+        let mut found_any = false;
         for message in netlink.addresses()? {
-            let Some(actual) = InterfaceAddress::from_message(&message, mark) else { continue };
-            let is_ours = match actual.owner {
+            let Some(kernel_entry) = InterfaceAddress::from_message(&message, mark) else { continue };
+            let is_ours = match kernel_entry.owner {
                 AddressOwner::ThisDaemon => true,
                 AddressOwner::SiblingDaemon => siblings.is_none(),
                 AddressOwner::Host => false,
@@ -83,23 +83,25 @@ fn remove_addresses(
                 continue;
             }
 
-            let name = links.iter().find(|link| link.index == actual.ifindex).map_or("?", |link| &link.name);
-            let what = format!("{} on {name}", actual.net);
+            let name =
+                links.iter().find(|link| link.index == kernel_entry.ifindex).map_or("?", |link| &link.name);
+            let what = format!("{} on {name}", kernel_entry.net);
             let has_failed_before = removed.iter().any(|done| done.what == what && done.error.is_some());
             if has_failed_before {
                 continue;
             }
-            found = true;
+            found_any = true;
 
             // Without this sysctl, deleting a primary address would delete the secondary addresses
             // of its network too.
-            super::lifetime::promote_secondaries(name);
-            let deleted = netlink.delete_address(address::delete_request(actual.net, actual.ifindex));
-            let error = deleted.or_else(ignore(&[libc::EADDRNOTAVAIL])).err();
+            super::removal::promote_secondaries(name);
+            let deleted =
+                netlink.delete_address(address::delete_request(kernel_entry.net, kernel_entry.ifindex));
+            let error = deleted.or_else(ignore_errors(&[libc::EADDRNOTAVAIL])).err();
             removed.retain(|done| done.what != what);
             removed.push(RemovalResult { what, error });
         }
-        if !found {
+        if !found_any {
             break;
         }
     }
@@ -115,16 +117,16 @@ fn remove_rules_and_routes(
     routes.retain(|route| marks.contains(&u8::from(route.header.protocol)));
     routes.retain(|route| !marks.clone().any(|mark| hidden_address::is_drain_route(route, mark)));
     let mut rules = netlink.rules()?;
-    rules.retain(|rule| routes::is_marked(rule, marks));
+    rules.retain(|rule| route_message::is_marked(rule, marks));
     rules.retain(|rule| !marks.clone().any(|mark| hidden_address::is_drain_rule(rule, mark)));
 
     let mut removed = Vec::new();
     for rule in rules {
-        let what = routes::describe_rule(&rule);
+        let what = route_message::describe_rule(&rule);
         removed.push(RemovalResult { what, error: netlink.delete_rule(rule).err() });
     }
     for route in routes {
-        let what = routes::describe_route(&route);
+        let what = route_message::describe_route(&route);
         removed.push(RemovalResult { what, error: netlink.delete_route(route).err() });
     }
     Ok(removed)

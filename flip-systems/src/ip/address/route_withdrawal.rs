@@ -37,10 +37,10 @@ impl AddressState {
         let Some(other) = other else { return };
 
         let mut copies = Vec::new();
-        for part in self.addresses_of(item) {
-            let is_on_lo = self.link_of(part).is_some_and(|link| link.index == LOOPBACK_IFINDEX);
-            if part.present && is_on_lo && !part.net.addr().is_loopback() {
-                copies.push(linger_request(part.net.addr(), other, self.mark));
+        for address in self.addresses_of(item) {
+            let is_on_lo = self.link_of(address).is_some_and(|link| link.index == LOOPBACK_IFINDEX);
+            if address.present && is_on_lo && !address.net.addr().is_loopback() {
+                copies.push(linger_request(address.net.addr(), other, self.mark));
             }
         }
         if copies.is_empty() {

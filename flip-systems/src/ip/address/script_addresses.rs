@@ -67,11 +67,11 @@ impl ScriptAddresses {
 
     /// Announces the address again; it must be there. Needs a runtime.
     pub(crate) fn announce(&self, net: IpNet, interface: &str) -> Result<(), String> {
-        let at = self.find_or_insert(net, interface)?;
+        let item = self.find_or_insert(net, interface)?;
         // A previous run of the daemon may have added the address, so its state is read from the
         // kernel.
-        self.manager.observe(&[at])?;
-        self.manager.announce(at)
+        self.manager.observe(&[item])?;
+        self.manager.announce(item)
     }
 
     /// Returns the position of an address in the list, which grows with each new one.
@@ -84,29 +84,29 @@ impl ScriptAddresses {
         let known = state
             .addresses
             .iter()
-            .position(|part| part.net.addr() == net.addr() && part.interface == interface);
+            .position(|address| address.net.addr() == net.addr() && address.interface == interface);
         // Each item here has one address, so items and addresses have the same positions.
-        if let Some(at) = known {
+        if let Some(item) = known {
             // The script may now give another prefix, which applies unless the address is
             // installed.
-            if state.addresses[at].installed.is_none() {
-                state.addresses[at].net = net;
+            if state.addresses[item].installed.is_none() {
+                state.addresses[item].net = net;
             }
-            return Ok(at);
+            return Ok(item);
         }
 
         if state.items.len() >= MAX_SCRIPT_ADDRESSES {
             return Err(format!("scripts have reached the limit of {MAX_SCRIPT_ADDRESSES} addresses"));
         }
-        let at = state.items.len();
+        let item = state.items.len();
         state.items.push(ManagedItem {
-            item_ref: ItemRef { system: 0, item: at },
+            item_ref: ItemRef { system: 0, item },
             name: net.addr().to_string(),
-            addresses: at..at + 1,
+            addresses: item..item + 1,
             notify: Arc::clone(&self.broadcast_only),
             ..ManagedItem::default()
         });
         state.addresses.push(ItemAddress::new(&IpItemAddress::new(net, interface)));
-        Ok(at)
+        Ok(item)
     }
 }

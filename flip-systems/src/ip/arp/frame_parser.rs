@@ -40,37 +40,17 @@ pub(crate) struct NeighbourReply {
     pub(crate) to_ip: Option<IpAddr>,
 }
 
-/// The content of an ARP or neighbour discovery frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NeighbourMessage {
-    /// An ARP packet, with its sender and its target address.
-    Arp { request: bool, sender: (Mac, Ipv4Addr), target: Ipv4Addr },
-    /// A solicitation or an advertisement for `target`. `by` is the source of the Ethernet frame,
-    /// and `option` is the link-layer address option.
-    Ndp { advertises: bool, from: Ipv6Addr, to: Ipv6Addr, target: Ipv6Addr, by: Mac, option: Option<Mac> },
-}
-
-/// Parses a frame; `None` if it is truncated, of another protocol, or invalid. The module `frames`
-/// has diagrams of both layouts, with the offsets that are used here.
-fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
-    match frame.get(12..14)?.try_into().ok()? {
-        ETH_P_ARP => parse_arp(frame.get(14..42)?),
-        ETH_P_IPV6 => parse_ndp(frame),
-        _ => None,
-    }
-}
-
 /// Parses an ARP packet that has a sender address, or a neighbour advertisement that names a MAC
 /// address.
 pub(crate) fn parse_reply(frame: &[u8]) -> Option<NeighbourReply> {
     let to_mac = Mac(*frame.first_chunk()?);
     match parse(frame)? {
-        NeighbourMessage::Arp { request, sender: (mac, ip), target } if !ip.is_unspecified() => {
-            let to_ip = if request { None } else { Some(target.into()) };
+        NeighbourMessage::Arp { is_request, sender: (mac, ip), target } if !ip.is_unspecified() => {
+            let to_ip = if is_request { None } else { Some(target.into()) };
             Some(NeighbourReply { ip: ip.into(), mac, to_mac, to_ip })
         }
-        NeighbourMessage::Ndp { advertises: true, to, target, option, .. } => {
-            Some(NeighbourReply { ip: target.into(), mac: option?, to_mac, to_ip: Some(to.into()) })
+        NeighbourMessage::Ndp { is_advertisement: true, to, target, option_mac, .. } => {
+            Some(NeighbourReply { ip: target.into(), mac: option_mac?, to_mac, to_ip: Some(to.into()) })
         }
         NeighbourMessage::Arp { .. } | NeighbourMessage::Ndp { .. } => None,
     }
@@ -85,25 +65,53 @@ pub(crate) fn parse_address_use(frame: &[u8]) -> Option<ObservedAddressUse> {
         NeighbourMessage::Arp { sender: (mac, ip), .. } if !ip.is_unspecified() => {
             (ip.into(), mac, AddressUse::Claim)
         }
-        NeighbourMessage::Arp { request: true, sender: (mac, _), target } => {
+        NeighbourMessage::Arp { is_request: true, sender: (mac, _), target } => {
             (target.into(), mac, AddressUse::Probe)
         }
         NeighbourMessage::Arp { .. } => return None,
-        NeighbourMessage::Ndp { advertises, from, target, by, option, .. } => {
+        NeighbourMessage::Ndp { is_advertisement, from, target, frame_source, option_mac, .. } => {
             // An advertisement claims its target. A solicitation from the unspecified address is a
             // probe for its target. Any other solicitation shows that the sender uses its source
             // address.
-            let (address, kind) = if advertises {
+            let (address, kind) = if is_advertisement {
                 (target, AddressUse::Claim)
             } else if from.is_unspecified() {
                 (target, AddressUse::Probe)
             } else {
                 (from, AddressUse::Claim)
             };
-            (address.into(), option.unwrap_or(by), kind)
+            (address.into(), option_mac.unwrap_or(frame_source), kind)
         }
     };
     (!address.is_unspecified()).then_some(ObservedAddressUse { address, mac, kind })
+}
+
+/// The content of an ARP or neighbour discovery frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NeighbourMessage {
+    /// An ARP packet, with its sender and its target address.
+    Arp { is_request: bool, sender: (Mac, Ipv4Addr), target: Ipv4Addr },
+    /// A solicitation or an advertisement for `target`.
+    Ndp {
+        is_advertisement: bool,
+        from: Ipv6Addr,
+        to: Ipv6Addr,
+        target: Ipv6Addr,
+        /// The source of the Ethernet frame.
+        frame_source: Mac,
+        /// The MAC address in the link-layer address option.
+        option_mac: Option<Mac>,
+    },
+}
+
+/// Parses a frame; `None` if it is truncated, of another protocol, or invalid. The module `frames`
+/// has diagrams of both layouts, with the offsets that are used here.
+fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
+    match frame.get(12..14)?.try_into().ok()? {
+        ETH_P_ARP => parse_arp(frame.get(14..42)?),
+        ETH_P_IPV6 => parse_ndp(frame),
+        _ => None,
+    }
 }
 
 fn parse_arp(packet: &[u8]) -> Option<NeighbourMessage> {
@@ -112,16 +120,16 @@ fn parse_arp(packet: &[u8]) -> Option<NeighbourMessage> {
         return None;
     }
 
-    let request = packet[7] == ARPOP_REQUEST;
+    let is_request = packet[7] == ARPOP_REQUEST;
     let mac = Mac(bytes_at(packet, 8)?);
     let sender = Ipv4Addr::from(bytes_at::<4>(packet, 14)?);
     let target = Ipv4Addr::from(bytes_at::<4>(packet, 24)?);
-    Some(NeighbourMessage::Arp { request, sender: (mac, sender), target })
+    Some(NeighbourMessage::Arp { is_request, sender: (mac, sender), target })
 }
 
 /// Parses a neighbour discovery message. RFC 4861 §7.1 defines the invalid ones.
 fn parse_ndp(frame: &[u8]) -> Option<NeighbourMessage> {
-    let by = Mac(bytes_at(frame, 6)?);
+    let frame_source = Mac(bytes_at(frame, 6)?);
     let packet = frame.get(14..)?;
     let length = usize::from(u16::from_be_bytes(bytes_at(packet, 4)?));
     let message = packet.get(40..40 + length)?;
@@ -140,13 +148,13 @@ fn parse_ndp(frame: &[u8]) -> Option<NeighbourMessage> {
     if target.is_multicast() {
         return None;
     }
-    let (advertises, option_type) = match message[0] {
+    let (is_advertisement, option_type) = match message[0] {
         ND_NEIGHBOR_ADVERT => (true, ND_OPT_TARGET_LINKADDR),
         ND_NEIGHBOR_SOLICIT => (false, ND_OPT_SOURCE_LINKADDR),
         _ => return None,
     };
-    let option = find_link_layer_option(&message[24..], option_type);
-    Some(NeighbourMessage::Ndp { advertises, from, to, target, by, option })
+    let option_mac = find_link_layer_option(&message[24..], option_type);
+    Some(NeighbourMessage::Ndp { is_advertisement, from, to, target, frame_source, option_mac })
 }
 
 fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {

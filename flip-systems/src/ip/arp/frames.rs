@@ -10,7 +10,7 @@
 //! ([`unicast_announcement`]), with packets that no host can ignore: an ARP request for the
 //! receiver's own address, and an ARP reply.
 //!
-//! In the functions here, `mac` is the sender's MAC address, and `at` is the receiver's.
+//! In the functions here, `mac` is the sender's MAC address, and `to_mac` is the receiver's.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -21,18 +21,19 @@ use crate::net::checksum::internet_checksum;
 /// Returns the frames of one announcement of `address` by `mac`.
 ///
 /// IPv4 is announced in both forms, because hosts and switches differ in the one from which they
-/// learn: as a request (RFC 5227 §3) and as a reply (RFC 5944 §4.6). `router` is the router flag of
-/// IPv6: neighbours drop a host that sends 0 from their lists of default routers (RFC 4861 §7.2.5).
+/// learn: as a request (RFC 5227 §3) and as a reply (RFC 5944 §4.6). `is_router` is the router flag
+/// of IPv6: neighbours drop a host that sends 0 from their lists of default routers (RFC 4861
+/// §7.2.5).
 #[must_use]
-pub fn announcement(address: IpAddr, mac: Mac, router: bool) -> Vec<Vec<u8>> {
+pub fn announcement(address: IpAddr, mac: Mac, is_router: bool) -> Vec<Vec<u8>> {
     match address {
         IpAddr::V4(ip) => vec![gratuitous_arp(ARPOP_REQUEST, ip, mac), gratuitous_arp(ARPOP_REPLY, ip, mac)],
-        IpAddr::V6(ip) => vec![advertisement(ip, mac, router, ALL_NODES, ALL_NODES_MAC)],
+        IpAddr::V6(ip) => vec![advertisement(ip, mac, is_router, ALL_NODES, ALL_NODES_MAC)],
     }
 }
 
 /// Returns the frames that announce `address` to a single neighbour, which has the IP address `to`
-/// and the MAC address `at`.
+/// and the MAC address `to_mac`.
 ///
 /// IPv4: a request for the neighbour's own address, which it must answer and therefore learns from
 /// (RFC 826, "Packet Reception": the sender is merged, and added as the packet is for this host;
@@ -41,13 +42,19 @@ pub fn announcement(address: IpAddr, mac: Mac, router: bool) -> Vec<Vec<u8>> {
 ///
 /// Returns no frames if the addresses are of different families.
 #[must_use]
-pub fn unicast_announcement(address: IpAddr, mac: Mac, router: bool, to: IpAddr, at: Mac) -> Vec<Vec<u8>> {
+pub fn unicast_announcement(
+    address: IpAddr,
+    mac: Mac,
+    is_router: bool,
+    to: IpAddr,
+    to_mac: Mac,
+) -> Vec<Vec<u8>> {
     match (address, to) {
         (IpAddr::V4(ip), IpAddr::V4(to)) => {
-            let reply = ArpPacket { operation: ARPOP_REPLY, sender: (mac, ip), target: (at, to) };
-            vec![arp_request(to, ip, mac, at), reply.encode(at)]
+            let reply = ArpPacket { operation: ARPOP_REPLY, sender: (mac, ip), target: (to_mac, to) };
+            vec![arp_request(to, ip, mac, to_mac), reply.encode(to_mac)]
         }
-        (IpAddr::V6(ip), IpAddr::V6(to)) => vec![advertisement(ip, mac, router, to, at)],
+        (IpAddr::V6(ip), IpAddr::V6(to)) => vec![advertisement(ip, mac, is_router, to, to_mac)],
         _ => Vec::new(),
     }
 }
@@ -65,9 +72,10 @@ pub fn resolve_request(target: IpAddr, source: IpAddr, mac: Mac) -> Option<Vec<u
     }
 }
 
-/// Returns an ARP request for `target` in a frame to the MAC address `to`.
-pub(super) fn arp_request(target: Ipv4Addr, sender: Ipv4Addr, mac: Mac, to: Mac) -> Vec<u8> {
-    ArpPacket { operation: ARPOP_REQUEST, sender: (mac, sender), target: (Mac([0; 6]), target) }.encode(to)
+/// Returns an ARP request for `target` in a frame to the MAC address `to_mac`.
+pub(super) fn arp_request(target: Ipv4Addr, sender: Ipv4Addr, mac: Mac, to_mac: Mac) -> Vec<u8> {
+    ArpPacket { operation: ARPOP_REQUEST, sender: (mac, sender), target: (Mac([0; 6]), target) }
+        .encode(to_mac)
 }
 
 /// Returns the address that a received frame is about, and the MAC address that it claims for it.
@@ -98,9 +106,9 @@ impl ArpPacket {
     /// | to     | sender | 806 | 1  |800 | 6 | 4 |op | sender | ip   | target | ip   |
     /// |  Ethernet header     |htype|ptype|hln|pln|   |  mac   |      |  mac   |      |
     /// ```
-    fn encode(&self, to: Mac) -> Vec<u8> {
+    fn encode(&self, to_mac: Mac) -> Vec<u8> {
         let header = [0, 1, 0x08, 0x00, 6, 4, 0, self.operation];
-        let mut frame = [&to.0[..], &self.sender.0.0, &ETH_P_ARP, &header].concat();
+        let mut frame = [&to_mac.0[..], &self.sender.0.0, &ETH_P_ARP, &header].concat();
         for (mac, ip) in [self.sender, self.target] {
             frame.extend(mac.0);
             frame.extend(ip.octets());
@@ -129,10 +137,10 @@ const ND_NA_FLAG_OVERRIDE: u8 = 0x20;
 pub(super) const ND_OPT_SOURCE_LINKADDR: u8 = 1;
 pub(super) const ND_OPT_TARGET_LINKADDR: u8 = 2;
 
-fn advertisement(ip: Ipv6Addr, mac: Mac, router: bool, to: Ipv6Addr, at: Mac) -> Vec<u8> {
-    let flags = ND_NA_FLAG_OVERRIDE | if router { ND_NA_FLAG_ROUTER } else { 0 };
+fn advertisement(ip: Ipv6Addr, mac: Mac, is_router: bool, to: Ipv6Addr, to_mac: Mac) -> Vec<u8> {
+    let flags = ND_NA_FLAG_OVERRIDE | if is_router { ND_NA_FLAG_ROUTER } else { 0 };
     let option_type = Some(ND_OPT_TARGET_LINKADDR);
-    NdpPacket { icmp_type: ND_NEIGHBOR_ADVERT, flags, target: ip, option_type, mac }.encode(ip, to, at)
+    NdpPacket { icmp_type: ND_NEIGHBOR_ADVERT, flags, target: ip, option_type, mac }.encode(ip, to, to_mac)
 }
 
 /// Returns a neighbour solicitation to the solicited-node group of `target` (RFC 4291 §2.7.1; its
@@ -166,7 +174,7 @@ impl NdpPacket {
     /// | to    | sender | 86dd| IPv6, hop  | 136 0| check | RSO | target | 2 1   | mac |
     /// |       |        |     | limit 255  |      |       |     |        | option      |
     /// ```
-    fn encode(&self, from: Ipv6Addr, to: Ipv6Addr, at: Mac) -> Vec<u8> {
+    fn encode(&self, from: Ipv6Addr, to: Ipv6Addr, to_mac: Mac) -> Vec<u8> {
         let mut message = vec![self.icmp_type, 0, 0, 0, self.flags, 0, 0, 0];
         message.extend(self.target.octets());
         if let Some(option) = self.option_type {
@@ -179,7 +187,7 @@ impl NdpPacket {
 
         // Version 6, and the length of the payload.
         let header = [0x60, 0, 0, 0, 0, message.len() as u8, IPPROTO_ICMPV6, ND_HOP_LIMIT];
-        [&at.0[..], &self.mac.0, &ETH_P_IPV6, &header, &from.octets(), &to.octets(), &message].concat()
+        [&to_mac.0[..], &self.mac.0, &ETH_P_IPV6, &header, &from.octets(), &to.octets(), &message].concat()
     }
 }
 

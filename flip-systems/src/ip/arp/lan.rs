@@ -26,14 +26,13 @@ use flip_core::config::Interface;
 use flip_core::internal::lan::{LanAddresses, LanProbe, LanProblems, LanWatch};
 use ipnet::IpNet;
 
-use super::announcer::is_link_local;
 use super::frame_parser::NeighbourReply;
 use super::neighbour_cache::is_host_of;
 use super::probe::NeighbourRequest;
 use super::takeover_check::{ResolveResult, encode_request};
 use crate::ip::address::plan;
 use crate::ip::{AddressState, IpManager, ItemAddress};
-use crate::linux::interfaces::{Mac, has_subnet};
+use crate::linux::interfaces::{Mac, has_subnet, is_link_local};
 use crate::system::bus::{Bus, topic};
 
 /// How many other servers are asked whether a host answers them.
@@ -62,7 +61,75 @@ pub(crate) struct LanWatches {
     last_request_id: u32,
 }
 
+impl IpManager {
+    /// Sends the probes that are due, and returns when to call this again.
+    pub(crate) fn watch_lans(self: &Arc<Self>, state: &mut AddressState, bus: &Bus, now: Time) -> Time {
+        if now < state.announcer.lan_watches.due {
+            return state.announcer.lan_watches.due;
+        }
+
+        // The watches are taken out of the state, which they need to borrow while they work.
+        let mut lans = std::mem::take(&mut state.announcer.lan_watches);
+        let mut lans_of_items = state.lans_of_items();
+        // Without a listener, every network would appear silent.
+        lans_of_items.retain(|lan, _| self.ensure_reply_listener(state, lan.net.addr().is_ipv6()));
+        lans.watches.retain(|lan, _| lans_of_items.contains_key(lan));
+        lans.due = now + NETWORK_SCAN_INTERVAL;
+
+        for (lan, items) in lans_of_items {
+            self.run_lan_watch(state, &mut lans, lan, &items, bus, now);
+        }
+
+        let problems = lans.watches.iter().map(|(lan, watch)| (*lan, watch.problems())).collect();
+        let changed = lans.problems != problems;
+        lans.log_silence_changes(&problems);
+        lans.problems = problems;
+        let due = lans.due;
+        state.announcer.lan_watches = lans;
+
+        if changed {
+            self.check_links(state);
+        }
+        due
+    }
+
+    /// Asks the watch of one LAN what is due, and sends that. `items` are the floating addresses
+    /// that this server holds there.
+    fn run_lan_watch(
+        &self,
+        state: &mut AddressState,
+        lans: &mut LanWatches,
+        lan: LinkNetwork,
+        items: &[IpAddr],
+        bus: &Bus,
+        now: Time,
+    ) {
+        let own = state.source_address(lan);
+        let watch = lans.watches.entry(lan).or_default();
+        let work = watch.work(LanAddresses { own, items }, || state.candidate_hosts(lan, now), now);
+        lans.due = lans.due.min(watch.due());
+
+        let requests: Vec<_> =
+            work.questions.iter().filter_map(|probe| state.lan_request(lan.ifindex, probe)).collect();
+        self.send_requests(state, &requests, now);
+
+        // The watch wants other servers to resolve the hosts in `look_for`, and the item's
+        // address in `confirm`. The takeover check does the second of these.
+        if !work.look_for.is_empty() {
+            lans.ask_witnesses(&work.look_for, &state.witnesses(), bus);
+        }
+        for address_index in work.confirm.into_iter().flat_map(|ip| state.conflicts.address_indexes_of(ip)) {
+            if state.announcer.is_announcing(address_index)
+                && !state.announcer.takeover_checks.is_pending(address_index)
+            {
+                state.announcer.takeover_checks.start(address_index, now);
+            }
+        }
+    }
+}
+
 impl LanWatches {
+    /// Passes an ARP or NDP reply to all watches. A change of their problems is due at once.
     pub(crate) fn handle_reply(&mut self, reply: &NeighbourReply, now: Time) {
         let Some(asker) = reply.to_ip else { return };
         for (lan, watch) in &mut self.watches {
@@ -75,8 +142,8 @@ impl LanWatches {
 
     /// Handles the result of another server's attempt to resolve a host.
     pub(crate) fn handle_witness_response(&mut self, request_id: u32, host: IpAddr, result: &ResolveResult) {
-        let seen = matches!(result, ResolveResult::Responders(macs) if !macs.is_empty());
-        if seen && request_id == self.last_request_id | LAN_REQUEST_BIT {
+        let host_has_replied = matches!(result, ResolveResult::Responders(macs) if !macs.is_empty());
+        if host_has_replied && request_id == self.last_request_id | LAN_REQUEST_BIT {
             for watch in self.watches.values_mut() {
                 watch.seen_elsewhere(host);
             }
@@ -101,7 +168,7 @@ impl LanWatches {
     }
 
     /// Brings the next probes forward, because an address has moved to this server.
-    pub(crate) fn expedite(&mut self, now: Time) {
+    pub(crate) fn probe_soon(&mut self, now: Time) {
         for watch in self.watches.values_mut() {
             watch.hurry(now);
             self.due = self.due.min(watch.due());
@@ -145,63 +212,12 @@ impl LanWatches {
     }
 }
 
-impl IpManager {
-    /// Sends the probes that are due, and returns when to call this again.
-    pub(crate) fn watch_lans(self: &Arc<Self>, state: &mut AddressState, bus: &Bus, now: Time) -> Time {
-        if now < state.announcer.lan_watches.due {
-            return state.announcer.lan_watches.due;
-        }
-
-        // The watches are taken out of the state, which they need to borrow while they work.
-        let mut lans = std::mem::take(&mut state.announcer.lan_watches);
-        let mut item_lans = state.item_lans();
-        // Without a listener, every network would appear silent.
-        item_lans.retain(|lan, _| self.ensure_reply_listener(state, lan.net.addr().is_ipv6()));
-        lans.watches.retain(|lan, _| item_lans.contains_key(lan));
-        lans.due = now + NETWORK_SCAN_INTERVAL;
-
-        for (lan, items) in item_lans {
-            let own = state.source_address(lan);
-            let watch = lans.watches.entry(lan).or_default();
-            let work =
-                watch.work(LanAddresses { own, items: &items }, || state.candidate_hosts(lan, now), now);
-            lans.due = lans.due.min(watch.due());
-
-            let requests: Vec<_> =
-                work.questions.iter().filter_map(|probe| state.lan_request(lan.ifindex, probe)).collect();
-            self.send_requests(state, &requests, now);
-
-            // The watch wants other servers to resolve the hosts in `look_for`, and the item's
-            // address in `confirm`. The takeover check does the second of these.
-            if !work.look_for.is_empty() {
-                lans.ask_witnesses(&work.look_for, &state.witnesses(), bus);
-            }
-            for part in work.confirm.into_iter().flat_map(|item| state.conflicts.indexes_of(item)) {
-                if state.announcer.is_announcing(part) && !state.announcer.takeover_checks.is_pending(part) {
-                    state.announcer.takeover_checks.start(part, now);
-                }
-            }
-        }
-
-        let problems = lans.watches.iter().map(|(lan, watch)| (*lan, watch.problems())).collect();
-        let changed = lans.problems != problems;
-        lans.log_silence_changes(&problems);
-        lans.problems = problems;
-        let due = lans.due;
-        state.announcer.lan_watches = lans;
-
-        if changed {
-            self.check_links(state);
-        }
-        due
-    }
-}
-
 impl AddressState {
     /// Returns the request for a probe on the link `ifindex`. A probe from an item's address is
     /// sent on the link that has that address, which may be a macvlan.
     fn lan_request(&self, ifindex: u32, probe: &LanProbe) -> Option<NeighbourRequest> {
-        let item_link = self.present_part(probe.asker).and_then(|part| self.link_at(part));
+        let item_link =
+            self.present_index_of(probe.asker).and_then(|address_index| self.link_at(address_index));
         let link = item_link.or_else(|| self.links.get(&ifindex))?;
         let request = NeighbourRequest::new(link.index, link.mac?, probe.asker, probe.neighbour);
         Some(NeighbourRequest { unicast_to: probe.at.map(Mac), ..request })
@@ -215,15 +231,15 @@ impl AddressState {
 
     /// Returns the networks of the items that can be here, each with the addresses that only this
     /// server has there.
-    fn item_lans(&mut self) -> BTreeMap<LinkNetwork, Vec<IpAddr>> {
+    fn lans_of_items(&mut self) -> BTreeMap<LinkNetwork, Vec<IpAddr>> {
         let networks = self.lan_networks();
         let mut lans: BTreeMap<LinkNetwork, Vec<IpAddr>> = BTreeMap::new();
         for managed in self.items.iter().filter(|managed| !managed.vacant && !managed.trial) {
-            for part in managed.addresses.clone() {
-                let Some(lan) = self.lan_of(&self.addresses[part], &networks) else { continue };
+            for address_index in managed.addresses.clone() {
+                let Some(lan) = self.lan_of(&self.addresses[address_index], &networks) else { continue };
                 let items = lans.entry(lan).or_default();
-                if managed.single_holder && self.announcer.is_announcing(part) {
-                    items.push(self.addresses[part].net.addr());
+                if managed.single_holder && self.announcer.is_announcing(address_index) {
+                    items.push(self.addresses[address_index].net.addr());
                 }
             }
         }
@@ -237,21 +253,29 @@ impl AddressState {
 
     /// Returns the network on which the clients of an address are; `None` if it has no neighbours,
     /// or if its link does not work anyway.
-    pub(crate) fn lan_of(&self, part: &ItemAddress, networks: &BTreeSet<LinkNetwork>) -> Option<LinkNetwork> {
-        let address = part.net.addr();
-        // `named` is the link to which the search is limited, if there is one. An address with a
-        // macvlan is installed on that macvlan, whereas its network is on the host's interface.
-        let named = match &part.interface {
+    pub(crate) fn lan_of(
+        &self,
+        address: &ItemAddress,
+        networks: &BTreeSet<LinkNetwork>,
+    ) -> Option<LinkNetwork> {
+        let ip = address.net.addr();
+        // The search is limited to one link, if that is known. An address with a macvlan is
+        // installed on that macvlan, whereas its network is on the host's interface.
+        let required_ifindex = match &address.interface {
             Interface::Name(name) => Some(plan::link_by_name(name, &self.links)?.index),
-            Interface::Auto if part.macvlan.is_some() => None,
-            Interface::Auto => part.installed.map(|installed| installed.ifindex),
+            Interface::Auto if address.macvlan.is_some() => None,
+            Interface::Auto => address.installed.map(|installed| installed.ifindex),
         };
 
-        let on_link = networks.iter().filter(|lan| named.is_none_or(|named| named == lan.ifindex));
-        let containing = on_link.filter(|lan| lan.net.contains(&address));
+        let on_link = networks
+            .iter()
+            .filter(|lan| required_ifindex.is_none_or(|required_ifindex| required_ifindex == lan.ifindex));
+        let containing = on_link.filter(|lan| lan.net.contains(&ip));
         let lan = match containing.max_by_key(|lan| lan.net.prefix_len()) {
             Some(lan) => *lan,
-            None if has_subnet(part.net) => LinkNetwork { ifindex: named?, net: part.net.trunc() },
+            None if has_subnet(address.net) => {
+                LinkNetwork { ifindex: required_ifindex?, net: address.net.trunc() }
+            }
             None => return None,
         };
 
@@ -301,7 +325,7 @@ impl AddressState {
     /// Returns why clients cannot reach one of these addresses here, although their links work.
     pub(crate) fn lan_problem(
         &self,
-        parts: &[ItemAddress],
+        addresses: &[ItemAddress],
         networks: &BTreeSet<LinkNetwork>,
     ) -> Option<String> {
         let mut all = self.announcer.lan_watches.problems.values();
@@ -309,11 +333,11 @@ impl AddressState {
             return None;
         }
 
-        parts.iter().find_map(|part| self.lan_problem_of(part, networks))
+        addresses.iter().find_map(|address| self.lan_problem_of(address, networks))
     }
 
-    fn lan_problem_of(&self, part: &ItemAddress, networks: &BTreeSet<LinkNetwork>) -> Option<String> {
-        let lan = self.lan_of(part, networks)?;
+    fn lan_problem_of(&self, address: &ItemAddress, networks: &BTreeSet<LinkNetwork>) -> Option<String> {
+        let lan = self.lan_of(address, networks)?;
         let problems = self.announcer.lan_watches.problems.get(&lan)?;
         let link = &self.links.get(&lan.ifindex)?.name;
 
@@ -329,7 +353,7 @@ impl AddressState {
             ))
         } else if problems.new {
             Some(format!("{link} has a carrier, but no neighbour has responded yet"))
-        } else if problems.dropped.contains(&part.net.addr()) {
+        } else if problems.dropped.contains(&address.net.addr()) {
             Some(format!(
                 "the network on {link} drops traffic for virtual addresses: allow them in the port \
                  security settings of the switch"

@@ -160,7 +160,7 @@ impl FrameListener {
             let frame = tokio::time::timeout(IDLE_CHECK_INTERVAL, self.receive(&mut buffer)).await;
             let Some(manager) = manager.upgrade() else { return };
             match frame {
-                Ok(Ok(Some((index, length)))) => on_frame(&manager, index, &buffer[..length]),
+                Ok(Ok(Some((ifindex, length)))) => on_frame(&manager, ifindex, &buffer[..length]),
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "cannot listen for {what}");
                     tokio::time::sleep(RECEIVE_ERROR_BACKOFF).await;
@@ -180,9 +180,9 @@ impl FrameListener {
         loop {
             match self.receive(&mut buffer).await {
                 Ok(None) => {}
-                Ok(Some((index, length))) => {
+                Ok(Some((ifindex, length))) => {
                     let Some(manager) = manager.upgrade() else { return };
-                    manager.handle_conflict_frame(index, &buffer[..length]);
+                    manager.handle_conflict_frame(ifindex, &buffer[..length]);
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot listen for address conflicts");

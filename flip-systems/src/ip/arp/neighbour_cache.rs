@@ -69,22 +69,23 @@ impl ReportedNeighbours {
 
 /// Returns the neighbours that get unicast announcements of an address: the known ones in its
 /// subnet, and the hosts of the networks that the config wants to be notified. Hosts outside of the
-/// subnet, and addresses for which `is_mine` is true, are never included.
+/// subnet, and addresses for which `is_own_address` is true, are never included.
 ///
-/// `own` are the neighbours that this host has seen on the address's interface, and `nets` are the
-/// networks from the config. IPv6 neighbours are often known only by their link-local addresses,
-/// which are always on the link.
+/// `seen_here` are the neighbours that this host has seen on the address's interface, and
+/// `configured_nets` are the networks from the config. IPv6 neighbours are often known only by
+/// their link-local addresses, which are always on the link.
 pub(crate) fn unicast_targets(
     address: IpAddr,
     subnet: IpNet,
-    own: impl Iterator<Item = (IpAddr, Mac)>,
+    seen_here: impl Iterator<Item = (IpAddr, Mac)>,
     reported: &ReportedNeighbours,
-    nets: &[IpNet],
-    is_mine: impl Fn(IpAddr) -> bool,
+    configured_nets: &[IpNet],
+    is_own_address: impl Fn(IpAddr) -> bool,
     now: Time,
 ) -> Vec<UnicastTarget> {
-    let is_eligible = |ip: IpAddr| ip != address && !is_mine(ip);
-    let hosts = nets.iter().flat_map(|net| hosts_in_both(*net, subnet)).filter(|ip| is_eligible(*ip));
+    let is_eligible = |ip: IpAddr| ip != address && !is_own_address(ip);
+    let hosts =
+        configured_nets.iter().flat_map(|net| hosts_in_both(*net, subnet)).filter(|ip| is_eligible(*ip));
     let mut found: BTreeMap<_, _> = hosts.take(MAX_UNICAST_TARGETS).map(|host| (host, None)).collect();
 
     for (ip, mac) in reported.unexpired(now) {
@@ -93,7 +94,7 @@ pub(crate) fn unicast_targets(
         }
     }
     // An entry that this host has seen itself comes last, and so takes precedence.
-    for (ip, mac) in own {
+    for (ip, mac) in seen_here {
         let is_link_local_peer =
             address.is_ipv6() && matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         if (is_host_of(&subnet, ip) || is_link_local_peer) && is_eligible(ip) {

@@ -29,16 +29,17 @@ impl IpManager {
         state.announcer.pacer.record_arp_sent(charged, now);
     }
 
-    /// Sends one request for each of `targets` on the network of the address at index `part`.
+    /// Sends one request for each of `targets` on the network of the address at index
+    /// `address_index`.
     pub(super) fn resolve_on_lan(
         self: &Arc<Self>,
         state: &mut AddressState,
-        part: usize,
+        address_index: usize,
         targets: &BTreeSet<IpAddr>,
     ) {
-        let v6 = state.addresses[part].net.addr().is_ipv6();
+        let v6 = state.addresses[address_index].net.addr().is_ipv6();
         let networks = state.lan_networks();
-        let Some(lan) = state.lan_of(&state.addresses[part], &networks) else { return };
+        let Some(lan) = state.lan_of(&state.addresses[address_index], &networks) else { return };
         let Some(own) = state.source_address(lan) else { return };
         let Some(mac) = state.links.get(&lan.ifindex).and_then(|link| link.mac) else { return };
         if targets.is_empty() || !self.ensure_reply_listener(state, v6) {

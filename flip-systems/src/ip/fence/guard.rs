@@ -38,6 +38,9 @@ const NLMSG_HDRLEN: usize = 16;
 /// The longest time between two checks of the deadline, in nanoseconds.
 const POLL_INTERVAL_NANOS: u64 = 50_000_000;
 
+/// The descriptor of the guard's rtnetlink socket. All higher ones are closed.
+const NETLINK_FD: libc::c_int = 3;
+
 /// The memory that both processes share.
 #[repr(C)]
 struct GuardMemory {
@@ -59,12 +62,12 @@ pub(crate) struct GuardProcess {
 unsafe impl Send for GuardProcess {}
 
 impl GuardProcess {
-    /// Starts the guard. `fence` holds the nftables transactions that delete this daemon's fence,
-    /// and that fail on any other fence. It is empty if there is no fence.
+    /// Starts the guard. `fence_deletions` holds the nftables transactions that delete this
+    /// daemon's fence, and that fail on any other fence. It is empty if there is no fence.
     ///
     /// # Errors
     /// Those of mmap(2), socket(2) and fork(2).
-    pub(crate) fn start(fence: &[Vec<u8>]) -> io::Result<Self> {
+    pub(crate) fn start(fence_deletions: &[Vec<u8>]) -> io::Result<Self> {
         let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
         // SAFETY: a new mapping of memory that nobody has; the kernel fills it with zeros, which is
         // a valid `GuardMemory`.
@@ -83,7 +86,7 @@ impl GuardProcess {
         let pid = if socket < 0 { -1 } else { unsafe { libc::fork() } };
         if pid == 0 {
             // SAFETY: this is the child, and it owns the mapping and the socket.
-            unsafe { run_guard(shared, socket, fence) };
+            unsafe { run_guard(shared, socket, fence_deletions) };
         }
 
         // The error of socket(2) or fork(2) is read before close(2) can overwrite it.
@@ -97,7 +100,7 @@ impl GuardProcess {
             unsafe { libc::munmap(shared.cast(), size_of::<GuardMemory>()) };
             return Err(error);
         }
-        Ok(Self { shared, pid, has_fence: !fence.is_empty() })
+        Ok(Self { shared, pid, has_fence: !fence_deletions.is_empty() })
     }
 
     /// Returns whether it was started for a kernel with a fence.
@@ -163,23 +166,13 @@ impl Drop for GuardProcess {
 ///
 /// # Safety
 /// Only for a process that was forked a moment ago.
-unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<u8>]) -> ! {
-    const NETLINK_FD: libc::c_int = 3;
-
+unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence_deletions: &[Vec<u8>]) -> ! {
     // SAFETY: all arguments are numbers, or point to what lives here or in the shared memory.
     unsafe {
         let parent = libc::getppid();
-        libc::setsid();
-        libc::prctl(libc::PR_SET_NAME, c"flip-guard".as_ptr());
-        libc::dup2(socket, NETLINK_FD);
-        // None of the daemon's files may stay open here, least of all its ports.
-        if libc::syscall(libc::SYS_close_range, NETLINK_FD + 1, libc::c_uint::MAX, 0) != 0 {
-            for fd in NETLINK_FD + 1..4096 {
-                libc::close(fd);
-            }
-        }
+        detach_from_daemon(socket);
 
-        let nftables = match fence {
+        let nftables = match fence_deletions {
             [] => -1,
             _ => libc::socket(libc::AF_NETLINK, libc::SOCK_RAW, NETLINK_NETFILTER as libc::c_int),
         };
@@ -196,10 +189,11 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
             // With a fence, the guard acts only after the daemon has died. The transactions that
             // delete the fence fail if a restarted daemon has replaced it, and the addresses then
             // stay.
-            let may_delete = is_due && (fence.is_empty() || is_orphan);
-            if may_delete && fence.iter().all(|table| commit_transaction(nftables, table)) {
+            let may_delete = is_due && (fence_deletions.is_empty() || is_orphan);
+            if may_delete && fence_deletions.iter().all(|deletion| commit_transaction(nftables, deletion)) {
                 let length = (*shared).length.load(Ordering::SeqCst) as usize;
                 let requests = (&raw const (*shared).requests).cast::<u8>();
+                // The daemon may have renewed the lease, or begun to rewrite the requests.
                 if (*shared).deadline.load(Ordering::SeqCst) == deadline {
                     send_all(NETLINK_FD, requests, length);
                 }
@@ -216,18 +210,38 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
     }
 }
 
+/// Gives the guard its own session and name, and closes the daemon's files except for `socket`,
+/// which becomes [`NETLINK_FD`].
+///
+/// # Safety
+/// As [`run_guard`].
+unsafe fn detach_from_daemon(socket: libc::c_int) {
+    // SAFETY: all arguments are numbers or a static string, and no code uses the closed files.
+    unsafe {
+        libc::setsid();
+        libc::prctl(libc::PR_SET_NAME, c"flip-guard".as_ptr());
+        libc::dup2(socket, NETLINK_FD);
+        // None of the daemon's files may stay open here, least of all its ports.
+        if libc::syscall(libc::SYS_close_range, NETLINK_FD + 1, libc::c_uint::MAX, 0) != 0 {
+            for fd in NETLINK_FD + 1..4096 {
+                libc::close(fd);
+            }
+        }
+    }
+}
+
 /// Sends an nftables transaction, and returns whether the kernel has applied it.
 fn commit_transaction(socket: libc::c_int, transaction: &[u8]) -> bool {
     let mut answer = [0_u8; 1024];
 
     // SAFETY: both buffers live here. The kernel answers within the first call.
-    let got = unsafe {
+    let received = unsafe {
         libc::send(socket, transaction.as_ptr().cast(), transaction.len(), 0);
         libc::recv(socket, answer.as_mut_ptr().cast(), answer.len(), libc::MSG_DONTWAIT)
     };
 
     // Errors come before the acknowledgement, which has the code zero.
-    got >= NLMSG_HDRLEN as isize + 4 && answer[NLMSG_HDRLEN..NLMSG_HDRLEN + 4] == [0; 4]
+    received >= NLMSG_HDRLEN as isize + 4 && answer[NLMSG_HDRLEN..NLMSG_HDRLEN + 4] == [0; 4]
 }
 
 /// Sends requests, several in one datagram, as far as the kernel accepts them.
@@ -237,26 +251,26 @@ fn commit_transaction(socket: libc::c_int, transaction: &[u8]) -> bool {
 unsafe fn send_all(socket: libc::c_int, requests: *const u8, length: usize) {
     const MAX_DATAGRAM_LEN: usize = 32 * 1024;
 
-    let mut at = 0;
-    while at < length {
-        let mut end = at;
+    let mut start = 0;
+    while start < length {
+        let mut end = start;
         while end < length {
             // SAFETY: within the requests, each of which begins with its length.
             let request_len = unsafe { requests.add(end).cast::<u32>().read_unaligned() } as usize;
             let padded_len = request_len.next_multiple_of(4);
             let is_valid = padded_len >= NLMSG_HDRLEN && end + padded_len <= length;
-            if !is_valid || end + padded_len - at > MAX_DATAGRAM_LEN {
+            if !is_valid || end + padded_len - start > MAX_DATAGRAM_LEN {
                 break;
             }
             end += padded_len;
         }
 
-        if end == at {
+        if end == start {
             return;
         }
         // SAFETY: as above.
-        unsafe { libc::send(socket, requests.add(at).cast(), end - at, 0) };
-        at = end;
+        unsafe { libc::send(socket, requests.add(start).cast(), end - start, 0) };
+        start = end;
     }
 }
 

@@ -25,14 +25,15 @@
 //! cases: a running daemon removes the item whose lease expires, and the token then follows the
 //! next lease; a daemon that does not run renews no lease at all.
 //!
-//! "The table" is really two tables of the same name, one for IP and one for ARP. If another
-//! program deletes the table (`nft flush ruleset`), it is restored at once, see [`watch`]. If the
-//! kernel refuses the table, the *guard* takes its place: a separate process that deletes the
-//! addresses when the lease expires (the module `guard`).
+//! "The table" is really two tables of the same name, one for IP and one for ARP (the module
+//! `ruleset`). If another program deletes the table (`nft flush ruleset`), it is restored at once,
+//! see [`watch`]. If the kernel refuses the table, the *guard* takes its place: a separate process
+//! that deletes the addresses when the lease expires (the module `guard`).
 
 #[cfg(feature = "ip")]
 #[expect(unsafe_code, reason = "a forked process may do nothing but system calls")]
 pub(crate) mod guard;
+mod ruleset;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -46,15 +47,13 @@ use flip_core::Time;
 use ipnet::IpNet;
 use rustix::io::Errno;
 
+use self::guard::GuardProcess;
 use super::IpManager;
 use super::address::{self, PROTOCOL};
-use crate::ip::fence::guard::GuardProcess;
 use crate::linux::clock;
 use crate::linux::netlink::encode_deletions;
-use crate::linux::netlink_socket::{Subscription, ignore};
-use crate::linux::nftables::{
-    self, ChainHook, NftExpression, NftFamily, NftId, NftTransaction, NftType, Nftables,
-};
+use crate::linux::netlink_socket::{Subscription, ignore_errors};
+use crate::linux::nftables::{self, NftFamily, NftTransaction, Nftables};
 
 /// How much earlier than the lease the token expires, because the kernel counts timeouts in
 /// jiffies.
@@ -68,17 +67,6 @@ const TABLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The families of the two tables.
 const FAMILIES: [NftFamily; 2] = [NftFamily::Inet, NftFamily::Arp];
-/// The sets of both tables.
-const HELD4_SET: &str = "held4";
-const HELD6_SET: &str = "held6";
-const TOKEN_SET: &str = "live";
-
-const NFPROTO_IPV4: u8 = 2;
-const NFPROTO_IPV6: u8 = 10;
-
-/// How many addresses one transaction adds. The kernel refuses a datagram that is longer than the
-/// socket's buffer, which holds some 6,000.
-const MAX_ADDRESSES_PER_TRANSACTION: usize = 2000;
 
 /// Returns the name of the table of the daemon with this mark.
 fn table_name(mark: u8) -> String {
@@ -144,56 +132,23 @@ impl Fence {
         }
     }
 
-    /// Describes, for the operator, the mechanism that removes the addresses of a daemon that does
-    /// not run; `None` if no lease is needed.
-    pub(crate) fn describe(&self) -> Option<String> {
-        if self.items.is_empty() {
-            return None;
-        }
-        let Some(TableFailure { why, .. }) = &self.last_failure else { return Some("nftables".to_owned()) };
-
-        if self.guard.is_some() {
-            Some(format!("a separate process (flip-guard): {why}"))
-        } else {
-            Some(format!("address lifetimes only; expiry may be delayed on an idle host: {why}"))
-        }
-    }
-
-    /// Blocks the leftover addresses of items that need a lease, until they are removed. `needed`
-    /// is true if such items may be taken later.
-    pub(crate) fn start(&mut self, leftovers: Vec<(usize, Vec<LinkAddress>)>, needed: bool, mark: u8) {
+    /// Blocks the leftover addresses of items that need a lease, until they are removed.
+    /// `is_needed` is true if such items may be taken later.
+    pub(crate) fn start(&mut self, leftovers: Vec<(usize, Vec<LinkAddress>)>, is_needed: bool, mark: u8) {
         if !leftovers.is_empty() {
             // This run has no lease for the leftovers, so they get an expiry in the past.
             self.protect(leftovers, Time::ZERO);
-        } else if needed || Path::new("/sys/module/nf_tables").exists() {
+        } else if is_needed || Path::new("/sys/module/nf_tables").exists() {
             // The check also deletes the table of the previous run. Any nftables request loads the
             // kernel module, so the check is skipped if no fence is needed and the module is not
             // loaded: there can be no old table then.
             self.check_support(mark);
         }
 
-        if needed {
+        if is_needed {
             // Fork now, rather than during a failover.
             self.update_guard();
         }
-    }
-
-    /// Finds out whether the kernel supports the table, by deleting that of the previous run.
-    pub(crate) fn check_support(&self, mark: u8) {
-        if self.token_expiry.is_none() && self.last_failure.is_none() {
-            let is_supported = delete_tables(std::iter::once(mark)).is_ok();
-            self.is_supported.store(is_supported, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns true the first time that it is called while a table exists. The caller then has to
-    /// start the task `watch`.
-    pub(crate) fn take_watch_request(&mut self) -> bool {
-        if self.token_expiry.is_none() || self.is_watched {
-            return false;
-        }
-        self.is_watched = true;
-        true
     }
 
     /// Protects the addresses of these items until their lease expires. Must be called before an
@@ -243,112 +198,6 @@ impl Fence {
         }
     }
 
-    pub(crate) fn protected_items(&self) -> impl Iterator<Item = usize> + '_ {
-        self.items.keys().copied()
-    }
-
-    fn addresses(&self) -> impl Iterator<Item = &LinkAddress> {
-        self.items.values().flat_map(|item| &item.addresses)
-    }
-
-    /// Starts the guard if necessary, and gives it the addresses and the earliest expiry of a
-    /// lease.
-    fn update_guard(&mut self) {
-        self.ensure_guard();
-
-        let expiry =
-            self.items_by_expiry.first().map_or(Time::ZERO, |(expiry, _)| *expiry - TOKEN_EXPIRY_MARGIN);
-        if !self.is_guard_stale {
-            if let Some(guard) = &mut self.guard {
-                guard.set_deadline(expiry);
-            }
-            return;
-        }
-
-        self.is_guard_stale = false;
-        let requests =
-            encode_deletions(self.addresses().map(|(net, index)| address::delete_request(*net, *index)));
-        if let Some(guard) = &mut self.guard
-            && !guard.schedule(expiry, &requests)
-        {
-            let addresses = self.addresses().count();
-            tracing::warn!(addresses, "too many addresses for the guard process");
-        }
-    }
-
-    /// Starts a guard, unless one is running that knows whether there is a table.
-    fn ensure_guard(&mut self) {
-        let has_fence = self.last_failure.is_none();
-        if self.guard.as_ref().is_some_and(|guard| guard.has_fence() == has_fence && guard.is_running()) {
-            return;
-        }
-
-        let fence = if has_fence { self.delete_transactions() } else { Vec::new() };
-        self.guard = match GuardProcess::start(&fence) {
-            Ok(guard) => Some(guard),
-            Err(error) => {
-                tracing::warn!(%error, "cannot start the guard process");
-                None
-            }
-        };
-        self.is_guard_stale = true;
-    }
-
-    /// Returns the transactions that delete the table of this run, and no other one.
-    fn delete_transactions(&self) -> Vec<Vec<u8>> {
-        let mut transactions = Vec::new();
-        for family in FAMILIES {
-            let mut transaction = NftTransaction::new();
-            // The table of another run lacks this set, so the transaction fails there.
-            transaction.delete_set(family, &self.table, &self.generation_set);
-            transaction.delete_table(family, &self.table);
-            transactions.push(transaction.finish());
-        }
-        transactions
-    }
-
-    /// Returns whether the item was protected.
-    fn remove_item(&mut self, item: usize) -> bool {
-        let Some(known) = self.items.remove(&item) else { return false };
-        self.is_guard_stale = true;
-        self.items_by_expiry.remove(&(known.expiry, item))
-    }
-
-    /// Subscribes to the changes that other programs make.
-    fn subscribe(&mut self) -> io::Result<Subscription> {
-        let subscription = nftables::subscribe(self.nftables.as_ref())?;
-        // The table may have been deleted before this started to listen.
-        self.restore();
-        Ok(subscription)
-    }
-
-    /// Restores the table if another program has deleted from it. `None` stands for notifications
-    /// that were lost.
-    fn handle_notifications(&mut self, notifications: Option<&[u8]>) {
-        let is_damaged = match notifications {
-            Some(notifications) => self
-                .nftables
-                .as_ref()
-                .is_some_and(|own| own.sees_foreign_deletion(notifications, &self.table)),
-            None => self.token_expiry.is_some() && !self.table_exists(),
-        };
-
-        if is_damaged {
-            tracing::info!(
-                table = self.table,
-                "another program changed the nftables fencing rules: restoring them"
-            );
-            self.restore();
-        }
-    }
-
-    /// Restores the table after another program deleted a part of it.
-    fn restore(&mut self) {
-        if self.token_expiry.take().is_some() {
-            self.sync_table(&[]);
-        }
-    }
-
     /// Makes the table and the guard match the leases: adds the addresses in `added`, and sets the
     /// token to expire with the earliest lease.
     fn sync_table(&mut self, added: &[IpAddr]) {
@@ -384,7 +233,8 @@ impl Fence {
         // The token's timeout is relative. If this process was stopped between reading the clock
         // and the system call, the token would outlast the lease, so it is written once more.
         if clock::now().since(now) > TOKEN_EXPIRY_MARGIN && self.token_expiry.is_some() {
-            let _ = self.renew_token(&[], expiry, true);
+            let has_token = true;
+            let _ = self.renew_token(&[], expiry, has_token);
             self.token_expiry = Some(expiry);
         }
     }
@@ -419,6 +269,132 @@ impl Fence {
         self.is_supported.store(false, Ordering::Relaxed);
     }
 
+    /// Starts the guard if necessary, and gives it the addresses and the earliest expiry of a
+    /// lease.
+    fn update_guard(&mut self) {
+        self.ensure_guard();
+
+        let expiry =
+            self.items_by_expiry.first().map_or(Time::ZERO, |(expiry, _)| *expiry - TOKEN_EXPIRY_MARGIN);
+        if !self.is_guard_stale {
+            if let Some(guard) = &mut self.guard {
+                guard.set_deadline(expiry);
+            }
+            return;
+        }
+
+        self.is_guard_stale = false;
+        let requests =
+            encode_deletions(self.addresses().map(|(net, index)| address::delete_request(*net, *index)));
+        if let Some(guard) = &mut self.guard
+            && !guard.schedule(expiry, &requests)
+        {
+            let addresses = self.addresses().count();
+            tracing::warn!(addresses, "too many addresses for the guard process");
+        }
+    }
+
+    /// Starts a guard, unless one is running that knows whether there is a table.
+    fn ensure_guard(&mut self) {
+        let has_fence = self.last_failure.is_none();
+        if self.guard.as_ref().is_some_and(|guard| guard.has_fence() == has_fence && guard.is_running()) {
+            return;
+        }
+
+        let fence = if has_fence { self.own_table_deletions() } else { Vec::new() };
+        self.guard = match GuardProcess::start(&fence) {
+            Ok(guard) => Some(guard),
+            Err(error) => {
+                tracing::warn!(%error, "cannot start the guard process");
+                None
+            }
+        };
+        self.is_guard_stale = true;
+    }
+
+    /// Describes, for the operator, the mechanism that removes the addresses of a daemon that does
+    /// not run; `None` if no lease is needed.
+    pub(crate) fn describe(&self) -> Option<String> {
+        if self.items.is_empty() {
+            return None;
+        }
+        let Some(TableFailure { why, .. }) = &self.last_failure else { return Some("nftables".to_owned()) };
+
+        if self.guard.is_some() {
+            Some(format!("a separate process (flip-guard): {why}"))
+        } else {
+            Some(format!("address lifetimes only; expiry may be delayed on an idle host: {why}"))
+        }
+    }
+
+    /// Finds out whether the kernel supports the table, by deleting that of the previous run.
+    pub(crate) fn check_support(&self, mark: u8) {
+        if self.token_expiry.is_none() && self.last_failure.is_none() {
+            let is_supported = delete_tables(std::iter::once(mark)).is_ok();
+            self.is_supported.store(is_supported, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns true the first time that it is called while a table exists. The caller then has to
+    /// start the task `watch`.
+    pub(crate) fn claim_watch_task(&mut self) -> bool {
+        if self.token_expiry.is_none() || self.is_watched {
+            return false;
+        }
+        self.is_watched = true;
+        true
+    }
+
+    pub(crate) fn protected_items(&self) -> impl Iterator<Item = usize> + '_ {
+        self.items.keys().copied()
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = &LinkAddress> {
+        self.items.values().flat_map(|item| &item.addresses)
+    }
+
+    /// Returns whether the item was protected.
+    fn remove_item(&mut self, item: usize) -> bool {
+        let Some(known) = self.items.remove(&item) else { return false };
+        self.is_guard_stale = true;
+        self.items_by_expiry.remove(&(known.expiry, item))
+    }
+
+    /// Subscribes to the changes that other programs make.
+    fn subscribe(&mut self) -> io::Result<Subscription> {
+        let subscription = nftables::subscribe(self.nftables.as_ref())?;
+        // The table may have been deleted before this started to listen.
+        self.rebuild_table();
+        Ok(subscription)
+    }
+
+    /// Restores the table if another program has deleted from it. `None` stands for notifications
+    /// that were lost.
+    fn handle_notifications(&mut self, notifications: Option<&[u8]>) {
+        let is_damaged = match notifications {
+            Some(notifications) => self
+                .nftables
+                .as_ref()
+                .is_some_and(|own| own.is_deletion_by_other_socket(notifications, &self.table)),
+            None => self.token_expiry.is_some() && !self.table_exists(),
+        };
+
+        if is_damaged {
+            tracing::info!(
+                table = self.table,
+                "another program changed the nftables fencing rules: restoring them"
+            );
+            self.rebuild_table();
+        }
+    }
+
+    /// Restores the table after another program deleted a part of it.
+    fn rebuild_table(&mut self) {
+        if self.token_expiry.take().is_some() {
+            self.sync_table(&[]);
+        }
+    }
+
     fn commit(&mut self, fill: impl FnOnce(&Self, &mut NftTransaction)) -> io::Result<()> {
         if self.nftables.is_none() {
             self.nftables = Some(Nftables::open()?);
@@ -429,174 +405,12 @@ impl Fence {
         self.nftables.as_mut().map_or(Ok(()), |nftables| nftables.commit(transaction))
     }
 
-    /// Renews the token and adds new addresses. `has_token` is true if the previous token has not
-    /// expired.
-    fn renew_token(&mut self, added: &[IpAddr], expiry: Time, has_token: bool) -> io::Result<()> {
-        self.add_addresses(added)?;
-        self.commit(|fence, transaction| {
-            for (family, keys) in TOKEN_KEYS {
-                if has_token {
-                    transaction.delete_elements(fence.id(family, TOKEN_SET), keys);
-                }
-                fence.add_token(transaction, family, keys, expiry);
-            }
-        })
-    }
-
-    /// Builds the table. What the previous run left behind is removed in the same transaction.
-    fn create_table(&mut self, expiry: Time) -> io::Result<()> {
-        let mut result = self.commit(|fence, transaction| fence.define_table(transaction, expiry));
-
-        // A kernel without the `fib` expression gets rules that do not use it.
-        let errno = result.as_ref().err().and_then(Errno::from_io_error);
-        if self.has_fib_expression && matches!(errno, Some(Errno::NOENT | Errno::OPNOTSUPP)) {
-            self.has_fib_expression = false;
-            result = self.commit(|fence, transaction| fence.define_table(transaction, expiry));
-        }
-
-        result?;
-        let held: BTreeSet<IpAddr> = self.addresses().map(|(net, _)| net.addr()).collect();
-        self.add_addresses(&held.into_iter().collect::<Vec<_>>())
-    }
-
     /// Returns whether the table exists; true also if the query fails.
     fn table_exists(&mut self) -> bool {
         let Some(nftables) = &mut self.nftables else { return false };
         FAMILIES.iter().all(|family| nftables.has_table(*family, &self.table).unwrap_or(true))
     }
-
-    fn id<'a>(&'a self, family: NftFamily, name: &'a str) -> NftId<'a> {
-        NftId { family, table: &self.table, name }
-    }
-
-    fn delete_table(&self, transaction: &mut NftTransaction) {
-        for family in FAMILIES {
-            // Created first, so that deleting it cannot fail.
-            transaction.add_table(family, &self.table);
-            transaction.delete_table(family, &self.table);
-        }
-    }
-
-    fn define_table(&self, transaction: &mut NftTransaction, expiry: Time) {
-        self.delete_table(transaction);
-        self.define_sets(transaction);
-        self.define_chains(transaction);
-        self.define_ip_rules(transaction);
-        self.define_arp_rules(transaction);
-
-        for (family, keys) in TOKEN_KEYS {
-            self.add_token(transaction, family, keys, expiry);
-        }
-    }
-
-    /// Creates both tables with their sets.
-    fn define_sets(&self, transaction: &mut NftTransaction) {
-        let token_types = [NftType::FAMILY, NftType::ARP_OPERATION];
-        for (family, token_type) in FAMILIES.into_iter().zip(token_types) {
-            transaction.add_table(family, &self.table);
-            transaction.add_set(self.id(family, HELD4_SET), NftType::IPV4);
-            transaction.add_expiring_set(self.id(family, TOKEN_SET), &[token_type]);
-            transaction.add_set(self.id(family, &self.generation_set), NftType::IPV4);
-        }
-        transaction.add_set(self.id(NftFamily::Inet, HELD6_SET), NftType::IPV6);
-    }
-
-    fn define_chains(&self, transaction: &mut NftTransaction) {
-        // Before DNAT and after SNAT.
-        const FIRST_PRIORITY: i32 = -300;
-        const LAST_PRIORITY: i32 = 300;
-        const NF_INET_PRE_ROUTING: u32 = 0;
-        const NF_INET_POST_ROUTING: u32 = 4;
-        const NF_ARP_IN: u32 = 0;
-        const NF_ARP_OUT: u32 = 1;
-
-        let chains = [
-            (NftFamily::Inet, "in", ChainHook { number: NF_INET_PRE_ROUTING, priority: FIRST_PRIORITY }),
-            (NftFamily::Inet, "out", ChainHook { number: NF_INET_POST_ROUTING, priority: LAST_PRIORITY }),
-            (NftFamily::Arp, "in", ChainHook { number: NF_ARP_IN, priority: FIRST_PRIORITY }),
-            (NftFamily::Arp, "out", ChainHook { number: NF_ARP_OUT, priority: LAST_PRIORITY }),
-        ];
-        for (family, name, hook) in chains {
-            transaction.add_chain(self.id(family, name), hook, None);
-        }
-    }
-
-    /// Adds the rules that drop packets to and from a held address while there is no token.
-    fn define_ip_rules(&self, transaction: &mut NftTransaction) {
-        use NftExpression::{Drop, FamilyNotIn, HasLocalDestination, IsFamily, NetworkIn};
-
-        // The numbers are the offset and the length of the destination or the source address.
-        let to4 = [IsFamily(NFPROTO_IPV4), NetworkIn(16, 4, HELD4_SET)];
-        let to6 = [IsFamily(NFPROTO_IPV6), NetworkIn(24, 16, HELD6_SET)];
-        let from4 = [IsFamily(NFPROTO_IPV4), NetworkIn(12, 4, HELD4_SET)];
-        let from6 = [IsFamily(NFPROTO_IPV6), NetworkIn(8, 16, HELD6_SET)];
-        let drop_if_expired = [FamilyNotIn(TOKEN_SET), Drop];
-
-        // Incoming packets are dropped only while the address is local. If this host is a router,
-        // it may have to forward packets to the next holder of the address.
-        let is_local: &[NftExpression<'_>] =
-            if self.has_fib_expression { &[HasLocalDestination] } else { &[] };
-        for to_held in [to4, to6] {
-            let rule = [&to_held[..], is_local, &drop_if_expired].concat();
-            transaction.add_rule(self.id(NftFamily::Inet, "in"), &rule);
-        }
-        for from_held in [from4, from6] {
-            let rule = [from_held, drop_if_expired].concat();
-            transaction.add_rule(self.id(NftFamily::Inet, "out"), &rule);
-        }
-    }
-
-    /// Adds the rules that drop ARP packets for and from a held address while there is no token.
-    fn define_arp_rules(&self, transaction: &mut NftTransaction) {
-        use NftExpression::{Drop, NetworkIn, NetworkNotIn};
-        // Offsets in ARP for IPv4 over Ethernet (RFC 826).
-        const OPERATION_OFFSET: u32 = 6;
-        const SENDER_IP_OFFSET: u32 = 14;
-        const TARGET_IP_OFFSET: u32 = 24;
-
-        for (chain, offset) in [("in", TARGET_IP_OFFSET), ("out", SENDER_IP_OFFSET)] {
-            let rule = [NetworkIn(offset, 4, HELD4_SET), NetworkNotIn(OPERATION_OFFSET, 2, TOKEN_SET), Drop];
-            transaction.add_rule(self.id(NftFamily::Arp, chain), &rule);
-        }
-    }
-
-    fn add_addresses(&mut self, addresses: &[IpAddr]) -> io::Result<()> {
-        for addresses in addresses.chunks(MAX_ADDRESSES_PER_TRANSACTION) {
-            let mut v4 = Vec::new();
-            let mut v6 = Vec::new();
-            for address in addresses {
-                match address {
-                    IpAddr::V4(ip) => v4.push(ip.octets()),
-                    IpAddr::V6(ip) => v6.push(ip.octets()),
-                }
-            }
-
-            self.commit(|fence, transaction| {
-                for family in FAMILIES {
-                    transaction.add_elements(fence.id(family, HELD4_SET), &v4, None);
-                }
-                transaction.add_elements(fence.id(NftFamily::Inet, HELD6_SET), &v6, None);
-            })?;
-        }
-        Ok(())
-    }
-
-    /// Adds a token that expires with the lease, or none if the lease has expired.
-    fn add_token(&self, transaction: &mut NftTransaction, family: NftFamily, keys: &[&[u8]], expiry: Time) {
-        let left = expiry.since(clock::now()).saturating_sub(TOKEN_EXPIRY_MARGIN);
-        if left >= Duration::from_millis(1) {
-            transaction.add_elements(self.id(family, TOKEN_SET), keys, Some(left));
-        }
-    }
 }
-
-/// The elements that make up the token in each table.
-///
-/// A rule cannot ask whether a set is empty. So it looks up a field of the packet, and the token
-/// contains all values of that field: both IP families in the IP table, and the operations request
-/// and reply in the ARP table. The lookup then fails exactly when the token has expired.
-const TOKEN_KEYS: [(NftFamily, &[&[u8]]); 2] =
-    [(NftFamily::Inet, &[&[NFPROTO_IPV4], &[NFPROTO_IPV6]]), (NftFamily::Arp, &[&[0, 1], &[0, 2]])];
 
 /// Deletes the tables of these daemons, if they exist.
 ///
@@ -608,7 +422,7 @@ pub(crate) fn delete_tables(marks: impl Iterator<Item = u8>) -> io::Result<()> {
         for family in FAMILIES {
             let mut transaction = NftTransaction::new();
             transaction.delete_table(family, &table);
-            nftables.commit(transaction).or_else(ignore(&[libc::ENOENT]))?;
+            nftables.commit(transaction).or_else(ignore_errors(&[libc::ENOENT]))?;
         }
     }
     Ok(())

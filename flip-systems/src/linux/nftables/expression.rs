@@ -26,10 +26,10 @@ pub(crate) enum IpVersion {
 pub(crate) enum NftExpression<'a> {
     /// The packet's protocol family is this one (NFPROTO).
     IsFamily(u8),
-    /// The bytes at this offset of the network header, with this length, are in a set.
-    NetworkIn(u32, u32, &'a str),
-    /// The bytes at this offset of the network header, with this length, are not in a set.
-    NetworkNotIn(u32, u32, &'a str),
+    /// This field of the network header is in the set with this name.
+    NetworkFieldIn(HeaderField, &'a str),
+    /// This field of the network header is not in the set with this name.
+    NetworkFieldNotIn(HeaderField, &'a str),
     /// The destination is an address of this host.
     HasLocalDestination,
     /// The packet's protocol family is not in a set.
@@ -61,10 +61,84 @@ pub(crate) enum NftExpression<'a> {
         version: IpVersion,
         map: &'a str,
         /// The MAC address of the device.
-        own: [u8; 6],
+        own_mac: [u8; 6],
         /// True to forward a copy, and also deliver the frame locally.
         copy: bool,
     },
+}
+
+/// The place of a field in a header, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HeaderField {
+    pub(crate) offset: u32,
+    pub(crate) length: u32,
+}
+
+impl NftExpression<'_> {
+    pub(super) fn encode(self, bytes: &mut Vec<u8>) {
+        match self {
+            Self::IsFamily(family) => match_meta(bytes, libc::NFT_META_NFPROTO, &[family]),
+            Self::NetworkFieldIn(field, set) => {
+                load_network(bytes, field);
+                match_in_set(bytes, set);
+            }
+            Self::NetworkFieldNotIn(field, set) => {
+                load_network(bytes, field);
+                match_not_in_set(bytes, set);
+            }
+            Self::HasLocalDestination => match_local_destination(bytes),
+            Self::FamilyNotIn(set) => {
+                load_meta(bytes, libc::NFT_META_NFPROTO);
+                match_not_in_set(bytes, set);
+            }
+            Self::Drop => put_verdict(bytes, libc::NF_DROP),
+            Self::Accept => put_verdict(bytes, libc::NF_ACCEPT),
+            Self::IsIpVersion(version) => match_meta(bytes, libc::NFT_META_PROTOCOL, &version.ether_type()),
+            Self::IsTransport(protocol) => match_meta(bytes, libc::NFT_META_L4PROTO, &[protocol]),
+            Self::IsIcmpType(kind) => {
+                load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, 0, 1, NFT_REG_1);
+                match_equal(bytes, &[kind]);
+            }
+            Self::HasSource(version, address) => {
+                load_network(bytes, version.source());
+                match_equal(bytes, address);
+            }
+            Self::HasHopLimit(version, hops) => {
+                load_network(bytes, version.hop_limit());
+                match_equal(bytes, &[hops]);
+            }
+            Self::SetHopLimit(version, hops) => {
+                const IPV4_CHECKSUM_OFFSET: u32 = 10;
+                load_immediate(bytes, &[hops]);
+                let checksum = matches!(version, IpVersion::V4).then_some(IPV4_CHECKSUM_OFFSET);
+                let HeaderField { offset, length } = version.hop_limit();
+                write_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, offset, length, checksum);
+            }
+            Self::HasSyn => match_syn(bytes),
+            Self::ConnectionIn(version, set) => {
+                load_connection(bytes, version);
+                match_in_set(bytes, set);
+            }
+            Self::AddConnection(version, set) => {
+                load_connection(bytes, version);
+                put_expression(bytes, "dynset", |data| {
+                    put_str(data, NFTA_DYNSET_SET_NAME, set);
+                    put_int(data, NFTA_DYNSET_OP, libc::NFT_DYNSET_OP_ADD);
+                    put_int(data, NFTA_DYNSET_SREG_KEY, NFT_REG_1);
+                });
+            }
+            Self::SenderIn(version, set) => {
+                let HeaderField { offset, length } = version.destination();
+                let [first, second, ..] = connection_registers(version);
+                Self::IsIpVersion(version).encode(bytes);
+                match_ethernet(bytes);
+                load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, offset, length, first);
+                load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, second);
+                match_in_set(bytes, set);
+            }
+            Self::Forward { version, map, own_mac, copy } => put_forward(bytes, version, map, own_mac, copy),
+        }
+    }
 }
 
 /// Appends an expression of a rule: its name and its attributes.
@@ -88,31 +162,27 @@ const ETHER_DESTINATION_OFFSET: u32 = 0;
 const ETHER_SOURCE_OFFSET: u32 = 6;
 const ETHER_TYPE_OFFSET: u32 = 12;
 
-/// The place of the addresses in an IP header, in bytes.
-struct AddressLayout {
-    source: u32,
-    destination: u32,
-    length: u32,
-}
-
 impl IpVersion {
-    const fn address_layout(self) -> AddressLayout {
+    /// Returns the field of the source address.
+    pub(crate) const fn source(self) -> HeaderField {
         match self {
-            Self::V4 => AddressLayout { source: 12, destination: 16, length: 4 },
-            Self::V6 => AddressLayout { source: 8, destination: 24, length: 16 },
+            Self::V4 => HeaderField { offset: 12, length: 4 },
+            Self::V6 => HeaderField { offset: 8, length: 16 },
         }
     }
 
-    /// Returns the offset of the destination address in the header, and its length.
-    pub(crate) const fn destination(self) -> (u32, u32) {
-        let layout = self.address_layout();
-        (layout.destination, layout.length)
+    /// Returns the field of the destination address.
+    pub(crate) const fn destination(self) -> HeaderField {
+        match self {
+            Self::V4 => HeaderField { offset: 16, length: 4 },
+            Self::V6 => HeaderField { offset: 24, length: 16 },
+        }
     }
 
-    const fn hop_limit_offset(self) -> u32 {
+    const fn hop_limit(self) -> HeaderField {
         match self {
-            Self::V4 => 8,
-            Self::V6 => 7,
+            Self::V4 => HeaderField { offset: 8, length: 1 },
+            Self::V6 => HeaderField { offset: 7, length: 1 },
         }
     }
 
@@ -167,18 +237,19 @@ fn put_verdict(bytes: &mut Vec<u8>, code: c_int) {
     });
 }
 
+/// Loads the key of a TCP connection: the source address and port, then the destination's.
 fn load_connection(bytes: &mut Vec<u8>, version: IpVersion) {
-    let layout = version.address_layout();
+    let (source, destination) = (version.source(), version.destination());
     let [client, client_port, own, own_port] = connection_registers(version);
-    load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, layout.source, layout.length, client);
+    load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, source.offset, source.length, client);
     load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, client_port);
-    load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, layout.destination, layout.length, own);
+    load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, destination.offset, destination.length, own);
     load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2, own_port);
 }
 
 /// Loads a part of the network header into NFT_REG_1.
-fn load_network(bytes: &mut Vec<u8>, offset: u32, length: u32) {
-    load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, offset, length, NFT_REG_1);
+fn load_network(bytes: &mut Vec<u8>, field: HeaderField) {
+    load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, field.offset, field.length, NFT_REG_1);
 }
 
 /// Loads metadata of the packet (`NFT_META_*`) into NFT_REG_1.
@@ -252,14 +323,13 @@ fn match_syn(bytes: &mut Vec<u8>) {
 }
 
 /// Encodes [`NftExpression::Forward`].
-fn put_forward(bytes: &mut Vec<u8>, version: IpVersion, map: &str, own: [u8; 6], copy: bool) {
+fn put_forward(bytes: &mut Vec<u8>, version: IpVersion, map: &str, own_mac: [u8; 6], copy: bool) {
     match_ethernet(bytes);
     load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_TYPE_OFFSET, 2, NFT_REG_1);
     match_equal(bytes, &version.ether_type());
 
     // The map replaces the destination IP address in the register with a MAC address.
-    let (offset, length) = version.destination();
-    load_network(bytes, offset, length);
+    load_network(bytes, version.destination());
     put_expression(bytes, "lookup", |data| {
         put_str(data, NFTA_LOOKUP_SET, map);
         put_int(data, NFTA_LOOKUP_SREG, NFT_REG_1);
@@ -267,7 +337,7 @@ fn put_forward(bytes: &mut Vec<u8>, version: IpVersion, map: &str, own: [u8; 6],
     });
     write_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_DESTINATION_OFFSET, 6, None);
 
-    load_immediate(bytes, &own);
+    load_immediate(bytes, &own_mac);
     write_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, None);
 
     // The frame leaves by the device on which it arrived. The rule does not name that device,
@@ -275,71 +345,4 @@ fn put_forward(bytes: &mut Vec<u8>, version: IpVersion, map: &str, own: [u8; 6],
     load_meta(bytes, libc::NFT_META_IIF);
     let (name, attribute) = if copy { ("dup", NFTA_DUP_SREG_DEV) } else { ("fwd", NFTA_FWD_SREG_DEV) };
     put_expression(bytes, name, |data| put_int(data, attribute, NFT_REG_1));
-}
-
-impl NftExpression<'_> {
-    pub(super) fn encode(self, bytes: &mut Vec<u8>) {
-        match self {
-            Self::IsFamily(family) => match_meta(bytes, libc::NFT_META_NFPROTO, &[family]),
-            Self::NetworkIn(offset, length, set) => {
-                load_network(bytes, offset, length);
-                match_in_set(bytes, set);
-            }
-            Self::NetworkNotIn(offset, length, set) => {
-                load_network(bytes, offset, length);
-                match_not_in_set(bytes, set);
-            }
-            Self::HasLocalDestination => match_local_destination(bytes),
-            Self::FamilyNotIn(set) => {
-                load_meta(bytes, libc::NFT_META_NFPROTO);
-                match_not_in_set(bytes, set);
-            }
-            Self::Drop => put_verdict(bytes, libc::NF_DROP),
-            Self::Accept => put_verdict(bytes, libc::NF_ACCEPT),
-            Self::IsIpVersion(version) => match_meta(bytes, libc::NFT_META_PROTOCOL, &version.ether_type()),
-            Self::IsTransport(protocol) => match_meta(bytes, libc::NFT_META_L4PROTO, &[protocol]),
-            Self::IsIcmpType(kind) => {
-                load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, 0, 1, NFT_REG_1);
-                match_equal(bytes, &[kind]);
-            }
-            Self::HasSource(version, address) => {
-                let layout = version.address_layout();
-                load_network(bytes, layout.source, layout.length);
-                match_equal(bytes, address);
-            }
-            Self::HasHopLimit(version, hops) => {
-                load_network(bytes, version.hop_limit_offset(), 1);
-                match_equal(bytes, &[hops]);
-            }
-            Self::SetHopLimit(version, hops) => {
-                const IPV4_CHECKSUM_OFFSET: u32 = 10;
-                load_immediate(bytes, &[hops]);
-                let checksum = matches!(version, IpVersion::V4).then_some(IPV4_CHECKSUM_OFFSET);
-                write_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, version.hop_limit_offset(), 1, checksum);
-            }
-            Self::HasSyn => match_syn(bytes),
-            Self::ConnectionIn(version, set) => {
-                load_connection(bytes, version);
-                match_in_set(bytes, set);
-            }
-            Self::AddConnection(version, set) => {
-                load_connection(bytes, version);
-                put_expression(bytes, "dynset", |data| {
-                    put_str(data, NFTA_DYNSET_SET_NAME, set);
-                    put_int(data, NFTA_DYNSET_OP, libc::NFT_DYNSET_OP_ADD);
-                    put_int(data, NFTA_DYNSET_SREG_KEY, NFT_REG_1);
-                });
-            }
-            Self::SenderIn(version, set) => {
-                let (offset, length) = version.destination();
-                let [first, second, ..] = connection_registers(version);
-                Self::IsIpVersion(version).encode(bytes);
-                match_ethernet(bytes);
-                load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, offset, length, first);
-                load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, second);
-                match_in_set(bytes, set);
-            }
-            Self::Forward { version, map, own, copy } => put_forward(bytes, version, map, own, copy),
-        }
-    }
 }

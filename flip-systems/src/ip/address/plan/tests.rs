@@ -2,6 +2,7 @@
 
 use flip_core::config::IpItem;
 
+use super::link_choice::auto_link;
 use super::*;
 use crate::linux::interfaces::Mac;
 
@@ -57,10 +58,10 @@ fn actual(text: &str) -> Vec<InterfaceAddress> {
 
 fn show(steps: &[PlanStep]) -> String {
     let one = |step: &PlanStep| match *step {
-        PlanStep::Set { part, net, index } => format!("set {part} {net}@{index}"),
-        PlanStep::Delete { part, net, index } => format!("delete {part} {net}@{index}"),
-        PlanStep::DeleteMacvlan { index } => format!("unlink {index}"),
-        PlanStep::CreateMacvlan { part, parent } => format!("link {part}@{parent}"),
+        PlanStep::Set { position: part, net, ifindex: index } => format!("set {part} {net}@{index}"),
+        PlanStep::Delete { position: part, net, ifindex: index } => format!("delete {part} {net}@{index}"),
+        PlanStep::DeleteMacvlan { ifindex: index } => format!("unlink {index}"),
+        PlanStep::CreateMacvlan { position: part, parent } => format!("link {part}@{parent}"),
     };
     steps.iter().map(one).collect::<Vec<_>>().join(", ")
 }
@@ -249,7 +250,7 @@ fn leftovers_of_a_previous_run() {
         });
         let there = actual(there);
         let sorted = classify_leftovers(&all, ranges, &links(), &there);
-        let show = |(b, kept): &(&InterfaceAddress, bool)| {
+        let show = |LeftoverEntry { entry: b, is_kept: kept }: &LeftoverEntry<'_>| {
             format!("{}{}@{}", if *kept { '+' } else { '-' }, b.net, b.ifindex)
         };
         assert_eq!(sorted.iter().map(show).collect::<Vec<_>>().join(" "), expected, "{items:?}");
@@ -307,5 +308,8 @@ fn an_address_with_a_virtual_mac_is_only_on_its_macvlan() {
     assert_eq!(show(&steps), "delete 0 10.0.0.1/32@9");
     // The same address without an own link, from a previous run, does not belong to it.
     let left = classify_leftovers(&wanted, std::iter::once(0..1), &links, &there);
-    assert_eq!(left.iter().map(|(b, kept)| (b.ifindex, *kept)).collect::<Vec<_>>(), [(2, false), (9, true)]);
+    assert_eq!(
+        left.iter().map(|left| (left.entry.ifindex, left.is_kept)).collect::<Vec<_>>(),
+        [(2, false), (9, true)]
+    );
 }

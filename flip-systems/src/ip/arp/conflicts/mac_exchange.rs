@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
-use super::decision::{MAX_REPORTED_MACS, encode_mac_report};
+use super::member_macs::{MAX_REPORTED_MACS, ReplyWanted, encode_mac_report};
 use crate::ip::{AddressState, IpManager};
 use crate::linux::interfaces::Mac;
 use crate::system::bus::topic;
@@ -19,75 +19,6 @@ const MAC_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After how many of these rounds all members get ours again: one may have lost them since.
 const MAC_REPORT_REFRESH_ROUNDS: u32 = 60;
-
-impl IpManager {
-    /// Handles a member's report of its MAC addresses.
-    pub(crate) fn handle_mac_report(&self, from: usize, report: &[u8]) {
-        let wants_reply = self.lock().conflicts.member_macs.receive_report(from, report);
-        self.reprobe_inconclusive();
-        if wants_reply {
-            self.report_macs(Some(from), false);
-        }
-    }
-
-    /// Sends our MAC addresses to members that may not know them or have not reported theirs, and
-    /// asks for theirs.
-    pub(super) fn request_missing_macs(&self) {
-        let to: BTreeSet<_> = {
-            let mut state = self.lock();
-            let up = self.peers_up(&state);
-            let before = std::mem::replace(&mut state.conflicts.members_up, up.clone());
-
-            let members = &mut state.conflicts.member_macs;
-            // A member that has just come up has missed the reports that were sent while it was
-            // unreachable.
-            members.mark_outdated(up.iter().copied().filter(|server| !before.contains(server)));
-            members.unreported_members().chain(members.outdated_members(&up)).collect()
-        };
-
-        for server in to {
-            self.report_macs(Some(server), true);
-        }
-    }
-
-    /// Reports our MAC addresses if a card was added or changed: until members know them, they take
-    /// its frames for those of a foreign host.
-    pub(crate) fn report_macs_if_changed(&self, state: &mut AddressState) {
-        let report = encode_mac_report(state.macs_to_report(), false);
-        if report == state.conflicts.last_mac_report {
-            return;
-        }
-        state.conflicts.last_mac_report.clone_from(&report);
-
-        // This host may be unreachable just now, because its network card has changed. So the
-        // members are marked as outdated, and get the report again until they answer.
-        let up = self.peers_up(state);
-        state.conflicts.member_macs.mark_outdated(up);
-        self.send_mac_report(None, report);
-    }
-
-    /// Reports this host's MAC addresses to one member, or to all.
-    fn report_macs(&self, to: Option<usize>, wants_reply: bool) {
-        let report = encode_mac_report(self.lock().macs_to_report(), wants_reply);
-        self.send_mac_report(to, report);
-    }
-
-    pub(super) fn send_mac_report(&self, to: Option<usize>, report: Vec<u8>) {
-        if let Some(bus) = &self.bus {
-            // A lost report is repeated after a while.
-            let _ = bus.send(to, topic::MACS, report);
-        }
-    }
-}
-
-impl AddressState {
-    /// Returns the MAC addresses to report. A host with many containers has more than fit into a
-    /// report, so those that answer for the addresses of items come first.
-    pub(super) fn macs_to_report(&self) -> impl Iterator<Item = Mac> {
-        let parts = if self.links.len() > MAX_REPORTED_MACS { &self.addresses[..] } else { &[] };
-        parts.iter().filter_map(|part| self.arp_link_of(part)?.mac).chain(self.local_macs())
-    }
-}
 
 /// Keeps members informed of this host's MAC addresses until the manager is dropped. A member that
 /// comes up gets them at once.
@@ -110,8 +41,78 @@ pub(crate) async fn run_mac_exchange(manager: Weak<IpManager>) {
             manager.reprobe_inconclusive();
             round = round.wrapping_add(1);
             if round.is_multiple_of(MAC_REPORT_REFRESH_ROUNDS) {
-                manager.report_macs(None, false);
+                manager.report_macs(None, ReplyWanted::No);
             }
         }
+    }
+}
+
+impl IpManager {
+    /// Handles a member's report of its MAC addresses.
+    pub(crate) fn handle_mac_report(&self, from: usize, report: &[u8]) {
+        let wants_reply = self.lock().conflicts.member_macs.receive_report(from, report);
+        self.reprobe_inconclusive();
+        if wants_reply {
+            self.report_macs(Some(from), ReplyWanted::No);
+        }
+    }
+
+    /// Sends our MAC addresses to members that may not know them or have not reported theirs, and
+    /// asks for theirs.
+    pub(super) fn request_missing_macs(&self) {
+        let to: BTreeSet<_> = {
+            let mut state = self.lock();
+            let up = self.peers_up(&state);
+            let before = std::mem::replace(&mut state.conflicts.members_up, up.clone());
+
+            let members = &mut state.conflicts.member_macs;
+            // A member that has just come up has missed the reports that were sent while it was
+            // unreachable.
+            members.mark_outdated(up.iter().copied().filter(|server| !before.contains(server)));
+            members.unreported_members().chain(members.outdated_members(&up)).collect()
+        };
+
+        for server in to {
+            self.report_macs(Some(server), ReplyWanted::Yes);
+        }
+    }
+
+    /// Reports our MAC addresses if a card was added or changed: until members know them, they take
+    /// its frames for those of a foreign host.
+    pub(crate) fn report_macs_if_changed(&self, state: &mut AddressState) {
+        let report = encode_mac_report(state.macs_to_report(), ReplyWanted::No);
+        if report == state.conflicts.last_mac_report {
+            return;
+        }
+        state.conflicts.last_mac_report.clone_from(&report);
+
+        // This host may be unreachable just now, because its network card has changed. So the
+        // members are marked as outdated, and get the report again until they answer.
+        let up = self.peers_up(state);
+        state.conflicts.member_macs.mark_outdated(up);
+        self.send_mac_report(None, report);
+    }
+
+    /// Reports this host's MAC addresses to one member, or to all.
+    fn report_macs(&self, to: Option<usize>, reply_wanted: ReplyWanted) {
+        let report = encode_mac_report(self.lock().macs_to_report(), reply_wanted);
+        self.send_mac_report(to, report);
+    }
+
+    pub(super) fn send_mac_report(&self, to: Option<usize>, report: Vec<u8>) {
+        if let Some(bus) = &self.bus {
+            // A lost report is repeated after a while.
+            let _ = bus.send(to, topic::MACS, report);
+        }
+    }
+}
+
+impl AddressState {
+    /// Returns the MAC addresses to report. A host with many containers has more than fit into a
+    /// report, so those that answer for the addresses of items come first.
+    pub(super) fn macs_to_report(&self) -> impl Iterator<Item = Mac> {
+        let has_too_many_links = self.links.len() > MAX_REPORTED_MACS;
+        let preferred = if has_too_many_links { &self.addresses[..] } else { &[] };
+        preferred.iter().filter_map(|address| self.arp_link_of(address)?.mac).chain(self.local_macs())
     }
 }

@@ -11,12 +11,12 @@
 //!    ARP proxy is ignored.
 //!
 //! If a server has no result, the next server is asked. After three rounds through all servers,
-//! five seconds apart, the check is given up. The module `protocol` has this schedule and the
-//! message format.
+//! five seconds apart, the check is given up. The module `protocol` has this schedule, and
+//! `message` has the format. Requests and responses go over the *bus*, the channel between servers.
 //!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
-//! addresses in `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`.
 
+mod message;
 mod protocol;
 
 use std::cmp::Reverse;
@@ -26,17 +26,15 @@ use std::sync::Arc;
 
 use flip_core::{AddressResponder, Time};
 
+pub(crate) use self::message::{MAX_RESPONDERS, ResolveResult, decode_response, encode_request};
 use self::protocol::TakeoverCheckOutcome;
-pub(crate) use self::protocol::{
-    MAX_RESPONDERS, ResolveResult, TakeoverChecks, decode_response, encode_request, round_up_to_batch,
-};
-use super::announcer::is_link_local;
+pub(crate) use self::protocol::{TakeoverChecks, round_up_to_batch};
 use super::conflicts::MacOwner;
 use super::probe::{NeighbourRequest, ProbeRequester, ProbeResult};
 use crate::ip::{AddressState, IpManager};
 use crate::linux::clock;
 use crate::linux::host::read_sysctl;
-use crate::linux::interfaces::Mac;
+use crate::linux::interfaces::{Mac, is_link_local};
 use crate::system::bus::{Bus, TakeoverCheckResult, topic};
 
 impl IpManager {
@@ -44,14 +42,18 @@ impl IpManager {
     pub(crate) fn send_takeover_check_requests(&self, state: &mut AddressState, bus: &Bus, now: Time) {
         let members = state.witnesses();
         let requests = state.announcer.takeover_checks.poll_requests(&members, now);
-        for ((member, request_id), parts) in requests {
-            let addresses: Vec<_> = parts.iter().map(|part| state.addresses[*part].net.addr()).collect();
-            for message in protocol::encode_request(request_id, &addresses) {
+        for ((member, request_id), address_indexes) in requests {
+            let addresses: Vec<_> = address_indexes
+                .iter()
+                .map(|address_index| state.addresses[*address_index].net.addr())
+                .collect();
+            for message in message::encode_request(request_id, &addresses) {
                 bus.send(Some(member), topic::RESOLVE, message);
             }
         }
     }
 
+    /// Sends finished results to the servers that asked for them, in one response for each request.
     pub(crate) fn send_resolve_responses(&self, bus: &Bus, finished: Vec<ProbeResult>) {
         let mut results: BTreeMap<ProbeRequester, Vec<(IpAddr, ResolveResult)>> = BTreeMap::new();
         for (requester, ip, result) in finished {
@@ -59,7 +61,7 @@ impl IpManager {
         }
 
         for (ProbeRequester { member, request_id }, results) in results {
-            for message in protocol::encode_response(request_id, &results) {
+            for message in message::encode_response(request_id, &results) {
                 bus.send(Some(member), topic::RESOLVED, message);
             }
         }
@@ -67,7 +69,7 @@ impl IpManager {
 
     /// Starts to resolve addresses on behalf of another server.
     pub(crate) fn handle_resolve_request(self: &Arc<Self>, from: usize, message: &[u8]) {
-        let Some((request_id, addresses)) = protocol::decode_request(message) else { return };
+        let Some((request_id, addresses)) = message::decode_request(message) else { return };
         let requester = ProbeRequester { member: from, request_id };
         let state = &mut *self.lock();
         let now = clock::now();
@@ -95,11 +97,13 @@ impl IpManager {
         now: Time,
     ) -> Option<ResolveResult> {
         // A link-local address may be on each of several links, and the request names none.
-        if is_link_local(ip) && state.conflicts.indexes_of(ip).nth(1).is_some() {
+        if is_link_local(ip) && state.conflicts.address_indexes_of(ip).nth(1).is_some() {
             return Some(ResolveResult::NotOnLink);
         }
         // This server has the address too, so it reports its own MAC address.
-        if let Some(mac) = state.present_part(ip).and_then(|part| state.link_at(part)?.mac) {
+        if let Some(mac) =
+            state.present_index_of(ip).and_then(|address_index| state.link_at(address_index)?.mac)
+        {
             return Some(ResolveResult::Responders(vec![mac]));
         }
 
@@ -130,35 +134,53 @@ impl IpManager {
         result: &ResolveResult,
         now: Time,
     ) {
-        let announced: Vec<_> =
-            state.conflicts.indexes_of(ip).filter(|part| state.announcer.is_announcing(*part)).collect();
-        for part in announced {
-            let Some(ours) = state.link_at(part).and_then(|link| link.mac) else { continue };
-            let Some(result) = self.normalize_responders(state, part, result, ours, now) else {
-                state.announcer.takeover_checks.retry_later(part, from, request_id, now);
+        let announced: Vec<_> = state
+            .conflicts
+            .address_indexes_of(ip)
+            .filter(|address_index| state.announcer.is_announcing(*address_index))
+            .collect();
+        for address_index in announced {
+            let Some(own_mac) = state.link_at(address_index).and_then(|link| link.mac) else { continue };
+            let Some(result) = self.normalize_responders(state, address_index, result, own_mac, now) else {
+                // A responder may turn out to be an ARP proxy.
+                state.announcer.takeover_checks.retry_later(address_index, from, request_id, now);
                 continue;
             };
             let checks = &mut state.announcer.takeover_checks;
-            let outcome = checks.handle_response(part, from, request_id, &result, ours, now);
+            let outcome = checks.handle_response(address_index, from, request_id, &result, own_mac, now);
             let Some(outcome) = outcome else { continue };
 
-            let item = state.item_of(part);
-            match outcome {
-                TakeoverCheckOutcome::Confirmed => {
-                    state.announcer.confirmed_by.insert(part, from);
-                    state.announcer.lan_watches.on_takeover_confirmed(ip);
-                    if state.is_takeover_confirmed(item) {
-                        self.report_takeover_check(state, item, from, AddressResponder::Here);
-                    }
+            self.apply_takeover_outcome(state, address_index, ip, from, outcome, now);
+        }
+    }
+
+    /// Reports what the server `from` has found for an address, and announces the address again if
+    /// the outcome asks for that.
+    fn apply_takeover_outcome(
+        self: &Arc<Self>,
+        state: &mut AddressState,
+        address_index: usize,
+        ip: IpAddr,
+        from: usize,
+        outcome: TakeoverCheckOutcome,
+        now: Time,
+    ) {
+        let item = state.item_of(address_index);
+        match outcome {
+            TakeoverCheckOutcome::Confirmed => {
+                state.announcer.confirmed_by.insert(address_index, from);
+                state.announcer.lan_watches.on_takeover_confirmed(ip);
+                if state.is_takeover_confirmed(item) {
+                    self.report_takeover_check(state, item, from, AddressResponder::Here);
                 }
-                TakeoverCheckOutcome::WrongMac { mac: Mac(mac), again } => {
-                    state.announcer.confirmed_by.remove(&part);
-                    self.report_takeover_check(state, item, from, AddressResponder::Other(mac));
-                    if again {
-                        state.announcer.pacer.start(part, state.items[item].announce.clone(), now);
-                        self.send_due_announcements(state, now);
-                        self.wake_announcer(state, now);
-                    }
+            }
+            TakeoverCheckOutcome::WrongMac { mac: Mac(mac), announce_again } => {
+                state.announcer.confirmed_by.remove(&address_index);
+                self.report_takeover_check(state, item, from, AddressResponder::Other(mac));
+                if announce_again {
+                    state.announcer.pacer.start(address_index, state.items[item].announce.clone(), now);
+                    self.send_due_announcements(state, now);
+                    self.wake_announcer(state, now);
                 }
             }
         }
@@ -176,21 +198,21 @@ impl IpManager {
         }
     }
 
-    /// Normalizes a result: any other network card of this host counts as `ours`, and ARP proxies
-    /// are left out. `None` while a responder is still being identified.
+    /// Normalizes a result: any other network card of this host counts as `own_mac`, and ARP
+    /// proxies are left out. `None` while a responder is still being identified.
     fn normalize_responders(
         self: &Arc<Self>,
         state: &mut AddressState,
-        part: usize,
+        address_index: usize,
         result: &ResolveResult,
-        ours: Mac,
+        own_mac: Mac,
         now: Time,
     ) -> Option<ResolveResult> {
         let ResolveResult::Responders(responders) = result else { return Some(result.clone()) };
         let mut hosts = Vec::new();
         for &mac in responders {
-            match self.identify_mac(state, mac, part) {
-                MacOwner::ThisHost => hosts.push(ours),
+            match self.identify_mac(state, mac, address_index) {
+                MacOwner::ThisHost => hosts.push(own_mac),
                 MacOwner::ArpProxy => {}
                 MacOwner::Unknown if state.conflicts.member_macs.has_pending_query(now) => return None,
                 MacOwner::Member | MacOwner::Foreign | MacOwner::Unknown => hosts.push(mac),
@@ -204,15 +226,16 @@ impl AddressState {
     /// Returns the other servers that are up and may be asked, in order of preference.
     pub(crate) fn witnesses(&self) -> Vec<usize> {
         let peers = self.peers.iter().map(|(peer, _)| *peer);
-        peers.filter(|peer| self.announcer.members.contains(peer)).collect()
+        peers.filter(|peer| self.announcer.members_up.contains(peer)).collect()
     }
 
     /// Returns whether other servers have confirmed all announced addresses of an item. Addresses
     /// on links without neighbours cannot be confirmed, and need not be.
     fn is_takeover_confirmed(&self, item: usize) -> bool {
-        let parts = self.items[item].addresses.clone();
-        let mut announced = parts.filter(|part| self.announcer.is_announcing(*part));
-        announced.all(|part| self.announcer.confirmed_by.contains_key(&part))
+        let address_indexes = self.items[item].addresses.clone();
+        let mut announced =
+            address_indexes.filter(|address_index| self.announcer.is_announcing(*address_index));
+        announced.all(|address_index| self.announcer.confirmed_by.contains_key(&address_index))
     }
 
     /// Returns whether this host would answer such a request of a neighbour itself, because it is
@@ -230,9 +253,9 @@ impl AddressState {
         let mut all: Vec<_> = self.connected_networks().to_vec();
         all.retain(|(_, net)| net.contains(&ip) && !is_link_local(net.addr()));
         all.sort_by_key(|(_, net)| Reverse(net.prefix_len()));
-        all.into_iter().find_map(|(index, net)| {
-            let link = self.links.get(&index).filter(|link| link.is_operational() && link.has_arp())?;
-            Some(NeighbourRequest::new(index, link.mac?, net.addr(), ip))
+        all.into_iter().find_map(|(ifindex, net)| {
+            let link = self.links.get(&ifindex).filter(|link| link.is_operational() && link.has_arp())?;
+            Some(NeighbourRequest::new(ifindex, link.mac?, net.addr(), ip))
         })
     }
 }

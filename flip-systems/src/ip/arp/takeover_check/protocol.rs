@@ -19,12 +19,11 @@
 //! answered.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use flip_core::Time;
 
-use crate::ip::wire::{decode_address, encode_address, pack_messages, take};
+use super::message::ResolveResult;
 use crate::linux::interfaces::Mac;
 
 /// The time between the first announcement and the first request. In a planned move the former
@@ -36,26 +35,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// The delay before a new round after no member had a result.
 const NEXT_ROUND_DELAY: Duration = Duration::from_secs(5);
-/// The time between checks once another MAC address has answered [`MAX_ATTEMPTS`] times.
+/// The time between checks once another MAC address has answered [`MAX_WRONG_MAC_REPORTS`] times.
 const SLOW_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// A limit for two things: the number of replies from another MAC address that are reported, and
-/// the number of rounds through all members while none of them has a result.
-const MAX_ATTEMPTS: u32 = 3;
+/// How many results with another MAC address are reported.
+const MAX_WRONG_MAC_REPORTS: u32 = 3;
+/// How many times all members are asked while none of them has a result.
+const MAX_ROUNDS: u32 = 3;
 /// Requests are sent at multiples of this time, so that many addresses fit into one message.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// The first byte of messages.
-const FORMAT_VERSION: u8 = 1;
-/// Stands for [`ResolveResult::NotOnLink`] in place of the number of MAC addresses.
-const NOT_ON_LINK: u8 = u8::MAX;
-
-/// A member's result for an address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ResolveResult {
-    /// The member has no interface on that network.
-    NotOnLink,
-    /// The MAC addresses that answered; empty if there were none.
-    Responders(Vec<Mac>),
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TakeoverCheckOutcome {
@@ -65,7 +52,7 @@ pub(super) enum TakeoverCheckOutcome {
     WrongMac {
         mac: Mac,
         /// True if the address is announced again, followed by another request.
-        again: bool,
+        announce_again: bool,
     },
 }
 
@@ -143,7 +130,7 @@ impl<K: Copy + Ord> TakeoverChecks<K> {
         }
 
         // A check that no member can answer is given up, unless another host was seen.
-        self.pending.retain(|_, check| check.rounds < MAX_ATTEMPTS || check.wrong_mac_count > 0);
+        self.pending.retain(|_, check| check.rounds < MAX_ROUNDS || check.wrong_mac_count > 0);
         self.earliest_due = self.pending.values().map(|check| check.due).min().unwrap_or_default();
         self.assign_request_ids(requests)
     }
@@ -182,7 +169,7 @@ impl<K: Copy + Ord> TakeoverChecks<K> {
         from: usize,
         request_id: u32,
         result: &ResolveResult,
-        ours: Mac,
+        own_mac: Mac,
         now: Time,
     ) -> Option<TakeoverCheckOutcome> {
         let check = self.pending.get_mut(&key).filter(|check| check.in_flight == Some((from, request_id)))?;
@@ -196,21 +183,22 @@ impl<K: Copy + Ord> TakeoverChecks<K> {
             }
         };
 
-        let Some(other) = seen.iter().find(|mac| **mac != ours) else {
+        let Some(other) = seen.iter().find(|mac| **mac != own_mac) else {
             self.pending.remove(&key);
             return Some(TakeoverCheckOutcome::Confirmed);
         };
 
         check.wrong_mac_count = check.wrong_mac_count.saturating_add(1);
         check.in_flight = None;
-        let again = check.wrong_mac_count < MAX_ATTEMPTS;
-        check.due = round_up_to_batch(now + if again { RECHECK_DELAY } else { SLOW_RECHECK_INTERVAL });
+        let announce_again = check.wrong_mac_count < MAX_WRONG_MAC_REPORTS;
+        check.due =
+            round_up_to_batch(now + if announce_again { RECHECK_DELAY } else { SLOW_RECHECK_INTERVAL });
         self.earliest_due = self.earliest_due.min(check.due);
 
-        if check.wrong_mac_count > MAX_ATTEMPTS {
+        if check.wrong_mac_count > MAX_WRONG_MAC_REPORTS {
             return None;
         }
-        Some(TakeoverCheckOutcome::WrongMac { mac: *other, again })
+        Some(TakeoverCheckOutcome::WrongMac { mac: *other, announce_again })
     }
 }
 
@@ -220,72 +208,8 @@ pub(crate) fn round_up_to_batch(at: Time) -> Time {
     Time::from_nanos(at.as_nanos().div_ceil(tick).saturating_mul(tick))
 }
 
-/// Encodes a request to resolve these addresses, in as many messages as needed.
-pub(crate) fn encode_request(request_id: u32, addresses: &[IpAddr]) -> Vec<Vec<u8>> {
-    pack_messages(&encode_header(request_id), addresses.iter().map(|ip| encode_address(*ip)))
-}
-
-/// Returns the id and the addresses of a request.
-pub(crate) fn decode_request(message: &[u8]) -> Option<(u32, Vec<IpAddr>)> {
-    decode_entries(message, decode_address)
-}
-
-/// Encodes a response, in as many messages as needed.
-pub(super) fn encode_response(request_id: u32, results: &[(IpAddr, ResolveResult)]) -> Vec<Vec<u8>> {
-    let entries = results.iter().map(|(ip, result)| encode_result(*ip, result));
-    pack_messages(&encode_header(request_id), entries)
-}
-
-/// Encodes the address, the number of MAC addresses or [`NOT_ON_LINK`], and the MAC addresses.
-fn encode_result(ip: IpAddr, result: &ResolveResult) -> Vec<u8> {
-    let mut bytes = encode_address(ip);
-    match result {
-        ResolveResult::NotOnLink => bytes.push(NOT_ON_LINK),
-        ResolveResult::Responders(seen) => {
-            let seen = &seen[..seen.len().min(MAX_RESPONDERS)];
-            bytes.push(seen.len() as u8);
-            bytes.extend(seen.iter().flat_map(|mac| mac.0));
-        }
-    }
-    bytes
-}
-
-/// How many MAC addresses one result contains; more would give no further information.
-pub(crate) const MAX_RESPONDERS: usize = 3;
-
-/// Returns the request id and the results of a response.
-pub(crate) fn decode_response(message: &[u8]) -> Option<(u32, Vec<(IpAddr, ResolveResult)>)> {
-    decode_entries(message, decode_result)
-}
-
-fn decode_result(rest: &mut &[u8]) -> Option<(IpAddr, ResolveResult)> {
-    let ip = decode_address(rest)?;
-    let [count] = take(rest)?;
-    if count == NOT_ON_LINK {
-        return Some((ip, ResolveResult::NotOnLink));
-    }
-
-    let (macs, _) = rest.split_off(..usize::from(count) * 6)?.as_chunks::<6>();
-    Some((ip, ResolveResult::Responders(macs.iter().copied().map(Mac).collect())))
-}
-
-fn encode_header(request_id: u32) -> Vec<u8> {
-    [&[FORMAT_VERSION][..], &request_id.to_be_bytes()].concat()
-}
-
-fn decode_entries<T>(message: &[u8], decode: fn(&mut &[u8]) -> Option<T>) -> Option<(u32, Vec<T>)> {
-    let (request_id, mut rest) = message.strip_prefix(&[FORMAT_VERSION])?.split_first_chunk::<4>()?;
-    let mut entries = Vec::new();
-    while !rest.is_empty() {
-        entries.push(decode(&mut rest)?);
-    }
-    Some((u32::from_be_bytes(*request_id), entries))
-}
-
 #[cfg(test)]
 mod tests {
-    use flip_core::internal::limits;
-
     use super::*;
 
     const AT: Time = Time::from_millis(1_000_000);
@@ -362,7 +286,7 @@ mod tests {
                 }
             }
             // This repeats several times, and then the address stays unconfirmed.
-            for _ in 1..MAX_ATTEMPTS {
+            for _ in 1..MAX_ROUNDS {
                 assert!(checks.poll_requests(&[3, 0, 2], now).is_empty());
                 now += NEXT_ROUND_DELAY;
                 for _ in 0..3 {
@@ -380,18 +304,18 @@ mod tests {
         let mut checks = TakeoverChecks::default();
         checks.start(1, AT);
         let mut now = AT + FIRST_CHECK_DELAY;
-        for time in 1..=MAX_ATTEMPTS {
+        for time in 1..=MAX_WRONG_MAC_REPORTS {
             let requests = checks.poll_requests(&[4], now);
             assert_eq!(asked(&requests), [(4, vec![1])]);
             let outcome =
                 checks.handle_response(1, 4, request_id(&requests), &seen(&[OURS, OTHER]), OURS, now);
-            let again = time < MAX_ATTEMPTS;
+            let announce_again = time < MAX_WRONG_MAC_REPORTS;
             assert_eq!(
                 outcome,
-                Some(TakeoverCheckOutcome::WrongMac { mac: OTHER, again }),
+                Some(TakeoverCheckOutcome::WrongMac { mac: OTHER, announce_again }),
                 "one too many is enough"
             );
-            let pause = if again { RECHECK_DELAY } else { SLOW_RECHECK_INTERVAL };
+            let pause = if announce_again { RECHECK_DELAY } else { SLOW_RECHECK_INTERVAL };
             now += pause;
             assert!(checks.poll_requests(&[4], now - Duration::from_millis(500)).is_empty());
             assert_eq!(checks.next_deadline(), Some(now));
@@ -401,7 +325,7 @@ mod tests {
         let n = request_id(&checks.poll_requests(&[4], now));
         assert_eq!(checks.handle_response(1, 4, n, &seen(&[OURS, OTHER]), OURS, now), None);
         now += SLOW_RECHECK_INTERVAL;
-        for _ in 0..=MAX_ATTEMPTS {
+        for _ in 0..=MAX_ROUNDS {
             assert!(checks.poll_requests(&[], now).is_empty());
             now += NEXT_ROUND_DELAY;
         }
@@ -417,7 +341,7 @@ mod tests {
         let n = request_id(&checks.poll_requests(&[4], now));
         assert_eq!(
             checks.handle_response(1, 4, n, &seen(&[OTHER]), OURS, now),
-            Some(TakeoverCheckOutcome::WrongMac { mac: OTHER, again: true })
+            Some(TakeoverCheckOutcome::WrongMac { mac: OTHER, announce_again: true })
         );
         now += RECHECK_DELAY;
         let n = request_id(&checks.poll_requests(&[4], now));
@@ -448,44 +372,10 @@ mod tests {
         let mut checks = TakeoverChecks::default();
         checks.start(1, AT);
         let mut now = AT + FIRST_CHECK_DELAY;
-        for _ in 0..MAX_ATTEMPTS {
+        for _ in 0..MAX_ROUNDS {
             assert!(checks.poll_requests(&[], now).is_empty());
             now += NEXT_ROUND_DELAY;
         }
         assert_eq!(checks.next_deadline(), None);
-    }
-
-    #[test]
-    fn messages_round_trip_and_damage_is_detected() {
-        let mut addresses: Vec<IpAddr> = (0..250u8).map(|n| [192, 0, 2, n].into()).collect();
-        addresses.push("2001:db8::1".parse().unwrap());
-        let messages = encode_request(77, &addresses);
-        assert!(
-            messages.len() == 2
-                && messages.iter().all(|message| message.len() <= limits::MAX_USER_MESSAGE_LEN)
-        );
-        let back: Vec<_> = messages.iter().flat_map(|m| decode_request(m).unwrap().1).collect();
-        assert_eq!(back, addresses);
-        let results = vec![
-            (addresses[0], ResolveResult::NotOnLink),
-            (addresses[1], seen(&[])),
-            (addresses[250], seen(&[OURS, OTHER])),
-        ];
-        let message = encode_response(78, &results).concat();
-        assert_eq!(decode_response(&message), Some((78, results.clone())));
-        for end in 0..message.len() {
-            if let Some((_, found)) = decode_response(&message[..end]) {
-                assert!(found.len() < results.len() && found[..] == results[..found.len()], "cut to {end}");
-            }
-            for value in [0, 1, 4, 6, 254, 255] {
-                let mut damaged = message.clone();
-                damaged[end] = value;
-                let _ = (decode_response(&damaged), decode_request(&damaged));
-            }
-        }
-        let many: Vec<_> = addresses.iter().map(|ip| (*ip, seen(&[OURS; 9]))).collect();
-        let messages = encode_response(1, &many);
-        assert!(messages.iter().all(|message| message.len() <= limits::MAX_USER_MESSAGE_LEN));
-        assert_eq!(decode_response(&messages[0]).unwrap().1[0].1, seen(&[OURS; MAX_RESPONDERS]));
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! In connection draining, the *former holder* of an address keeps serving its open TCP connections
 //! after a planned move, and the new holder forwards their packets with an nftables table. The
-//! module `protocol` decides without any I/O, and queues `DrainAction`s. `drive` gives the protocol
-//! an input, and then performs the queued actions.
+//! module `protocol` decides without any I/O, and queues `DrainAction`s. `run_protocol` gives the
+//! protocol an input, and then performs the queued actions.
 //!
 //! A *path probe* is a test segment from the new holder, which shows whether the network lets
 //! forwarded packets through. A *host probe* is an ARP or NDP request, which shows whether the host
@@ -17,6 +17,7 @@ use std::time::Duration;
 use flip_core::Time;
 
 use super::forwarder::ForwardingPath;
+use super::hidden_address::SharedRules;
 use super::message::{self, DrainMessage};
 use super::protocol::{DrainAction, DrainProtocol, ForwardingSession, PendingRequest};
 use super::{DrainDriver, HostView, hidden_address, path_probe};
@@ -40,7 +41,7 @@ const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl IpManager {
     /// Gives the protocol an input, and carries out the resulting actions.
-    pub(super) fn drive<T>(
+    pub(super) fn run_protocol<T>(
         self: &Arc<Self>,
         input: impl FnOnce(&mut DrainProtocol, &HostView<'_>, Time) -> T,
     ) -> T {
@@ -58,21 +59,24 @@ impl IpManager {
 
     /// Calls `input` repeatedly until it returns `None`. `input` returns the time of its next call,
     /// and is called earlier if a message arrives from another server.
-    pub(super) async fn drive_until_done(
+    pub(super) async fn run_protocol_until_done(
         self: &Arc<Self>,
         mut input: impl FnMut(&mut DrainProtocol, &HostView<'_>, Time) -> Option<Time>,
     ) {
         loop {
             let mut received = std::pin::pin!(self.draining.message_received.notified());
             received.as_mut().enable();
-            let Some(wake_at) = self.drive(&mut input) else { return };
+            let Some(wake_at) = self.run_protocol(&mut input) else { return };
             let _ = tokio::time::timeout(wake_at.since(clock::now()), received).await;
         }
     }
 
     pub(super) async fn run_drain_request(self: &Arc<Self>, mut request: PendingRequest) {
         if !self.members_up().is_empty() {
-            self.drive_until_done(|protocol, host, now| protocol.poll_request(&mut request, host, now)).await;
+            self.run_protocol_until_done(|protocol, host, now| {
+                protocol.poll_request(&mut request, host, now)
+            })
+            .await;
         }
     }
 
@@ -100,8 +104,9 @@ impl IpManager {
                 }
             }
             DrainAction::RemoveHiddenAddress { address, is_last } => {
+                let shared_rules = if is_last { SharedRules::Remove } else { SharedRules::Keep };
                 let removed = Netlink::open().and_then(|mut netlink| {
-                    hidden_address::remove(&mut netlink, driver.mark, address, is_last)
+                    hidden_address::remove(&mut netlink, driver.mark, address, shared_rules)
                 });
                 if let Err(error) = removed {
                     tracing::warn!(%address, %error, "cannot clean up after draining connections");
@@ -124,7 +129,7 @@ impl IpManager {
     async fn start_and_confirm_forwarding(self: Arc<Self>, session: ForwardingSession) {
         let path = session.path.clone();
         if self.start_forwarding(session).await {
-            self.drive(|protocol, _, _| protocol.confirm_forwarding(path.address, path.device.mac));
+            self.run_protocol(|protocol, _, _| protocol.confirm_forwarding(path.address, path.device.mac));
             self.ensure_drain_polling();
         }
     }
@@ -177,7 +182,7 @@ impl IpManager {
 
     fn handle_path_probe(self: &Arc<Self>, frame: &[u8]) {
         if let Some((address, prober)) = path_probe::parse_probe(frame) {
-            self.drive(|protocol, _, _| protocol.on_path_probe(address, prober));
+            self.run_protocol(|protocol, _, _| protocol.on_path_probe(address, prober));
         }
     }
 
@@ -213,12 +218,12 @@ impl IpManager {
             driver.protocol.on_forwarding_started(session);
             driver.change_forwarding(path.address, |forwarder| forwarder.start_forwarding(&path, &local, ttl))
         };
-        self.watch_forwarder();
+        self.ensure_table_watch();
         started
     }
 
     /// Starts the task that watches the table, once something is forwarded.
-    pub(super) fn watch_forwarder(self: &Arc<Self>) {
+    pub(super) fn ensure_table_watch(self: &Arc<Self>) {
         let mut driver = self.draining.lock();
         if !driver.protocol.forwardings.is_empty() && driver.watch_task.is_none() {
             driver.watch_task = Some(BackgroundTask::spawn(watch_forwarder_table(Arc::downgrade(self))));
@@ -262,13 +267,18 @@ impl IpManager {
     async fn poll_draining(self: &Arc<Self>) -> Option<Duration> {
         self.count_draining_connections().await;
 
-        let delay = if self.probe_down_former_holders() { HOST_PROBE_INTERVAL } else { POLL_INTERVAL };
+        let is_any_former_holder_down = self.probe_down_former_holders();
+        let delay = if is_any_former_holder_down { HOST_PROBE_INTERVAL } else { POLL_INTERVAL };
         // The connections of a former holder that has fallen silent are lost, so their clients are
         // reset as after a failover.
-        for address in self.drive(|protocol, _, now| protocol.expire_silent_holders(now)) {
+        for address in self.run_protocol(|protocol, _, now| protocol.expire_silent_holders(now)) {
             let state = self.lock();
-            for part in state.conflicts.indexes_of(address).filter(|part| state.addresses[*part].present) {
-                self.start_client_resets(&state, part);
+            for address_index in state
+                .conflicts
+                .address_indexes_of(address)
+                .filter(|address_index| state.addresses[*address_index].present)
+            {
+                self.start_client_resets(&state, address_index);
             }
         }
 
@@ -310,7 +320,7 @@ impl IpManager {
 
         // The runtime may shut down meanwhile.
         let counted = counted.await.unwrap_or_default();
-        self.drive(|protocol, _, now| protocol.on_connections_counted(&counted, now));
+        self.run_protocol(|protocol, _, now| protocol.on_connections_counted(&counted, now));
     }
 
     /// Sends an ARP or NDP probe to the host of each former holder that is down. Returns whether

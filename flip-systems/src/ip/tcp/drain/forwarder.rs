@@ -33,7 +33,7 @@ use flip_core::config::bounds;
 use super::path_probe::{PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use crate::linux::interfaces::octets;
 use crate::linux::mac::Mac;
-use crate::linux::netlink_socket::ignore;
+use crate::linux::netlink_socket::ignore_errors;
 use crate::linux::nftables::{
     ChainHook, IpVersion, NftExpression, NftFamily, NftId, NftTransaction, NftType, Nftables,
 };
@@ -59,8 +59,11 @@ struct SetNames {
     version: IpVersion,
     /// The keys of `former` again, because the syntax of `nft` cannot test for a key in a map.
     moved: &'static str,
+    /// The map from an address to the MAC address of its former holder.
     former: &'static str,
+    /// The servers whose frames were forwarded already.
     senders: &'static str,
+    /// The connections that this server serves itself.
     young: &'static str,
 }
 
@@ -81,34 +84,12 @@ const SETS: [SetNames; 2] = [
     },
 ];
 
-const fn id<'a>(table: &'a str, name: &'a str) -> NftId<'a> {
-    NftId { family: FAMILY, table, name }
-}
-
-const fn sets_of(address: IpAddr) -> &'static SetNames {
-    &SETS[address.is_ipv6() as usize]
-}
-
-/// Returns the key of a sender in a set.
-fn sender_key(address: IpAddr, Mac(mac): Mac) -> Vec<u8> {
-    [&octets(address)[..], &mac, &[0; 2]].concat()
-}
-
-/// Returns the key of a connection in a set.
-fn connection_key(connection: &TcpConnection) -> Vec<u8> {
-    [endpoint_key(connection.remote), endpoint_key(connection.local)].concat()
-}
-
-/// Returns an address and a port as fields of a key, each padded to a multiple of four bytes.
-fn endpoint_key((ip, port): (IpAddr, u16)) -> Vec<u8> {
-    [&octets(ip)[..], &port.to_be_bytes(), &[0; 2]].concat()
-}
-
 /// The path from this server to the former holder of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ForwardingPath {
     pub(super) address: IpAddr,
     pub(super) device: EthernetDevice,
+    /// The MAC address of the former holder.
     pub(super) to: Mac,
 }
 
@@ -157,7 +138,9 @@ impl Forwarder {
 
         let sets = sets_of(path.address);
         let key = octets(path.address);
-        self.commit(|table, transaction| transaction.add_elements(id(table, sets.moved), &[key], Some(ttl)))
+        self.commit(|table, transaction| {
+            transaction.add_elements(object_id(table, sets.moved), &[key], Some(ttl))
+        })
     }
 
     /// Forwards all connections except the tracked ones and the `local` ones, which this server had
@@ -174,7 +157,7 @@ impl Forwarder {
         self.add_local_connections(local)?;
         let former = sets_of(path.address).former;
         self.commit(|table, transaction| {
-            transaction.add_map_element(id(table, former), &octets(path.address), path.to.0, ttl);
+            transaction.add_map_element(object_id(table, former), &octets(path.address), path.to.0, ttl);
         })
     }
 
@@ -188,8 +171,8 @@ impl Forwarder {
         let former = sets_of(path.address).former;
         let key = octets(path.address);
         self.commit(|table, transaction| {
-            transaction.delete_elements(id(table, former), &[&key]);
-            transaction.add_map_element(id(table, former), &key, path.to.0, ttl);
+            transaction.delete_elements(object_id(table, former), &[&key]);
+            transaction.add_map_element(object_id(table, former), &key, path.to.0, ttl);
         })
     }
 
@@ -201,7 +184,7 @@ impl Forwarder {
                     let own =
                         chunk.iter().filter(|connection| sets_of(connection.local.0).version == sets.version);
                     let keys: Vec<_> = own.map(connection_key).collect();
-                    transaction.add_elements(id(table, sets.young), &keys, None);
+                    transaction.add_elements(object_id(table, sets.young), &keys, None);
                 }
             })?;
         }
@@ -212,7 +195,7 @@ impl Forwarder {
     pub(super) fn add_sender(&mut self, address: IpAddr, mac: Mac, ttl: Duration) -> io::Result<()> {
         let key = sender_key(address, mac);
         self.commit(|table, transaction| {
-            transaction.add_elements(id(table, sets_of(address).senders), &[key], Some(ttl))
+            transaction.add_elements(object_id(table, sets_of(address).senders), &[key], Some(ttl))
         })
     }
 
@@ -224,8 +207,8 @@ impl Forwarder {
         // is only in `former`. Each set has its own transaction, because a missing element fails
         // the whole transaction.
         for set in [sets.moved, sets.former] {
-            self.commit(|table, transaction| transaction.delete_elements(id(table, set), &[&key]))
-                .or_else(ignore(&[libc::ENOENT]))?;
+            self.commit(|table, transaction| transaction.delete_elements(object_id(table, set), &[&key]))
+                .or_else(ignore_errors(&[libc::ENOENT]))?;
         }
         Ok(())
     }
@@ -242,18 +225,41 @@ impl Forwarder {
 
     /// Returns whether these notifications report that another program deleted from the table.
     pub(super) fn is_damaged(&self, notifications: &[u8]) -> bool {
-        self.nftables.as_ref().is_some_and(|own| own.sees_foreign_deletion(notifications, &self.table))
+        self.nftables.as_ref().is_some_and(|own| own.is_deletion_by_other_socket(notifications, &self.table))
     }
 
     /// Deletes the table. Returns whether it is gone, which includes that there was none.
     pub(super) fn delete_table(&mut self) -> bool {
         let deleted = self.commit(|table, transaction| transaction.delete_table(FAMILY, table));
-        if let Err(error) = deleted.or_else(ignore(&[libc::ENOENT])) {
+        if let Err(error) = deleted.or_else(ignore_errors(&[libc::ENOENT])) {
             tracing::debug!(%error, "cannot delete the nftables table");
             return false;
         }
         true
     }
+}
+
+const fn object_id<'a>(table: &'a str, name: &'a str) -> NftId<'a> {
+    NftId { family: FAMILY, table, name }
+}
+
+const fn sets_of(address: IpAddr) -> &'static SetNames {
+    &SETS[address.is_ipv6() as usize]
+}
+
+/// Returns the key of a sender in a set.
+fn sender_key(address: IpAddr, Mac(mac): Mac) -> Vec<u8> {
+    [&octets(address)[..], &mac, &[0; 2]].concat()
+}
+
+/// Returns the key of a connection in a set.
+fn connection_key(connection: &TcpConnection) -> Vec<u8> {
+    [endpoint_key(connection.remote), endpoint_key(connection.local)].concat()
+}
+
+/// Returns an address and a port as fields of a key, each padded to a multiple of four bytes.
+fn endpoint_key((ip, port): (IpAddr, u16)) -> Vec<u8> {
+    [&octets(ip)[..], &port.to_be_bytes(), &[0; 2]].concat()
 }
 
 /// Creates the table with the rules for a device, or keeps what is there.
@@ -264,15 +270,14 @@ fn define_table(transaction: &mut NftTransaction, table: &str, device: &Ethernet
     }
 
     let name = format!("in{}", device.index);
-    let chain = id(table, &name);
+    let chain = object_id(table, &name);
     let ingress = ChainHook { number: libc::NF_NETDEV_INGRESS as u32, priority: 0 };
     transaction.add_chain(chain, ingress, Some(&device.name));
     transaction.flush_chain(chain);
 
     // Frames for all other addresses leave the chain first.
     for sets in &SETS {
-        let (offset, length) = sets.version.destination();
-        let is_not_moved = NftExpression::NetworkNotIn(offset, length, sets.moved);
+        let is_not_moved = NftExpression::NetworkFieldNotIn(sets.version.destination(), sets.moved);
         transaction.add_rule(
             chain,
             &[NftExpression::IsIpVersion(sets.version), is_not_moved, NftExpression::Accept],
@@ -288,20 +293,26 @@ fn define_sets(transaction: &mut NftTransaction, table: &str, sets: &SetNames) {
         IpVersion::V4 => NftType::IPV4,
         IpVersion::V6 => NftType::IPV6,
     };
-    transaction.add_expiring_set(id(table, sets.moved), &[address]);
-    transaction.add_mac_map(id(table, sets.former), address);
+    transaction.add_expiring_set(object_id(table, sets.moved), &[address]);
+    transaction.add_mac_map(object_id(table, sets.former), address);
     // The destination IP address and the source MAC address.
-    transaction.add_expiring_set(id(table, sets.senders), &[address, NftType::MAC]);
+    transaction.add_expiring_set(object_id(table, sets.senders), &[address, NftType::MAC]);
 
     // The source, then the destination.
     let connection = [address, NftType::PORT, address, NftType::PORT];
     // The longest `finish`: an entry may be needed for as long as its address has a former holder.
     let longest = Duration::from_millis(*bounds::FINISH.end());
-    transaction.add_dynamic_set(id(table, sets.young), &connection, MAX_LOCAL_CONNECTIONS, longest);
+    transaction.add_dynamic_set(object_id(table, sets.young), &connection, MAX_LOCAL_CONNECTIONS, longest);
 }
 
-/// Adds the rules for the moved addresses of one version of IP. `own` is the device's MAC address.
-fn define_forwarding_rules(transaction: &mut NftTransaction, chain: NftId<'_>, sets: &SetNames, own: Mac) {
+/// Adds the rules for the moved addresses of one version of IP. `own_mac` is the device's MAC
+/// address.
+fn define_forwarding_rules(
+    transaction: &mut NftTransaction,
+    chain: NftId<'_>,
+    sets: &SetNames,
+    own_mac: Mac,
+) {
     use NftExpression::{
         Accept, AddConnection, ConnectionIn, Forward, HasHopLimit, HasSource, HasSyn, IsIcmpType,
         IsIpVersion, IsTransport, SenderIn, SetHopLimit,
@@ -309,7 +320,7 @@ fn define_forwarding_rules(transaction: &mut NftTransaction, chain: NftId<'_>, s
     const IS_TCP: NftExpression<'_> = IsTransport(libc::IPPROTO_TCP as u8);
 
     let &SetNames { version, former, senders, young, .. } = sets;
-    let forward = Forward { version, map: former, own: own.0, copy: false };
+    let forward = Forward { version, map: former, own_mac: own_mac.0, copy: false };
     let probe_source = match version {
         IpVersion::V4 => octets(PROBE_SOURCE_V4.into()),
         IpVersion::V6 => octets(PROBE_SOURCE_V6.into()),
@@ -345,7 +356,7 @@ fn define_forwarding_rules(transaction: &mut NftTransaction, chain: NftId<'_>, s
         IpVersion::V4 => (1, 3),
         IpVersion::V6 => (58, 2),
     };
-    let forward_copy = Forward { version, map: former, own: own.0, copy: true };
+    let forward_copy = Forward { version, map: former, own_mac: own_mac.0, copy: true };
     transaction
         .add_rule(chain, &[IsIpVersion(version), IsTransport(icmp), IsIcmpType(icmp_type), forward_copy]);
 }

@@ -30,10 +30,10 @@ use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
 use super::forwarder::EthernetDevice;
 use crate::ip::address;
 use crate::ip::address::plan::LOOPBACK_IFINDEX;
-use crate::ip::address::routes::{self, family};
+use crate::ip::address::route_message::{self, family};
 use crate::linux::interfaces::address_of;
 use crate::linux::netlink::Netlink;
-use crate::linux::netlink_socket::ignore;
+use crate::linux::netlink_socket::ignore_errors;
 
 /// The number of the routing table: "flip" in ASCII.
 pub(crate) const DRAIN_TABLE: u32 = 0x666c_6970;
@@ -46,8 +46,8 @@ const RT_TABLE_MAIN: u32 = libc::RT_TABLE_MAIN as u32;
 const HOLDER_ROUTE_METRIC: u32 = 103_000_000;
 
 /// The priorities of the rules: before those that a host usually has.
-const LINK_RULE_PRIORITY: u32 = 10;
-const SELF_RULE_PRIORITY: u32 = 11;
+const INCOMING_TCP_RULE_PRIORITY: u32 = 10;
+const LOCAL_CLIENTS_RULE_PRIORITY: u32 = 11;
 
 /// An address that only serves its remaining connections.
 #[derive(Clone, Debug)]
@@ -71,13 +71,14 @@ impl HiddenAddress {
         let installed = self.try_install(netlink, mark, ttl);
         if installed.is_err() {
             // The reason for the failure matters more than an error of the rollback.
-            let _ = remove(netlink, mark, self.address, false);
+            let _ = remove(netlink, mark, self.address, SharedRules::Keep);
         }
         installed
     }
 
     fn try_install(&self, netlink: &mut Netlink, mark: u8, ttl: Duration) -> io::Result<()> {
-        let request = address::hidden_request(self.address, LOOPBACK_IFINDEX, "lo", mark, seconds(ttl));
+        let request =
+            address::hidden_request(self.address, LOOPBACK_IFINDEX, "lo", mark, lifetime_seconds(ttl));
         self.add_routing(netlink, mark, ttl)?;
         for answer in netlink.set_addresses(vec![request])? {
             answer?;
@@ -89,17 +90,17 @@ impl HiddenAddress {
     /// them: systemd-networkd does that with all rules that it does not know.
     pub(super) fn add_routing(&self, netlink: &mut Netlink, mark: u8, ttl: Duration) -> io::Result<()> {
         let Self { address, device, host_address, has_local_clients } = self;
-        let ignore_exists = &ignore(&[libc::EEXIST]);
+        let ignore_exists = &ignore_errors(&[libc::EEXIST]);
 
         netlink.add_route(local_route(*address, DRAIN_TABLE, mark)).or_else(ignore_exists)?;
-        netlink.add_rule(link_rule(*address, &device.name, mark)).or_else(ignore_exists)?;
+        netlink.add_rule(incoming_tcp_rule(*address, &device.name, mark)).or_else(ignore_exists)?;
         if *has_local_clients {
-            netlink.add_rule(self_rule(*address, mark)).or_else(ignore_exists)?;
+            netlink.add_rule(local_clients_rule(*address, mark)).or_else(ignore_exists)?;
         }
 
         if let (IpAddr::V6(_), Some(source)) = (address, host_address) {
             // Without it, programs of this host would take the address itself as their source.
-            let route = route_to_holder(*address, device.index, *source, seconds(ttl), mark);
+            let route = route_to_holder(*address, device.index, *source, lifetime_seconds(ttl), mark);
             netlink.add_route(route).or_else(ignore_exists)?;
         }
         Ok(())
@@ -107,7 +108,7 @@ impl HiddenAddress {
 }
 
 /// Converts a lifetime for the kernel, which refuses 0 and takes `u32::MAX` for "forever".
-fn seconds(ttl: Duration) -> u32 {
+fn lifetime_seconds(ttl: Duration) -> u32 {
     u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX).clamp(1, u32::MAX - 1)
 }
 
@@ -118,11 +119,23 @@ pub(super) fn delete_local_route(netlink: &mut Netlink, address: IpAddr) -> io::
     netlink.delete_route(local_route(address, RT_TABLE_LOCAL, 0))
 }
 
-/// Removes a hidden address with its routes and rules; if it is the last one of its family, also
-/// the shared rules. Succeeds if none of this exists. The same address on another interface stays.
-pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, is_last: bool) -> io::Result<()> {
+/// The fate of the rules that all hidden addresses of one family share.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SharedRules {
+    Keep,
+    Remove,
+}
+
+/// Removes a hidden address with its own routes and rules. Succeeds if none of this exists. The
+/// same address on another interface stays.
+pub(super) fn remove(
+    netlink: &mut Netlink,
+    mark: u8,
+    address: IpAddr,
+    shared_rules: SharedRules,
+) -> io::Result<()> {
     let deleted = netlink.delete_address(address::delete_request(IpNet::from(address), LOOPBACK_IFINDEX));
-    deleted.or_else(ignore(&[libc::EADDRNOTAVAIL]))?;
+    deleted.or_else(ignore_errors(&[libc::EADDRNOTAVAIL]))?;
 
     // The link and the source of this route are not known here, so the request names neither.
     let mut to_holder = route_to_holder(address, 0, address, 0, mark);
@@ -136,8 +149,8 @@ pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, is_last: 
         netlink.delete_route(route)?;
     }
 
-    netlink.delete_rule(self_rule(address, mark))?;
-    if is_last {
+    netlink.delete_rule(local_clients_rule(address, mark))?;
+    if shared_rules == SharedRules::Remove {
         for rule in netlink.rules()? {
             if is_drain_rule(&rule, mark) && rule.header.family == family(address) {
                 netlink.delete_rule(rule)?;
@@ -193,30 +206,31 @@ fn valid_lifetime(message: &AddressMessage) -> Duration {
 
 /// Returns whether a route of the daemon with this mark belongs to a hidden address.
 pub(crate) fn is_drain_route(route: &RouteMessage, mark: u8) -> bool {
-    let signs = [RouteAttribute::Table(DRAIN_TABLE), RouteAttribute::Priority(HOLDER_ROUTE_METRIC)];
-    u8::from(route.header.protocol) == mark && signs.iter().any(|sign| route.attributes.contains(sign))
+    let markers = [RouteAttribute::Table(DRAIN_TABLE), RouteAttribute::Priority(HOLDER_ROUTE_METRIC)];
+    u8::from(route.header.protocol) == mark && markers.iter().any(|marker| route.attributes.contains(marker))
 }
 
 /// Returns whether a rule of the daemon with this mark belongs to hidden addresses.
 pub(crate) fn is_drain_rule(rule: &RuleMessage, mark: u8) -> bool {
-    rule.attributes.contains(&RuleAttribute::Table(DRAIN_TABLE)) && routes::is_marked(rule, &(mark..=mark))
+    rule.attributes.contains(&RuleAttribute::Table(DRAIN_TABLE))
+        && route_message::is_marked(rule, &(mark..=mark))
 }
 
 fn local_route(address: IpAddr, table: u32, mark: u8) -> RouteMessage {
     let route = IpRoute { to: address.into(), via: None, src: None, table: Some(table), metric: None };
-    let mut message = routes::route_message(&route, LOOPBACK_IFINDEX, mark);
+    let mut message = route_message::route_message(&route, LOOPBACK_IFINDEX, mark);
     message.header.kind = RouteType::Local;
     message.header.scope = if address.is_ipv4() { RouteScope::Host } else { RouteScope::Universe };
     message
 }
 
 /// Returns the route by which programs of this host reach the new holder of an IPv6 address.
-fn route_to_holder(address: IpAddr, index: u32, own: IpAddr, seconds: u32, mark: u8) -> RouteMessage {
+fn route_to_holder(address: IpAddr, ifindex: u32, own: IpAddr, seconds: u32, mark: u8) -> RouteMessage {
     let mut message = local_route(address, RT_TABLE_MAIN, mark);
     message.header.kind = RouteType::Unicast;
     message.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Oif(_)));
     message.attributes.extend([
-        RouteAttribute::Oif(index),
+        RouteAttribute::Oif(ifindex),
         RouteAttribute::PrefSource(own.into()),
         RouteAttribute::Priority(HOLDER_ROUTE_METRIC),
         RouteAttribute::Expires(seconds),
@@ -225,17 +239,18 @@ fn route_to_holder(address: IpAddr, index: u32, own: IpAddr, seconds: u32, mark:
 }
 
 /// Returns the rule for TCP packets from an interface. It serves all addresses of a family.
-fn link_rule(address: IpAddr, name: &str, mark: u8) -> RuleMessage {
-    let rule = IpRule { from: None, to: None, table: DRAIN_TABLE, priority: Some(LINK_RULE_PRIORITY) };
-    let mut message = routes::rule_message(&rule, address.into(), mark);
+fn incoming_tcp_rule(address: IpAddr, name: &str, mark: u8) -> RuleMessage {
+    let rule =
+        IpRule { from: None, to: None, table: DRAIN_TABLE, priority: Some(INCOMING_TCP_RULE_PRIORITY) };
+    let mut message = route_message::rule_message(&rule, address.into(), mark);
     message.attributes.push(RuleAttribute::Iifname(name.to_owned()));
     message.attributes.push(RuleAttribute::IpProtocol(IpProtocol::Tcp));
     message
 }
 
 /// Returns the rule for connections between an address and itself.
-fn self_rule(address: IpAddr, mark: u8) -> RuleMessage {
+fn local_clients_rule(address: IpAddr, mark: u8) -> RuleMessage {
     let net = Some(IpNet::from(address));
-    let rule = IpRule { from: net, to: net, table: DRAIN_TABLE, priority: Some(SELF_RULE_PRIORITY) };
-    routes::rule_message(&rule, address.into(), mark)
+    let rule = IpRule { from: net, to: net, table: DRAIN_TABLE, priority: Some(LOCAL_CLIENTS_RULE_PRIORITY) };
+    route_message::rule_message(&rule, address.into(), mark)
 }

@@ -7,22 +7,13 @@
 //! its previous run left in the kernel, and learns the rest from the reports of its peers. If
 //! either daemon is gone for good, kernel timeouts clean up.
 //!
-//! [`protocol`] decides, and documents the states and messages. This module has the lock, and feeds
-//! the protocol with the calls of the hooks and with the messages of other servers, which arrive
-//! over the *bus*. [`driver`] carries out the protocol's actions. The hooks call this module in the
-//! following order:
+//! [`protocol`] decides, and [`driver`] carries out its actions. [`hooks`] has the steps of a move.
+//! This file has the shared state, and the entry points for a restart, a shutdown, and the messages
+//! of other servers.
 //!
-//! - `alive`, on the new holder: `query_former_holder`, `start_item_forwarding`, and after the
-//!   address was added, `confirm_forwarding` (or `cancel_forwarding` if that failed).
-//! - `down`, on the former holder: `request_forwarding`, `start_draining`, and after the address
-//!   was removed, `report_draining`.
-//!
-//! A server of an older release never answers these messages, and the address moves as if `finish`
-//! were not set. There is also no draining after a failed health check or the death of the holder,
-//! because the holder then cannot serve its connections anyway.
-//!
-//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
-//! addresses in `AddressState::addresses`.
+//! A server of an older release never answers a request to drain, and the address moves as if
+//! `finish` were not set. There is also no draining after a failed health check or the death of the
+//! holder, because the holder then cannot serve its connections anyway.
 //!
 //! An operator sees the `netdev` table `flip-older` on the new holder, and a rule for the routing
 //! table 1718380912 ("flip" in ASCII) on the former holder. Both are restored if a firewall or
@@ -35,6 +26,7 @@
 mod driver;
 mod forwarder;
 pub(crate) mod hidden_address;
+mod hooks;
 mod message;
 pub(crate) mod path_probe;
 mod protocol;
@@ -47,13 +39,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::event::Reason;
 use flip_core::id::ItemRef;
+use flip_runtime::os::lock;
 use ipnet::IpNet;
 use tokio::sync::Notify;
 
 use self::forwarder::{EthernetDevice, Forwarder};
-use self::hidden_address::HiddenAddress;
+use self::hidden_address::{HiddenAddress, SharedRules};
 use self::protocol::{DrainHost, DrainProtocol, DrainingAddress, KERNEL_EXPIRY_MARGIN};
 use crate::ip::address::PROTOCOL;
 use crate::ip::{AddressState, BackgroundTask, IpManager, RemovalResult};
@@ -61,7 +53,6 @@ use crate::linux::clock;
 use crate::linux::mac::Mac;
 use crate::linux::netlink::Netlink;
 use crate::linux::sockdiag::TcpConnection;
-use flip_runtime::os::lock;
 
 /// Addresses with their open connections.
 pub(crate) type ConnectionsByAddress = Vec<(IpAddr, Vec<TcpConnection>)>;
@@ -141,9 +132,11 @@ impl DrainDriver {
     fn recover(&mut self, state: &AddressState, now: Time) -> io::Result<()> {
         let mut netlink = Netlink::open()?;
         for (address, lifetime) in hidden_address::list_installed(&mut netlink, self.mark)? {
-            let part = state.conflicts.indexes_of(address).next();
-            let Some(hidden) = part.and_then(|part| state.hidden_address(part, &[])) else {
-                hidden_address::remove(&mut netlink, self.mark, address, false)?;
+            let address_index = state.conflicts.address_indexes_of(address).next();
+            let Some(hidden) =
+                address_index.and_then(|address_index| state.hidden_address(address_index, &[]))
+            else {
+                hidden_address::remove(&mut netlink, self.mark, address, SharedRules::Keep)?;
                 continue;
             };
 
@@ -161,38 +154,35 @@ impl DrainDriver {
     }
 }
 
-/// Returns whether a move for this reason is planned, so that the former holder is healthy.
-const fn is_planned(reason: Reason) -> bool {
-    matches!(reason, Reason::Home | Reason::Leave | Reason::Failback | Reason::Drain | Reason::Shutdown)
-}
-
 impl AddressState {
     /// Returns the device of an address that can be drained: it is on Ethernet, and has no routes,
     /// rules or macvlan that would leave with it.
-    fn drain_device_of(&self, part: usize) -> Option<EthernetDevice> {
-        let part = &self.addresses[part];
-        if !part.is_plain() || part.has_prefix_route {
+    fn drain_device_of(&self, address_index: usize) -> Option<EthernetDevice> {
+        let address = &self.addresses[address_index];
+        if !address.has_no_macvlan_or_routing() || address.has_prefix_route {
             return None;
         }
 
-        let link = self.link_of(part).filter(|link| link.has_arp())?;
+        let link = self.link_of(address).filter(|link| link.has_arp())?;
         Some(EthernetDevice { index: link.index, name: link.name.clone(), mac: link.mac? })
     }
 
     /// Returns those of these addresses that can be drained, each with its device's MAC address.
-    fn drain_macs(&self, parts: impl Iterator<Item = usize>) -> Vec<(IpAddr, Mac)> {
-        parts
-            .filter_map(|part| Some((self.addresses[part].net.addr(), self.drain_device_of(part)?.mac)))
+    fn drain_macs(&self, address_indexes: impl Iterator<Item = usize>) -> Vec<(IpAddr, Mac)> {
+        address_indexes
+            .filter_map(|address_index| {
+                Some((self.addresses[address_index].net.addr(), self.drain_device_of(address_index)?.mac))
+            })
             .collect()
     }
 
-    fn hidden_address(&self, part: usize, open: &[TcpConnection]) -> Option<HiddenAddress> {
-        let address = self.addresses[part].net.addr();
+    fn hidden_address(&self, address_index: usize, open: &[TcpConnection]) -> Option<HiddenAddress> {
+        let address = self.addresses[address_index].net.addr();
         let same_network =
             self.host_addresses.iter().find(|net| net.contains(&address) && net.addr() != address);
         Some(HiddenAddress {
             address,
-            device: self.drain_device_of(part)?,
+            device: self.drain_device_of(address_index)?,
             host_address: same_network.map(IpNet::addr),
             has_local_clients: open.iter().any(|connection| connection.remote.0 == address),
         })
@@ -211,11 +201,14 @@ impl DrainHost for HostView<'_> {
     }
 
     fn device_for(&self, address: IpAddr) -> Option<EthernetDevice> {
-        self.state.conflicts.indexes_of(address).find_map(|part| self.state.drain_device_of(part))
+        self.state
+            .conflicts
+            .address_indexes_of(address)
+            .find_map(|address_index| self.state.drain_device_of(address_index))
     }
 
     fn device_holding(&self, address: IpAddr) -> Option<EthernetDevice> {
-        self.state.drain_device_of(self.state.present_part(address)?)
+        self.state.drain_device_of(self.state.present_index_of(address)?)
     }
 
     fn has_mac(&self, mac: Mac) -> bool {
@@ -223,125 +216,12 @@ impl DrainHost for HostView<'_> {
     }
 }
 
-/// Entry points for the hooks of the ip system, the bus and the event loop.
 impl IpManager {
-    /// Asks who holds the addresses of an item, before this server takes it in a planned move.
-    pub(crate) async fn query_former_holder(self: &Arc<Self>, item: usize, reason: Reason) {
-        let addresses = self.drainable_addresses(item, reason);
-        if addresses.is_empty() {
-            return;
-        }
-
-        let peers = self.peers_up(&self.lock());
-        let request = self.draining.lock().protocol.query_holder(addresses, peers);
-        self.run_drain_request(request).await;
-    }
-
-    /// Starts forwarding to the former holders that asked for it, right before an item comes up.
-    pub(crate) async fn start_item_forwarding(self: &Arc<Self>, item: usize, reason: Reason) {
-        // `Failover` is let through because the items of a server that stops gracefully can arrive
-        // with that reason. Such a server has sent a `ForwardRequest`. A dead server has not, so
-        // nothing is forwarded to it.
-        if !is_planned(reason) && reason != Reason::Failover {
-            return;
-        }
-
-        let parts = self.lock().items[item].addresses.clone();
-        for part in parts {
-            let (address, device) = {
-                let state = self.lock();
-                (state.addresses[part].net.addr(), state.drain_device_of(part))
-            };
-
-            self.drive_until_done(|protocol, _, now| protocol.path_probe_deadline(address, now)).await;
-            let session =
-                self.drive(|protocol, host, now| protocol.take_forward_request(address, device, host, now));
-            if let Some(session) = session {
-                self.start_forwarding(session).await;
-            }
-        }
-        self.ensure_drain_polling();
-    }
-
-    /// Confirms to the former holders of an item that it is here, and that they can drain.
-    pub(crate) fn confirm_forwarding(self: &Arc<Self>, item: usize) {
-        self.drive(|protocol, host, _| {
-            for (address, mac) in host.state.drain_macs(host.state.items[item].addresses.clone()) {
-                protocol.on_address_taken(address, mac);
-            }
-        });
-    }
-
-    /// Stops forwarding for an item that failed to come up.
-    pub(crate) fn cancel_forwarding(self: &Arc<Self>, item: usize) {
-        self.drive(|protocol, host, _| {
-            for address in host.state.ips_of(item) {
-                protocol.stop_forwarding(address);
-            }
-        });
-    }
-
-    /// Asks the new holder to forward the open connections of an item that is about to leave.
-    /// Returns the addresses for which the new holder has confirmed the forwarding, each with its
-    /// open connections.
-    pub(crate) async fn request_forwarding(
-        self: &Arc<Self>,
-        item: usize,
-        reason: Reason,
-    ) -> ConnectionsByAddress {
-        let addresses = self.drainable_addresses(item, reason);
-        if addresses.is_empty() {
-            return Vec::new();
-        }
-
-        let mut kept = self.open_connections(addresses).await;
-        kept.retain(|(_, open)| !open.is_empty());
-
-        let addresses = kept.iter().map(|(address, _)| *address).collect();
-        let request = self.draining.lock().protocol.request_forwarding(addresses);
-        self.run_drain_request(request).await;
-
-        let driver = self.draining.lock();
-        kept.retain(|(address, _)| driver.protocol.is_confirmed(*address));
-        kept
-    }
-
-    /// Hides the addresses of an item that is about to leave, for the connections in `kept`.
-    pub(crate) fn start_draining(&self, state: &mut AddressState, item: usize, kept: ConnectionsByAddress) {
-        for (address, open) in kept {
-            let part =
-                state.items[item].addresses.clone().find(|part| state.addresses[*part].net.addr() == address);
-            let Some(hidden) = part.and_then(|part| state.hidden_address(part, &open)) else { continue };
-            let Some(timeout) = self.drain_timeout(address) else { continue };
-
-            let ttl = timeout + KERNEL_EXPIRY_MARGIN;
-            if let Err(error) = hidden.install(&mut state.netlink, state.mark, ttl) {
-                tracing::warn!(%address, %error, "cannot start draining; open connections will be dropped");
-                continue;
-            }
-
-            let connections = u32::try_from(open.len()).unwrap_or(u32::MAX);
-            tracing::info!(%address, connections, "draining open connections");
-            let draining = DrainingAddress { hidden, until: clock::now() + timeout, connections };
-            self.draining.lock().protocol.on_address_hidden(draining);
-        }
-    }
-
-    /// Reports to the other servers which connections this one still serves after an item has left.
-    pub(crate) fn report_draining(self: &Arc<Self>, item: usize) {
-        let mut addresses: Vec<_> = self.lock().ips_of(item).collect();
-        addresses.retain(|address| self.drain_timeout(*address).is_some());
-        if !addresses.is_empty() {
-            self.drive(|protocol, _, now| protocol.on_addresses_released(&addresses, now));
-            self.ensure_drain_polling();
-        }
-    }
-
     /// Handles another server's message about [`crate::system::bus::topic::DRAINING`].
     pub(crate) fn handle_drain_message(self: &Arc<Self>, from: usize, data: &[u8]) {
-        self.drive(|protocol, host, now| protocol.receive(from, &message::unpack(data), host, now));
+        self.run_protocol(|protocol, host, now| protocol.receive(from, &message::unpack(data), host, now));
         self.draining.message_received.notify_waiters();
-        self.watch_forwarder();
+        self.ensure_table_watch();
         self.ensure_drain_polling();
     }
 
@@ -365,10 +245,11 @@ impl IpManager {
     /// Notifies the other servers that this daemon is about to stop, and that its host keeps
     /// serving the open connections.
     pub(crate) fn notify_drain_shutdown(self: &Arc<Self>) {
-        self.drive(|protocol, host, now| {
+        self.run_protocol(|protocol, host, now| {
             let addresses = &host.state.addresses;
-            let mut held =
-                host.state.drain_macs((0..addresses.len()).filter(|part| addresses[*part].present));
+            let mut held = host
+                .state
+                .drain_macs((0..addresses.len()).filter(|address_index| addresses[*address_index].present));
             held.retain(|(address, _)| self.drain_timeout(*address).is_some());
             protocol.on_shutdown(&held, now);
         });
@@ -376,7 +257,7 @@ impl IpManager {
 
     /// Resets the connections that the server with this number is draining; `None` is this server.
     pub(crate) fn terminate_draining(self: &Arc<Self>, server: Option<usize>) {
-        self.drive(|protocol, _, now| protocol.terminate(server, now));
+        self.run_protocol(|protocol, _, now| protocol.terminate(server, now));
     }
 
     /// Returns all known draining connections: their item, the number of the server that serves
@@ -397,8 +278,8 @@ impl IpManager {
 
         let mut all = Vec::new();
         for (address, server, connections, until) in own.chain(reported) {
-            if let Some(part) = state.conflicts.indexes_of(address).next() {
-                all.push((state.items[state.item_of(part)].item_ref, server, connections, until));
+            if let Some(address_index) = state.conflicts.address_indexes_of(address).next() {
+                all.push((state.items[state.item_of(address_index)].item_ref, server, connections, until));
             }
         }
         all
@@ -407,16 +288,6 @@ impl IpManager {
     /// Returns how long the connections of an address may drain; `None` without `finish`.
     fn drain_timeout(&self, address: IpAddr) -> Option<Duration> {
         self.connections.get()?.drain_timeout(address)
-    }
-
-    /// Returns the addresses of an item that are drained when it moves for this reason.
-    fn drainable_addresses(&self, item: usize, reason: Reason) -> Vec<IpAddr> {
-        if !is_planned(reason) || self.connections.get().is_none_or(|connections| !connections.drains_any()) {
-            return Vec::new();
-        }
-        let state = self.lock();
-        let addresses = state.drain_macs(state.items[item].addresses.clone()).into_iter();
-        addresses.map(|(ip, _)| ip).filter(|ip| self.drain_timeout(*ip).is_some()).collect()
     }
 
     pub(crate) fn members_up(&self) -> Vec<usize> {
@@ -440,7 +311,7 @@ pub(crate) fn release(marks: impl Iterator<Item = u8>) -> io::Result<Vec<Removal
     let mut removed = Vec::new();
     for mark in marks {
         for (address, _) in hidden_address::list_installed(&mut netlink, mark)? {
-            let error = hidden_address::remove(&mut netlink, mark, address, false).err();
+            let error = hidden_address::remove(&mut netlink, mark, address, SharedRules::Keep).err();
             removed.push(RemovalResult { what: format!("the draining address {address}"), error });
         }
         hidden_address::remove_stale(&mut netlink, mark, &[])?;

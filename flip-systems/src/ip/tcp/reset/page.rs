@@ -34,7 +34,7 @@ pub(crate) struct TcpClient {
     pub(crate) server_port: u16,
 }
 
-/// One part of a holder's list for one address.
+/// One page of a holder's list for one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClientPage {
     pub(crate) address: IpAddr,
@@ -42,15 +42,15 @@ pub(crate) struct ClientPage {
     pub(crate) generation: u32,
     /// Grows with each new list.
     pub(crate) version: u32,
-    /// The number of this part, from zero.
+    /// The number of this page, from zero.
     pub(crate) page: u8,
-    /// The number of all parts, at least one.
+    /// The number of all pages, at least one.
     pub(crate) pages: u8,
     pub(crate) clients: Vec<TcpClient>,
 }
 
 /// Returns how many clients of an address of this family fit into one page.
-fn per_page(address: IpAddr) -> usize {
+fn clients_per_page(address: IpAddr) -> usize {
     let width = address_len(address);
     (limits::MAX_USER_MESSAGE_LEN - HEADER_LEN - width) / (width + 4)
 }
@@ -72,21 +72,21 @@ pub(crate) fn encode_pages(
         .filter(|client| client.ip.is_ipv4() == address.is_ipv4())
         .take(MAX_REPORTED_CLIENTS)
         .collect();
-    let mut parts: Vec<_> = clients.chunks(per_page(address)).collect();
-    if parts.is_empty() {
+    let mut chunks: Vec<_> = clients.chunks(clients_per_page(address)).collect();
+    if chunks.is_empty() {
         // An empty list is sent too, because it replaces the previous one.
-        parts.push(&[]);
+        chunks.push(&[]);
     }
 
-    let count = u8::try_from(parts.len()).unwrap_or(u8::MAX);
+    let count = u8::try_from(chunks.len()).unwrap_or(u8::MAX);
     let mut pages = Vec::new();
-    for (number, part) in parts.into_iter().enumerate() {
+    for (number, chunk) in chunks.into_iter().enumerate() {
         let mut bytes = vec![FORMAT_VERSION, if address.is_ipv4() { 4 } else { 6 }];
         bytes.extend([u8::try_from(number).unwrap_or(u8::MAX), count]);
         bytes.extend(generation.to_be_bytes());
         bytes.extend(version.to_be_bytes());
         bytes.extend(octets(address));
-        for client in part {
+        for client in chunk {
             bytes.extend(octets(client.ip));
             bytes.extend(client.port.to_be_bytes());
             bytes.extend(client.server_port.to_be_bytes());
@@ -105,7 +105,7 @@ impl ClientPage {
         let version = u32::from_be_bytes(take(&mut rest)?);
         let address = take_ip(&mut rest, family)?;
 
-        let max_pages = MAX_REPORTED_CLIENTS.div_ceil(per_page(address));
+        let max_pages = MAX_REPORTED_CLIENTS.div_ceil(clients_per_page(address));
         if page >= pages || usize::from(pages) > max_pages || bytes.len() > limits::MAX_USER_MESSAGE_LEN {
             return None;
         }

@@ -10,7 +10,7 @@
 //!    is gone. Then as few items as possible get another home, until the loads are even or the
 //!    round has reached its size limit (`even_out`).
 //! 2. In a system with fewer items than members, the items that no server has held yet go to the
-//!    members with the fewest items of all systems (`spread_unserved`).
+//!    members with the fewest items of all systems (`spread_never_held`).
 //! 3. Every home that differs from the stored home is returned.
 //!
 //! A home grants no right to hold an item, so a wrong round costs moves, but never safety.
@@ -38,8 +38,9 @@ pub(crate) trait BalanceSource {
     /// Returns the home that an item had until that server became unavailable.
     fn former_home(&self, at: ItemRef) -> Option<usize>;
     /// Returns whether no server has had an item yet, so that another home moves nothing.
-    fn is_unserved(&self, at: ItemRef) -> bool;
-    /// Returns whether an item that moves may be unserved for long.
+    fn was_never_held(&self, at: ItemRef) -> bool;
+    /// Returns whether some handler has to warm up before it serves an item, so that an item that
+    /// moves may be unserved for long.
     fn has_warm_ups(&self) -> bool;
 }
 
@@ -68,6 +69,7 @@ pub(crate) fn next_round(
         return Vec::new();
     }
 
+    // By server, the number of its items in all systems.
     let mut total_loads = vec![0; config.servers.len()];
     for server in config.item_refs().filter_map(|at| source.assignee(at)) {
         total_loads[server] += 1;
@@ -83,10 +85,10 @@ pub(crate) fn next_round(
 
         let mut round =
             Round { config, catalog, source, system, homes: placement::homes(config, system), members };
-        if round.is_uneven() || round.has_orphans() {
+        if round.is_uneven() || round.has_items_away_from_home() {
             round.even_out();
         }
-        round.spread_unserved(&mut total_loads);
+        round.spread_never_held(&mut total_loads);
 
         // All homes are stored, so that none shifts when a member joins.
         for (item, home) in spec.items.iter().zip(round.homes) {
@@ -136,7 +138,7 @@ impl<S: BalanceSource> Round<'_, S> {
 
     /// Returns whether a movable item is assigned to another server than its home. Until that
     /// server becomes the item's home, placement may move the item again at the next failure.
-    fn has_orphans(&self) -> bool {
+    fn has_items_away_from_home(&self) -> bool {
         (0..self.homes.len()).any(|item| {
             let assignee = self.source.assignee(self.item_ref(item));
             assignee.is_some_and(|server| server != self.homes[item]) && self.may_move(item)
@@ -147,9 +149,11 @@ impl<S: BalanceSource> Round<'_, S> {
     fn may_move(&self, item: usize) -> bool {
         let system = &self.config.systems[self.system];
         let spec = &system.items[item];
-        let stays = spec.policy.failback != Failback::Auto
-            && (spec.stay.is_some() || !self.source.is_unserved(self.item_ref(item)));
-        if spec.prefer.is_some() || spec.placing.is_some() || stays {
+        let has_constraint = spec.prefer.is_some() || spec.placing.is_some();
+        // Without automatic failback, an item stays on the server that holds it.
+        let stays_with_holder = spec.policy.failback != Failback::Auto
+            && (spec.stay.is_some() || !self.source.was_never_held(self.item_ref(item)));
+        if has_constraint || stays_with_holder {
             return false;
         }
 
@@ -160,16 +164,16 @@ impl<S: BalanceSource> Round<'_, S> {
     /// Gives the items the homes that even out the loads, as far as one round may move them.
     fn even_out(&mut self) {
         let count = self.homes.len();
-        let places: Vec<_> = (0..count).map(|item| self.source.assignee(self.item_ref(item))).collect();
+        let assignees: Vec<_> = (0..count).map(|item| self.source.assignee(self.item_ref(item))).collect();
         let fixed: Vec<_> = (0..count)
-            .map(|item| (!self.may_move(item)).then(|| places[item].unwrap_or(self.homes[item])))
+            .map(|item| (!self.may_move(item)).then(|| assignees[item].unwrap_or(self.homes[item])))
             .collect();
 
         // A member that returns gets its former items back, because it may still have data of them.
         let before = (0..count)
             .map(|item| {
                 let former_home = self.source.former_home(self.item_ref(item));
-                former_home.filter(|home| self.source.is_available(*home)).or(places[item])
+                former_home.filter(|home| self.source.is_available(*home)).or(assignees[item])
             })
             .collect();
 
@@ -192,9 +196,9 @@ impl<S: BalanceSource> Round<'_, S> {
 
             // Only the move of an item that some server has held counts against the limit. Once the
             // limit is reached, such an item gets its present server as its home.
-            let is_served = !self.source.is_unserved(self.item_ref(item));
-            self.homes[item] = match places[item].filter(|place| is_served && *place != target) {
-                Some(place) if moves_left == 0 => place,
+            let was_held = !self.source.was_never_held(self.item_ref(item));
+            self.homes[item] = match assignees[item].filter(|assignee| was_held && *assignee != target) {
+                Some(assignee) if moves_left == 0 => assignee,
                 Some(_) => {
                     moves_left -= 1;
                     target
@@ -206,7 +210,7 @@ impl<S: BalanceSource> Round<'_, S> {
 
     /// In a system that has too few items for all members, such as a singleton, gives those that
     /// nobody has served yet to the members with the fewest items of all systems.
-    fn spread_unserved(&mut self, total_loads: &mut [usize]) {
+    fn spread_never_held(&mut self, total_loads: &mut [usize]) {
         if self.homes.len() >= self.members.len() {
             return;
         }
@@ -215,7 +219,7 @@ impl<S: BalanceSource> Round<'_, S> {
         for item in 0..self.homes.len() {
             let at = self.item_ref(item);
             let home = self.homes[item];
-            let waits_at_home = self.source.is_unserved(at) && self.source.assignee(at) == Some(home);
+            let waits_at_home = self.source.was_never_held(at) && self.source.assignee(at) == Some(home);
             if !waits_at_home || !self.may_move(item) {
                 continue;
             }
@@ -323,7 +327,7 @@ pub(crate) mod tests {
             None
         }
 
-        fn is_unserved(&self, _: ItemRef) -> bool {
+        fn was_never_held(&self, _: ItemRef) -> bool {
             !self.is_served
         }
     }

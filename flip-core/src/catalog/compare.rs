@@ -1,6 +1,6 @@
-//! Compares a config file with the running config, and words the result for `flip reload` and its
-//! dry run. The entry point is `Listing::compare`. This is for files with `"reload": "replace"`;
-//! `merge` has the preview for the others.
+//! Compares a config file with the running config, for `flip reload` and its dry run. The result
+//! names the *entries* (servers, systems, items and the cluster's settings) that the file would
+//! change. This is for files with `"reload": "replace"`; `merge` has the preview for the others.
 //!
 //! The effect of such a file depends on its `version`:
 //!
@@ -14,17 +14,18 @@
 //! changes different entries on different servers, and a [`FileChange`] lists the changes by
 //! server.
 
-use std::cmp::Ordering;
+mod describe;
+mod other_files;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use serde_json::Value;
 
+pub(super) use self::describe::format_names;
+pub(crate) use self::describe::{PER_HOST_INTERFACE_HINT, describe_changes_by_server};
 use super::entry::CatalogKey;
-use super::file::{FileLayer, drop_interface, parse_value};
-use super::list::{ConflictingEntry, EntryOrigin, ListedFileConflict, ListedValue, Listing};
-use super::store::Catalog;
-use crate::base::id::ServerHash;
+use super::file::{FileLayer, parse_value};
+use super::list::{ConflictingEntry, EntryOrigin, ListedValue, Listing};
 
 /// The changes that a config file would make in the running cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,154 +58,11 @@ pub struct EntryChanges {
     pub interface: bool,
 }
 
-impl EntryChanges {
-    /// Records the change of one entry. `edited` is true if a command has changed it.
-    pub(super) fn record(
-        &mut self,
-        key: &CatalogKey,
-        running: Option<&Value>,
-        new: Option<&Value>,
-        edited: bool,
-    ) {
-        match (running, new) {
-            (None, None) => {}
-            (None, Some(_)) => self.added.push(key.to_string()),
-            (Some(_), None) => self.removed.push(key.to_string()),
-            (Some(running), Some(new)) if running == new => {}
-            (Some(running), Some(new)) => {
-                let mut settings = Vec::new();
-                differing_settings(running, new, "", &mut settings);
-                self.interface |= !matches!(key, CatalogKey::Server(_))
-                    && settings.iter().any(|setting| setting.ends_with("config.interface"));
-
-                let name = match settings.as_slice() {
-                    [] => key.to_string(),
-                    names => format!("{key} ({})", format_names(names)),
-                };
-                if edited {
-                    self.taken_back.push(name);
-                } else {
-                    self.changed.push(name);
-                }
-            }
-        }
-    }
-
-    fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
-/// Collects the settings in which two values differ, as paths like `config.interface`. `above` is
-/// the path of the two values themselves.
-fn differing_settings(one: &Value, other: &Value, above: &str, found: &mut Vec<String>) {
-    let (Value::Object(one), Value::Object(other)) = (one, other) else {
-        if !above.is_empty() {
-            found.push(above.to_owned());
-        }
-        return;
-    };
-
-    let names: BTreeSet<_> = one.keys().chain(other.keys()).collect();
-    for name in names.into_iter().filter(|name| one.get(*name) != other.get(*name)) {
-        let path = if above.is_empty() { name.clone() } else { format!("{above}.{name}") };
-        let in_one = one.get(name).unwrap_or(&Value::Null);
-        let in_other = other.get(name).unwrap_or(&Value::Null);
-        differing_settings(in_one, in_other, &path, found);
-    }
-}
-
-impl Catalog {
-    /// Lists the files of other servers that have the same version and different content.
-    pub(super) fn list_conflicting_files(
-        &self,
-        name: impl Fn(ServerHash) -> String,
-    ) -> Vec<ListedFileConflict> {
-        let mut by_hash: BTreeMap<u64, (Vec<String>, Option<&FileLayer>)> = BTreeMap::new();
-        for (server, other) in self.file_conflicts() {
-            let (servers, file) = by_hash.entry(other.hash).or_default();
-            servers.push(name(*server));
-            *file = file.or(other.file.as_ref());
-        }
-
-        let mut conflicts = Vec::new();
-        for (servers, file) in by_hash.into_values() {
-            let entries = file.map(|file| {
-                let keys = self.differing_keys(file).into_iter();
-                keys.map(|key| ConflictingEntry::new(key, file.value(key).as_deref())).collect()
-            });
-            conflicts.push(ListedFileConflict { servers, entries });
-        }
-        conflicts
-    }
-
-    /// Returns the changes that this server's file would make on a server that runs the file
-    /// `theirs`.
-    pub(crate) fn changes_to(&self, theirs: &FileLayer) -> EntryChanges {
-        let mut changes = EntryChanges::default();
-        for key in self.differing_keys(theirs) {
-            let running = theirs.value(key).as_deref().map(parse_value);
-            let new = self.file().value(key).as_deref().map(parse_value);
-            changes.record(key, running.as_ref(), new.as_ref(), false);
-        }
-        changes
-    }
-
-    /// Returns the entries that differ where another file runs. Edited entries are left out,
-    /// because edits apply on all servers.
-    fn differing_keys<'c>(&'c self, theirs: &'c FileLayer) -> Vec<&'c CatalogKey> {
-        let (here, there) = (&self.file().parts.by_key, &theirs.parts.by_key);
-        let mut keys: BTreeSet<_> = here.keys().chain(there.keys()).collect();
-        keys.retain(|key| match (here.get(*key), there.get(*key)) {
-            (Some(here), Some(there)) => !is_same_entry(key, here, there),
-            _ => true,
-        });
-        keys.into_iter().filter(|key| self.active(key).is_none()).collect()
-    }
-}
-
-/// Returns whether two files have the same value for a key, apart from a server's interface.
-fn is_same_entry(key: &CatalogKey, here: &str, there: &str) -> bool {
-    if here == there {
-        return true;
-    }
-    if !matches!(key, CatalogKey::Server(_)) {
-        return false;
-    }
-
-    let (mut here, mut there) = (parse_value(here), parse_value(there));
-    drop_interface(&mut here);
-    drop_interface(&mut there);
-    here == there
-}
-
-impl ConflictingEntry {
-    fn new(key: &CatalogKey, value: Option<&str>) -> Self {
-        let (server, system, item) = match key {
-            CatalogKey::Cluster => (None, None, None),
-            CatalogKey::Server(id) => (Some(id), None, None),
-            CatalogKey::System(system) => (None, Some(system), None),
-            CatalogKey::Item(system, item) | CatalogKey::Home(system, item) => {
-                (None, Some(system), Some(item))
-            }
-        };
-
-        Self {
-            server: server.cloned(),
-            system: system.cloned(),
-            item: item.cloned(),
-            value: value.and_then(|text| serde_json::from_str(text).ok()),
-        }
-    }
-
-    fn key(&self) -> CatalogKey {
-        match (&self.server, &self.system, &self.item) {
-            (Some(id), ..) => CatalogKey::Server(id.clone()),
-            (None, Some(system), Some(item)) => CatalogKey::Item(system.clone(), item.clone()),
-            (None, Some(system), None) => CatalogKey::System(system.clone()),
-            (None, None, _) => CatalogKey::Cluster,
-        }
-    }
+/// Where the running value of an entry comes from.
+#[derive(Clone, Copy)]
+pub(super) enum ValueSource {
+    File,
+    Command,
 }
 
 impl Listing {
@@ -218,7 +76,7 @@ impl Listing {
             return change;
         }
 
-        change.here = self.changes(file, &[]);
+        change.here = self.changes_on_server(file, &[]);
         for server in &self.servers {
             if !self.others.iter().any(|other| other.servers.contains(&server.id)) {
                 change.servers.push(server.id.clone());
@@ -226,7 +84,7 @@ impl Listing {
         }
 
         for other in &self.others {
-            let changes = other.entries.as_ref().map(|entries| self.changes(file, entries));
+            let changes = other.entries.as_ref().map(|entries| self.changes_on_server(file, entries));
             if changes.as_ref() != Some(&change.here) {
                 change.elsewhere.push((other.servers.clone(), changes));
             }
@@ -236,7 +94,7 @@ impl Listing {
 
     /// Returns what a file would change on a server. `conflicting` has the entries in which that
     /// server differs from this listing, and is empty for the asked server itself.
-    fn changes(&self, file: &FileLayer, conflicting: &[ConflictingEntry]) -> EntryChanges {
+    fn changes_on_server(&self, file: &FileLayer, conflicting: &[ConflictingEntry]) -> EntryChanges {
         let mut running_there: BTreeMap<CatalogKey, Option<&Value>> =
             conflicting.iter().map(|entry| (entry.key(), entry.value.as_ref())).collect();
         let mut in_file: BTreeMap<&CatalogKey, Value> =
@@ -255,18 +113,21 @@ impl Listing {
                 None => matches!(entry.from, EntryOrigin::Edit { until: None, .. }),
             };
             if !changes_nothing {
-                let edited = matches!(entry.from, EntryOrigin::Edit { .. });
-                changes.record(&key, running, new.as_ref(), edited);
+                let source = match entry.from {
+                    EntryOrigin::Edit { .. } => ValueSource::Command,
+                    EntryOrigin::File(_) => ValueSource::File,
+                };
+                changes.record(&key, running, new.as_ref(), source);
             }
         }
 
         // The loop above has removed the keys of this listing from both maps. The remaining entries
         // exist only on the other server, or only in the file.
         for (key, running) in running_there {
-            changes.record(&key, running, in_file.remove(&key).as_ref(), false);
+            changes.record(&key, running, in_file.remove(&key).as_ref(), ValueSource::File);
         }
         for (key, value) in in_file {
-            changes.record(key, None, Some(&value), false);
+            changes.record(key, None, Some(&value), ValueSource::File);
         }
         changes
     }
@@ -288,157 +149,65 @@ impl Listing {
         self.systems.iter().flat_map(|system| {
             let moved = system.items.iter().filter(|item| item.moved);
             moved.map(|item| {
-                (CatalogKey::Item(system.name.clone(), item.name.clone()), self.item_as_config(system, item))
+                (CatalogKey::Item(system.name.clone(), item.name.clone()), self.export_item(system, item))
             })
         })
     }
 }
 
-/// Maximum number of names that a message lists.
-const MAX_LISTED_NAMES: usize = 10;
+impl EntryChanges {
+    /// Records that an entry goes from its `running` value to a `new` one. None means absent.
+    pub(super) fn record(
+        &mut self,
+        key: &CatalogKey,
+        running: Option<&Value>,
+        new: Option<&Value>,
+        source: ValueSource,
+    ) {
+        match (running, new) {
+            (None, None) => {}
+            (None, Some(_)) => self.added.push(key.to_string()),
+            (Some(_), None) => self.removed.push(key.to_string()),
+            (Some(running), Some(new)) if running == new => {}
+            (Some(running), Some(new)) => {
+                let mut settings = Vec::new();
+                collect_differing_settings(running, new, "", &mut settings);
+                self.interface |= !matches!(key, CatalogKey::Server(_))
+                    && settings.iter().any(|setting| setting.ends_with("config.interface"));
 
-pub(super) fn format_names(names: &[String]) -> String {
-    match names.len().saturating_sub(MAX_LISTED_NAMES) {
-        0 => names.join(", "),
-        more => format!("{} and {more} more", names[..MAX_LISTED_NAMES].join(", ")),
-    }
-}
-
-impl fmt::Display for EntryChanges {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { added, removed, changed, taken_back, interface: _ } = self;
-        let mut separator = "";
-        for (verb, names) in [
-            ("add", added),
-            ("remove", removed),
-            ("change", changed),
-            ("revert runtime edits of", taken_back),
-        ] {
-            if !names.is_empty() {
-                write!(f, "{separator}{verb} {}", format_names(names))?;
-                separator = "; ";
-            }
-        }
-        Ok(())
-    }
-}
-
-/// What to do if the files of two servers differ in the interface of a system.
-pub(crate) const PER_HOST_INTERFACE_HINT: &str =
-    "to use a different interface on each host, set `servers.ID.config.interface`";
-
-/// Describes the changes by server. Servers with the same changes are listed together.
-pub(crate) fn describe_changes_by_server<'c>(
-    changes: impl Iterator<Item = (&'c Vec<String>, &'c EntryChanges)>,
-) -> String {
-    let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
-    for (servers, changes) in changes.filter(|(_, changes)| !changes.is_empty()) {
-        let text = changes.to_string();
-        let ids = servers.iter().map(String::as_str);
-        match groups.iter_mut().find(|(known, _)| *known == text) {
-            Some((_, all)) => all.extend(ids),
-            None => groups.push((text, ids.collect())),
-        }
-    }
-
-    let groups = groups.iter().map(|(text, ids)| format!("on {}, {text}", ids.join(" and ")));
-    groups.collect::<Vec<_>>().join("; and ")
-}
-
-impl FileChange {
-    /// Returns the changes on servers that run another file; empty if there are none.
-    fn describe_other_servers(&self) -> String {
-        describe_changes_by_server(self.changes_on_other_servers())
-    }
-
-    fn changes_on_other_servers(&self) -> impl Iterator<Item = (&Vec<String>, &EntryChanges)> {
-        self.elsewhere.iter().filter_map(|(servers, changes)| Some((servers, changes.as_ref()?)))
-    }
-
-    /// Returns the changes on all servers.
-    fn describe_all_servers(&self) -> String {
-        match self.elsewhere.as_slice() {
-            [] => format!("on all servers, {}", self.here),
-            _ => describe_changes_by_server(
-                std::iter::once((&self.servers, &self.here)).chain(self.changes_on_other_servers()),
-            ),
-        }
-    }
-
-    /// Returns remarks about servers with conflicting files, to append to the description.
-    fn remarks(&self) -> String {
-        let mut text = String::new();
-        for (servers, changes) in &self.elsewhere {
-            if changes.is_none() {
-                let servers = servers.join(" and ");
-                text += &format!(". The effect on {servers} is unknown; run this command on {servers}");
-            }
-        }
-
-        if self.changes_on_other_servers().any(|(_, changes)| changes.interface) {
-            text += &format!(" ({PER_HOST_INTERFACE_HINT})");
-        }
-        text
-    }
-
-    /// Returns the suffix for the message after a reload: the entries that the reload removed, and,
-    /// if it applied to this server only, what the file would change on the others.
-    #[must_use]
-    pub fn after(&self) -> String {
-        // Such a file is ignored.
-        if self.version < self.running {
-            return String::new();
-        }
-
-        let applies_to_all = self.version > self.running;
-        let mut removed: BTreeSet<_> = self.here.removed.iter().cloned().collect();
-        if applies_to_all {
-            removed.extend(self.changes_on_other_servers().flat_map(|(_, changes)| changes.removed.clone()));
-        }
-        let mut text = match removed.into_iter().collect::<Vec<_>>().as_slice() {
-            [] => String::new(),
-            names => format!("; removed: {}", format_names(names)),
-        };
-
-        let others = self.describe_other_servers();
-        if !applies_to_all && !others.is_empty() {
-            let next = self.running + 1;
-            text += &format!("; \"version\": {next} would, {others}{}", self.remarks());
-        }
-        text
-    }
-}
-
-/// The effect of a reload, as the end of a sentence that begins with `flip reload`.
-impl fmt::Display for FileChange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { version, running, here, .. } = self;
-        let others = self.describe_other_servers();
-        let remarks = self.remarks();
-        let next = running + 1;
-
-        if here.is_empty() && others.is_empty() {
-            return write!(f, "would change nothing: the file matches the running config{remarks}");
-        }
-        match version.cmp(running) {
-            Ordering::Greater => write!(f, "would, {}{remarks}", self.describe_all_servers()),
-            Ordering::Equal => {
-                if here.is_empty() {
-                    f.write_str("would change nothing on this server, which already uses this file")?;
-                } else {
-                    write!(f, "would, on this server only, {here}")?;
+                let name = match settings.as_slice() {
+                    [] => key.to_string(),
+                    names => format!("{key} ({})", format_names(names)),
+                };
+                match source {
+                    ValueSource::Command => self.taken_back.push(name),
+                    ValueSource::File => self.changed.push(name),
                 }
-                write!(f, ". To update all servers, set \"version\": {next}")?;
-                if !others.is_empty() {
-                    write!(f, ", which would, {others}")?;
-                }
-                f.write_str(&remarks)
-            }
-            Ordering::Less => {
-                write!(f, "would reject this outdated file: the cluster runs version {running}. ")?;
-                write!(f, "With \"version\": {next} it would, {}{remarks}", self.describe_all_servers())
             }
         }
+    }
+
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Collects the settings in which two values differ, as paths like `config.interface`. `above` is
+/// the path of the two values themselves.
+fn collect_differing_settings(one: &Value, other: &Value, above: &str, found: &mut Vec<String>) {
+    let (Value::Object(one), Value::Object(other)) = (one, other) else {
+        if !above.is_empty() {
+            found.push(above.to_owned());
+        }
+        return;
+    };
+
+    let names: BTreeSet<_> = one.keys().chain(other.keys()).collect();
+    for name in names.into_iter().filter(|name| one.get(*name) != other.get(*name)) {
+        let path = if above.is_empty() { name.clone() } else { format!("{above}.{name}") };
+        let in_one = one.get(name).unwrap_or(&Value::Null);
+        let in_other = other.get(name).unwrap_or(&Value::Null);
+        collect_differing_settings(in_one, in_other, &path, found);
     }
 }
 
@@ -447,6 +216,7 @@ mod tests {
     use serde_json::{Map, json};
 
     use super::*;
+    use crate::base::id::ServerHash;
     use crate::catalog::{Catalog, CatalogTransaction, Edit};
 
     const FILE: &str = r#"{"profile": "fast", "servers": {"a": {"ip": "10.0.0.1", "systems": ["job"]}},

@@ -19,70 +19,26 @@ use std::sync::Arc;
 use serde_json::{Map, Value};
 
 use super::change::CatalogTransaction;
-use super::compose::EffectiveEntries;
+use super::effective::EffectiveEntries;
 use super::entry::{CatalogKey, LamportStamp};
 use super::file::{self, parse_value};
 use super::store::Catalog;
 use crate::base::limits;
 
-/// The servers and systems of a catalog, and the servers that were just removed.
-struct DefinedNames {
-    /// The systems of each server.
-    servers: BTreeMap<String, BTreeSet<String>>,
-    /// The settings of each system, as JSON.
-    systems: BTreeMap<String, Arc<str>>,
-    removed_servers: BTreeSet<String>,
-}
-
-impl DefinedNames {
-    /// `before` are the servers that the catalog had before the request.
-    fn new(effective: &EffectiveEntries, before: &[String]) -> Self {
-        let servers: BTreeMap<_, _> =
-            effective.servers.iter().map(|(id, value)| (id.clone(), systems_of(value))).collect();
-        let systems = effective.systems.iter().map(|system| (system.name.clone(), system.value.clone()));
-        let removed_servers = before.iter().filter(|id| !servers.contains_key(*id)).cloned().collect();
-        Self { servers, systems: systems.collect(), removed_servers }
-    }
-
-    fn is_server(&self, id: &Value) -> bool {
-        id.as_str().is_some_and(|id| self.servers.contains_key(id))
-    }
-
-    fn is_system(&self, name: &Value) -> bool {
-        name.as_str().is_some_and(|name| self.systems.contains_key(name))
-    }
-
-    fn takes_part(&self, id: &Value, system: &str) -> bool {
-        id.as_str().and_then(|id| self.servers.get(id)).is_some_and(|systems| systems.contains(system))
-    }
-
-    /// Returns whether `id` names a present server, or a server that the request has just removed.
-    fn was_server(&self, id: &Value) -> bool {
-        id.as_str().is_some_and(|id| self.servers.contains_key(id) || self.removed_servers.contains(id))
-    }
-}
-
-impl Catalog {
-    /// Returns the ids of all servers.
-    pub(crate) fn server_ids(&self) -> Vec<String> {
-        self.effective_servers(self.records().map(|(key, _)| key)).into_iter().map(|(id, _)| id).collect()
-    }
-}
-
 impl CatalogTransaction {
-    /// Removes dangling references from the catalog after a request, and returns the keys of the
-    /// cleaned entries. `before` has the ids of the servers before the request. The request's own
-    /// changes begin at index `start` of this transaction.
+    /// Removes dangling references from the catalog after a request (an edit or a config file), and
+    /// returns the keys of the cleaned entries. `servers_before` has the ids of the servers before
+    /// the request. The request's own changes begin at index `start` of this transaction.
     pub(crate) fn remove_dangling_references(
         &mut self,
         catalog: &mut Catalog,
-        before: &[String],
+        servers_before: &[String],
         start: usize,
         stamp: LamportStamp,
     ) -> Vec<CatalogKey> {
         let written: BTreeSet<CatalogKey> = self.keys().skip(start).cloned().collect();
         let effective = catalog.effective();
-        let names = DefinedNames::new(&effective, before);
+        let names = DefinedNames::new(&effective, servers_before);
 
         let mut changed = Vec::new();
         for (key, text) in entries_with_references(&effective) {
@@ -101,12 +57,6 @@ impl CatalogTransaction {
         }
         changed
     }
-}
-
-/// Returns the keys of an object that were changed or removed, as a merge patch.
-fn top_level_patch(before: &Value, after: &Value) -> Map<String, Value> {
-    let changed = before.as_object().into_iter().flatten().filter(|(key, old)| after[key] != **old);
-    changed.map(|(key, _)| (key.clone(), after[key].clone())).collect()
 }
 
 /// Returns the entries that may name servers or systems.
@@ -183,13 +133,13 @@ fn clean_settings(settings: &mut Map<String, Value>, names: &DefinedNames) -> bo
 fn clean_item(item: &mut Map<String, Value>, system: &str, is_ip: bool, names: &DefinedNames) -> bool {
     // For an address, `servers` always restricts placement. In other systems the key may be a
     // setting for the item's hooks, which must stay untouched. So there it counts only if all of
-    // its values are server ids. `is_list` says that, also for a single id.
-    let is_list = match item.get("servers") {
-        Some(Value::Array(ids)) => ids.iter().all(|id| names.was_server(id)),
-        Some(id) => names.was_server(id),
+    // its values are server ids.
+    let names_only_servers = match item.get("servers") {
+        Some(Value::Array(ids)) => ids.iter().all(|id| names.is_present_or_removed_server(id)),
+        Some(id) => names.is_present_or_removed_server(id),
         None => false,
     };
-    let is_constraint = is_ip || is_list;
+    let is_constraint = is_ip || names_only_servers;
     let mut changed = is_constraint && retain_references(item, "servers", |id| names.takes_part(id, system));
 
     let allowed = if is_constraint { item.get("servers").cloned() } else { None };
@@ -223,6 +173,55 @@ fn retain_references(entry: &mut Map<String, Value>, key: &str, is_valid: impl F
             true
         }
         Some(_) | None => false,
+    }
+}
+
+/// Returns the keys of an object that were changed or removed, as a merge patch.
+fn top_level_patch(before: &Value, after: &Value) -> Map<String, Value> {
+    let changed = before.as_object().into_iter().flatten().filter(|(key, old)| after[key] != **old);
+    changed.map(|(key, _)| (key.clone(), after[key].clone())).collect()
+}
+
+/// The servers and systems of a catalog, and the servers that were just removed.
+struct DefinedNames {
+    /// The systems of each server.
+    servers: BTreeMap<String, BTreeSet<String>>,
+    /// The settings of each system, as JSON.
+    systems: BTreeMap<String, Arc<str>>,
+    removed_servers: BTreeSet<String>,
+}
+
+impl DefinedNames {
+    fn new(effective: &EffectiveEntries, servers_before: &[String]) -> Self {
+        let servers: BTreeMap<_, _> =
+            effective.servers.iter().map(|(id, value)| (id.clone(), systems_of(value))).collect();
+        let systems = effective.systems.iter().map(|system| (system.name.clone(), system.value.clone()));
+        let removed_servers =
+            servers_before.iter().filter(|id| !servers.contains_key(*id)).cloned().collect();
+        Self { servers, systems: systems.collect(), removed_servers }
+    }
+
+    fn is_server(&self, id: &Value) -> bool {
+        id.as_str().is_some_and(|id| self.servers.contains_key(id))
+    }
+
+    fn is_system(&self, name: &Value) -> bool {
+        name.as_str().is_some_and(|name| self.systems.contains_key(name))
+    }
+
+    fn takes_part(&self, id: &Value, system: &str) -> bool {
+        id.as_str().and_then(|id| self.servers.get(id)).is_some_and(|systems| systems.contains(system))
+    }
+
+    fn is_present_or_removed_server(&self, id: &Value) -> bool {
+        id.as_str().is_some_and(|id| self.servers.contains_key(id) || self.removed_servers.contains(id))
+    }
+}
+
+impl Catalog {
+    /// Returns the ids of all servers.
+    pub(crate) fn server_ids(&self) -> Vec<String> {
+        self.effective_servers(self.records().map(|(key, _)| key)).into_iter().map(|(id, _)| id).collect()
     }
 }
 

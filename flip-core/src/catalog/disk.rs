@@ -115,24 +115,34 @@ pub fn read(bytes: &[u8]) -> Result<(Catalog, bool), CorruptFile> {
     let frames = bytes.strip_prefix(MAGIC).ok_or(CorruptFile)?;
     let mut catalog = Catalog::default();
     // The first frame cannot be torn, because it was complete before the file got its name.
-    let mut rest = read_frame(frames, &mut catalog)?.ok_or(CorruptFile)?;
+    let Frame::Applied { mut rest } = read_frame(frames, &mut catalog)? else { return Err(CorruptFile) };
     while !rest.is_empty() {
-        let Some(after) = read_frame(rest, &mut catalog)? else { return Ok((catalog, true)) };
-        rest = after;
+        match read_frame(rest, &mut catalog)? {
+            Frame::Applied { rest: after } => rest = after,
+            Frame::Torn => return Ok((catalog, true)),
+        }
     }
     Ok((catalog, false))
 }
 
-/// Applies the first frame of `bytes` to the catalog, and returns the bytes after that frame.
-/// Returns none if the frame is torn.
-fn read_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Option<&'b [u8]>, CorruptFile> {
-    let Some((head, rest)) = bytes.split_at_checked(FRAME_HEADER_LEN) else { return Ok(None) };
+/// The result of reading a frame.
+enum Frame<'b> {
+    /// `rest` has the bytes after the frame.
+    Applied {
+        rest: &'b [u8],
+    },
+    Torn,
+}
+
+/// Applies the first frame of `bytes` to the catalog.
+fn read_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Frame<'b>, CorruptFile> {
+    let Some((head, rest)) = bytes.split_at_checked(FRAME_HEADER_LEN) else { return Ok(Frame::Torn) };
     if frame_checksum(&head[..20])[..4] != head[20..] {
         return torn_if_zeros(rest);
     }
 
     let len = u32::from_be_bytes(std::array::from_fn(|at| head[at])) as usize;
-    let Some((content, after)) = rest.split_at_checked(len) else { return Ok(None) };
+    let Some((content, after)) = rest.split_at_checked(len) else { return Ok(Frame::Torn) };
     if frame_checksum(content) != head[4..20] {
         return torn_if_zeros(after);
     }
@@ -144,13 +154,13 @@ fn read_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Option<&'b [
         apply_page(codec::decode(page).map_err(|_| CorruptFile)?, catalog)?;
         pages = rest;
     }
-    if pages.is_empty() { Ok(Some(after)) } else { Err(CorruptFile) }
+    if pages.is_empty() { Ok(Frame::Applied { rest: after }) } else { Err(CorruptFile) }
 }
 
 /// Tells a torn frame from a damaged one by the bytes that follow it. After an interrupted write, a
 /// file system has the beginning of the data, and maybe zeros after it.
-fn torn_if_zeros(rest: &[u8]) -> Result<Option<&[u8]>, CorruptFile> {
-    if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err(CorruptFile) }
+fn torn_if_zeros(rest: &[u8]) -> Result<Frame<'_>, CorruptFile> {
+    if rest.iter().all(|byte| *byte == 0) { Ok(Frame::Torn) } else { Err(CorruptFile) }
 }
 
 fn apply_page(page: DiskPage, catalog: &mut Catalog) -> Result<(), CorruptFile> {

@@ -1,7 +1,7 @@
 //! One change of the catalog, as an operator or a program requests it.
 //!
 //! The catalog is the cluster's replicated config. This file has the request and its texts for the
-//! log and the operator. `change` applies a request to a catalog.
+//! log and the operator. `apply_edit` applies a request to a catalog.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -131,16 +131,16 @@ impl Edit {
 
     /// Returns the completed change as one line for the operator: `item ip/10.0.0.9 added`.
     pub(crate) fn describe_done(&self) -> String {
-        let set = |new: &bool| if *new { "added" } else { "set" };
+        let added_or_set = |new: &bool| if *new { "added" } else { "set" };
         match self {
-            Self::SetServer { id, new, .. } => format!("server {id} {}", set(new)),
+            Self::SetServer { id, new, .. } => format!("server {id} {}", added_or_set(new)),
             Self::ChangeServer { id, .. } => format!("server {id} changed"),
             Self::RemoveServer { id } => format!("server {id} removed"),
-            Self::SetSystem { name, new, .. } => format!("system {name} {}", set(new)),
+            Self::SetSystem { name, new, .. } => format!("system {name} {}", added_or_set(new)),
             Self::ChangeSystem { name, .. } => format!("system {name} changed"),
             Self::RemoveSystem { name } => format!("system {name} removed"),
             Self::SetItem { system, value, new } => {
-                format!("item {system}/{} {}", item_display_name(value), set(new))
+                format!("item {system}/{} {}", item_display_name(value), added_or_set(new))
             }
             Self::ChangeItem { system, item, .. } => format!("item {system}/{item} changed"),
             Self::RemoveItem { system, item } => format!("item {system}/{item} removed"),
@@ -162,13 +162,13 @@ impl Edit {
         let mut found = BTreeSet::new();
         match self {
             Self::SetServer { id, value: change, .. } | Self::ChangeServer { id, change } if id == me => {
-                find_interfaces_below(change, &mut found);
+                find_interfaces_in_values(change, &mut found);
             }
             Self::SetSystem { value: change, .. } | Self::ChangeSystem { change, .. } => {
-                find_interfaces_below(change, &mut found);
+                find_interfaces_in_values(change, &mut found);
             }
             Self::SetItem { value, .. } => find_interfaces(value, &mut found),
-            Self::ChangeItem { change, .. } => find_interfaces_in(change, &mut found),
+            Self::ChangeItem { change, .. } => find_interfaces_in_object(change, &mut found),
             _ => {}
         }
         found.remove(AUTO);
@@ -191,20 +191,21 @@ fn find_interfaces<'v>(value: &'v Value, found: &mut BTreeSet<&'v str>) {
                 find_interfaces(value, found);
             }
         }
-        Value::Object(keys) => find_interfaces_in(keys, found),
+        Value::Object(keys) => find_interfaces_in_object(keys, found),
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }
 
 /// Collects the interfaces of an object, with that of its own key `interface`.
-fn find_interfaces_in<'v>(keys: &'v Map<String, Value>, found: &mut BTreeSet<&'v str>) {
+fn find_interfaces_in_object<'v>(keys: &'v Map<String, Value>, found: &mut BTreeSet<&'v str>) {
     if let Some(Value::String(interface)) = keys.get("interface") {
         found.insert(interface);
     }
-    find_interfaces_below(keys, found);
+    find_interfaces_in_values(keys, found);
 }
 
-fn find_interfaces_below<'v>(keys: &'v Map<String, Value>, found: &mut BTreeSet<&'v str>) {
+/// Collects the interfaces in the values of an object, but not that of its own key `interface`.
+fn find_interfaces_in_values<'v>(keys: &'v Map<String, Value>, found: &mut BTreeSet<&'v str>) {
     for value in keys.values() {
         find_interfaces(value, found);
     }

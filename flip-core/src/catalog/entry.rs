@@ -1,11 +1,10 @@
-//! The entries of a catalog. An entry is a key (a server, a system, an item, …) and a record: the
-//! key's value with a Lamport stamp. If two servers write the same key, the record with the later
-//! stamp wins.
+//! The entries of a catalog, the cluster's replicated config. An entry is a key (a server, a
+//! system, an item, …) and a record: the key's value with a Lamport stamp. If two servers write the
+//! same key, the record with the later stamp wins.
 //!
-//! The catalog is the cluster's replicated config: a config file, and these records on top of it.
-//! Besides the entries that a config file can have, there are five kinds of helper entries, which
-//! `HomeKey` lists. The main one is an item's *home*, the server to which the item belongs when all
-//! is well.
+//! Most keys stand for a part of a config file. The variant `CatalogKey::Home` has the rest: five
+//! kinds of runtime state, which `HomeKey` tells apart. The variant is named after the first kind,
+//! an item's *home*: the server to which the item belongs when all is well.
 
 use std::fmt;
 use std::sync::Arc;
@@ -32,39 +31,6 @@ pub enum CatalogKey {
     Home(String, String),
 }
 
-/// A key in the form in which notes store it as JSON:
-///
-/// ```text
-/// [null, null]     the cluster's settings
-/// [null, id]       a server
-/// [system, null]   a system
-/// [system, item]   an item
-/// ```
-#[derive(Clone, Deserialize, Serialize)]
-pub(super) struct EntryName(Option<String>, Option<String>);
-
-impl EntryName {
-    pub(super) fn of(key: &CatalogKey) -> Self {
-        match key.clone() {
-            CatalogKey::Server(id) => Self(None, Some(id)),
-            CatalogKey::System(name) => Self(Some(name), None),
-            CatalogKey::Item(system, item) => Self(Some(system), Some(item)),
-            CatalogKey::Cluster | CatalogKey::Home(..) => Self(None, None),
-        }
-    }
-}
-
-impl From<EntryName> for CatalogKey {
-    fn from(name: EntryName) -> Self {
-        match name {
-            EntryName(Some(system), Some(item)) => Self::Item(system, item),
-            EntryName(Some(system), None) => Self::System(system),
-            EntryName(None, Some(id)) => Self::Server(id),
-            EntryName(None, None) => Self::Cluster,
-        }
-    }
-}
-
 /// What a [`CatalogKey::Home`] stands for.
 ///
 /// Four other kinds of entries are stored as homes, of items whose names contain a control
@@ -81,7 +47,8 @@ pub(crate) enum HomeKey<'k> {
     Chosen { system: &'k str, item: &'k str },
     /// The freeze of the whole cluster.
     Freeze,
-    /// A note with this name, such as a promised vote or the state of a federation.
+    /// A *note* with this name: a text that is replicated but is no part of the config, such as a
+    /// promised vote.
     Note(&'k str),
 }
 
@@ -297,6 +264,39 @@ impl CatalogRecord {
 
 /// A key and its record, as they are stored and sent.
 pub type CatalogEntry = (CatalogKey, CatalogRecord);
+
+/// A [`CatalogKey`] in the form in which the text of a note refers to it:
+///
+/// ```text
+/// [null, null]     the cluster's settings
+/// [null, id]       a server
+/// [system, null]   a system
+/// [system, item]   an item
+/// ```
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) struct JsonKey(Option<String>, Option<String>);
+
+impl JsonKey {
+    pub(super) fn of(key: &CatalogKey) -> Self {
+        match key.clone() {
+            CatalogKey::Server(id) => Self(None, Some(id)),
+            CatalogKey::System(name) => Self(Some(name), None),
+            CatalogKey::Item(system, item) => Self(Some(system), Some(item)),
+            CatalogKey::Cluster | CatalogKey::Home(..) => Self(None, None),
+        }
+    }
+}
+
+impl From<JsonKey> for CatalogKey {
+    fn from(name: JsonKey) -> Self {
+        match name {
+            JsonKey(Some(system), Some(item)) => Self::Item(system, item),
+            JsonKey(Some(system), None) => Self::System(system),
+            JsonKey(None, Some(id)) => Self::Server(id),
+            JsonKey(None, None) => Self::Cluster,
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -1,29 +1,22 @@
-//! Splits a config file into two parts. The [`FileLayer`] has the settings of the whole cluster: it
-//! is the base layer of the catalog, and is replicated to all servers. [`LocalSettings`] apply only
-//! to the server that read the file, and never leave it.
-//!
-//! The catalog is the cluster's replicated config. `open` splits the file at a start, and
-//! `LocalSettings::read` at a reload. The file of a server that joins lists no servers, so its file
-//! layer is empty, and the server gets the layer from the cluster.
+//! The cluster-wide part of a config file. This [`FileLayer`] is the base layer of the catalog (the
+//! cluster's replicated config), and is replicated to all servers as canonical JSON. It is split
+//! into *entries*, which edits can override one by one: each server, each system, each item of a
+//! system, and the remaining settings of the cluster.
 //!
 //! A *global item* (`"global": true`) belongs to a federation of several clusters. It stays in the
 //! text of the layer, but is no entry of the catalog until the federation assigns it to this
 //! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use super::bootstrap::BootstrapSettings;
 use super::entry::CatalogKey;
+use super::local::LocalSettings;
 use crate::base::hash::finalize_u64;
 use crate::base::limits;
-use crate::config::{
-    self, ClusterKey, ConfigOverrides, ConfigProblem, ConfigSource, LOCAL_KEYS, ResolvedHosts, SeedAddress,
-};
+use crate::config;
 
 /// The layer of entries from a config file. The layer with the higher version replaces the other
 /// one as a whole.
@@ -58,256 +51,12 @@ pub(super) struct FileLayerSystem {
     pub items: Vec<(String, Arc<str>)>,
 }
 
-/// The settings that a config file or the command line has for its own server only.
-#[derive(Clone, Debug)]
-pub struct LocalSettings {
-    /// Id of this server.
-    pub id: String,
-    /// The cluster's key. It is derived once.
-    pub key: ClusterKey,
-    /// True if the file is that of a server that joins.
-    pub(crate) joins: bool,
-    /// True if the file lists the servers, and has `"reload": "merge"`.
-    pub(crate) merges: bool,
-    /// The [`LOCAL_KEYS`] of the file, except for secrets and the id.
-    pub(super) top_level_keys: Map<String, Value>,
-    /// The `top_level_keys` with which the daemon was started; none until the first reload.
-    keys_at_start: Option<Map<String, Value>>,
-    /// The `interface` in this server's `config`, from its own file.
-    pub(super) interface: Option<Value>,
-    pub(super) scripts: Vec<ResolvedScript>,
-    /// The old address of this server, which the others may still use, and the one at which it
-    /// listens now; none if it has not moved.
-    pub(super) address_change: Option<(SocketAddr, SocketAddr)>,
-    /// Addresses at which members may be, beside those in the cluster's config.
-    pub(super) seed_addresses: Vec<SocketAddr>,
-    /// The seeds that the server was started with.
-    pub(crate) seeds: Vec<SeedAddress>,
-    /// The resolved addresses of the host names in the cluster's config.
-    pub(super) resolved_hosts: ResolvedHosts,
-    pub(crate) bootstrap: Option<BootstrapSettings>,
-    /// None in a daemon.
-    pub(crate) library: Option<LibrarySettings>,
-}
-
-/// The local settings that only the library has.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LibrarySettings {
-    /// How long missing voters must be absent from DNS before the others go on without them.
-    pub(crate) recover_after: Option<Duration>,
-    /// True if the member has no socket, so that no other one has ever known it.
-    pub(crate) is_standalone: bool,
-}
-
-/// A script name and the file that was found for it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ResolvedScript {
-    name: String,
-    found: ScriptResolution,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum ScriptResolution {
-    Body,
-    Functions(Vec<String>),
-    Missing(String),
-    Invalid(String),
-}
-
-impl ResolvedScript {
-    /// Copies the result of a search for a script.
-    #[must_use]
-    pub fn of(script: &config::NamedScript<'_>) -> Self {
-        let found = match script.found {
-            config::ScriptFileStatus::Body => ScriptResolution::Body,
-            config::ScriptFileStatus::Functions(names) => ScriptResolution::Functions(names.to_vec()),
-            config::ScriptFileStatus::Missing(place) => ScriptResolution::Missing(place.to_owned()),
-            config::ScriptFileStatus::Wrong(why) => ScriptResolution::Invalid(why.to_owned()),
-        };
-        Self { name: script.name.to_owned(), found }
-    }
-
-    fn as_script(&self) -> config::NamedScript<'_> {
-        let found = match &self.found {
-            ScriptResolution::Body => config::ScriptFileStatus::Body,
-            ScriptResolution::Functions(names) => config::ScriptFileStatus::Functions(names),
-            ScriptResolution::Missing(place) => config::ScriptFileStatus::Missing(place),
-            ScriptResolution::Invalid(why) => config::ScriptFileStatus::Wrong(why),
-        };
-        config::NamedScript { name: &self.name, found }
-    }
-}
-
-impl LocalSettings {
-    /// Returns the settings of a server without a config file. It knows only its id and the
-    /// cluster's key.
-    #[must_use]
-    pub fn alone(id: &str, key: ClusterKey) -> Self {
-        Self {
-            id: id.to_owned(),
-            key,
-            joins: false,
-            merges: false,
-            top_level_keys: Map::new(),
-            keys_at_start: None,
-            interface: None,
-            scripts: Vec::new(),
-            address_change: None,
-            seed_addresses: Vec::new(),
-            seeds: Vec::new(),
-            resolved_hosts: ResolvedHosts::default(),
-            bootstrap: None,
-            library: None,
-        }
-    }
-
-    /// Returns the settings for a new cluster, if the file has `bootstrap_expect`.
-    #[must_use]
-    pub const fn bootstrap(&self) -> Option<&BootstrapSettings> {
-        self.bootstrap.as_ref()
-    }
-
-    /// Returns whether this server's file is an edit of the running config (`"reload": "merge"`).
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn merges_file(&self) -> bool {
-        self.merges
-    }
-
-    /// Adds the scripts that this server found.
-    #[must_use]
-    pub fn with_scripts(mut self, scripts: Vec<ResolvedScript>) -> Self {
-        self.scripts = scripts;
-        self
-    }
-
-    /// Returns whether the others may look for this server at another address than it has.
-    pub(crate) const fn has_moved(&self) -> bool {
-        self.address_change.is_some()
-    }
-
-    /// Returns addresses at which members may be, beside those in the cluster's config.
-    pub(crate) fn seed_addresses(&self) -> &[SocketAddr] {
-        &self.seed_addresses
-    }
-
-    /// Adds addresses at which members may be, beside those in the cluster's config.
-    #[must_use]
-    pub fn with_members(mut self, members: Vec<SocketAddr>) -> Self {
-        self.seed_addresses = members;
-        self
-    }
-
-    /// Returns the resolved addresses of the host names in the cluster's config.
-    #[must_use]
-    pub const fn answers(&self) -> &ResolvedHosts {
-        &self.resolved_hosts
-    }
-
-    /// Sets the resolved addresses of the host names in the cluster's config.
-    #[must_use]
-    pub fn with_answers(mut self, answers: ResolvedHosts) -> Self {
-        self.resolved_hosts = answers;
-        self
-    }
-
-    pub(crate) fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) {
-        self.resolved_hosts.clone_from(answers);
-    }
-
-    /// Returns the scripts that this server found.
-    #[must_use]
-    pub fn resolved_scripts(&self) -> &[ResolvedScript] {
-        &self.scripts
-    }
-
-    /// Returns the keys that have changed since the daemon started. They take effect at its next
-    /// start.
-    pub(crate) fn pending_restart(&self) -> Vec<&'static str> {
-        let Some(at_start) = &self.keys_at_start else { return Vec::new() };
-        LOCAL_KEYS
-            .iter()
-            .copied()
-            .filter(|name| self.top_level_keys.get(*name) != at_start.get(*name))
-            .collect()
-    }
-
-    /// Returns the end of an answer that names those keys; empty if there are none.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn restart_note(&self) -> String {
-        match self.pending_restart().as_slice() {
-            [] => String::new(),
-            keys => format!("; restart the daemon to apply: {}", keys.join(", ")),
-        }
-    }
-
-    pub(super) fn scripts(&self) -> Vec<config::NamedScript<'_>> {
-        self.scripts.iter().map(ResolvedScript::as_script).collect()
-    }
-
-    /// Splits a config file, which must be valid for this server. The file of a server that joined
-    /// has no settings for the cluster.
-    ///
-    /// # Errors
-    /// All problems of the file.
-    pub fn read(&self, source: &ConfigSource<'_>) -> Result<(FileLayer, Self), Vec<ConfigProblem>> {
-        let scripts = self.scripts();
-        let overrides =
-            ConfigOverrides { id: Some(&self.id), scripts: &scripts, ..ConfigOverrides::default() };
-        if config::is_join_config(source.text) {
-            config::load_join_config_with_key(source, &overrides, &self.key)?;
-        } else {
-            config::load_with_key(source, &overrides, &self.key)?;
-        }
-
-        let (file, mut local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
-        // These settings describe the running process and not its file, so they outlast a reload.
-        local.keys_at_start = Some(self.keys_at_start.as_ref().unwrap_or(&self.top_level_keys).clone());
-        local.address_change = self.address_change;
-        local.seed_addresses.clone_from(&self.seed_addresses);
-        local.resolved_hosts.clone_from(&self.resolved_hosts);
-        Ok((file, local))
-    }
-}
-
-/// Splits the text of a config file that was loaded without an error.
-#[must_use]
-pub fn open(
-    text: &str,
-    loaded: &config::Config,
-    scripts: &[config::NamedScript<'_>],
-) -> (FileLayer, LocalSettings) {
-    let scripts = scripts.iter().map(ResolvedScript::of).collect();
-    split(text, &loaded.my().id, loaded.key.clone(), scripts)
-}
-
-fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) -> (FileLayer, LocalSettings) {
-    let mut local = LocalSettings::alone(id, key).with_scripts(scripts);
-    let Some(Value::Object(mut root)) = config::to_json(text) else { return (FileLayer::default(), local) };
-
-    local.merges = config::ReloadMode::of(&root) == config::ReloadMode::Merge;
-    let version = root.remove("version").and_then(|version| version.as_u64()).unwrap_or_default();
-    for name in LOCAL_KEYS.iter().copied() {
-        if let Some(value) = root.remove(name)
-            && !["id", "key", "key_file", "$schema", "reload"].contains(&name)
-        {
-            local.top_level_keys.insert(name.to_owned(), value);
-        }
-    }
-
-    // The key `bind` is valid only in the file of a server that joins.
-    if root.contains_key(config::BIND) {
-        local.joins = true;
-        local.interface = root.remove("interface");
-        local.bootstrap = BootstrapSettings::of(root);
-        return (FileLayer::default(), local);
-    }
-
-    let own = root.get("servers").and_then(|servers| servers.get(id));
-    local.interface = own.and_then(|own| own.get("config")?.get("interface")).cloned();
-    let file = FileLayer::new(version, &Value::Object(root)).unwrap_or_default();
-    (file.localized(&local), local)
+/// The meaning of `"global": true` on an item of a script. On an address, the key always gives the
+/// item to a federation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum GlobalKey {
+    GivesItemToFederation,
+    IsScriptSetting,
 }
 
 impl FileLayer {
@@ -332,7 +81,7 @@ impl FileLayer {
             return None;
         }
 
-        let parts = split_into_parts(&root, true)?;
+        let parts = split_into_parts(&root, GlobalKey::GivesItemToFederation)?;
         let hash = hash_without_interfaces(version, root);
         Some(Self { version, hash, text: text.into(), parts: Arc::new(parts) })
     }
@@ -344,8 +93,9 @@ impl FileLayer {
         let mut file = self.clone();
         if self.parts.omits_global_script_items
             && !local.top_level_keys.contains_key("federation")
-            && let Some(parts) =
-                serde_json::from_str(&self.text).ok().and_then(|root| split_into_parts(&root, false))
+            && let Some(parts) = serde_json::from_str(&self.text)
+                .ok()
+                .and_then(|root| split_into_parts(&root, GlobalKey::IsScriptSetting))
         {
             file.parts = Arc::new(parts);
         }
@@ -431,8 +181,8 @@ fn hash_without_interfaces(version: u64, mut root: Value) -> u64 {
     finalize_u64(hasher.update(&version.to_be_bytes()).update(canonical_json(&root).as_bytes()))
 }
 
-/// Splits a file. `federated` is true if global items of scripts belong to a federation.
-fn split_into_parts(root: &Value, federated: bool) -> Option<FileParts> {
+/// Splits a file into its entries.
+fn split_into_parts(root: &Value, global_key: GlobalKey) -> Option<FileParts> {
     let mut root = root.as_object()?.clone();
     let mut servers: Vec<(String, Arc<str>)> = Vec::new();
     if let Some(Value::Object(listed)) = root.remove("servers") {
@@ -445,7 +195,7 @@ fn split_into_parts(root: &Value, federated: bool) -> Option<FileParts> {
         let listed = cluster.remove("system").or_else(|| cluster.remove("systems"));
         if let Some(Value::Object(listed)) = listed {
             for (name, value) in &listed {
-                let (system, omits_items) = split_system(name, value, federated);
+                let (system, omits_items) = split_system(name, value, global_key);
                 systems.push(system);
                 omits_global_script_items |= omits_items;
             }
@@ -473,7 +223,7 @@ fn is_global(item: &Value) -> bool {
 
 /// Splits a system into its settings and its items. Also returns whether global items of scripts
 /// were left out.
-fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem, bool) {
+fn split_system(name: &str, value: &Value, global_key: GlobalKey) -> (FileLayerSystem, bool) {
     let mut value = value.clone();
     let data = value.as_object_mut().and_then(|system| system.shift_remove("data"));
     let is_ip = is_ip(name, &value);
@@ -483,7 +233,7 @@ fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem,
     let mut omits_global_script_items = false;
     for item in data.as_ref().and_then(Value::as_array).into_iter().flatten() {
         // A global item gets into a cluster's catalog only when the federation assigns it there.
-        if is_global(item) && (is_ip || federated) {
+        if is_global(item) && (is_ip || global_key == GlobalKey::GivesItemToFederation) {
             omits_global_script_items |= !is_ip;
             continue;
         }
@@ -499,7 +249,8 @@ fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem,
     (FileLayerSystem { name: name.to_owned(), value, items }, omits_global_script_items)
 }
 
-/// Returns the handler of a system with this name and these settings.
+/// Returns the name of the handler that brings up the items of a system (its key `alive`), given
+/// the system's name and settings.
 pub(super) fn alive_handler(name: &str, system: &Value) -> String {
     // An array has a program and its arguments.
     let alive = system.get("alive").map(|alive| alive.get(0).unwrap_or(alive));
@@ -508,6 +259,7 @@ pub(super) fn alive_handler(name: &str, system: &Value) -> String {
 
 /// Returns whether the items of a system with this name and these settings are addresses.
 pub(super) fn is_ip(name: &str, system: &Value) -> bool {
+    // `HANDLERS[0]` is the built-in pair `(alive, down)` for IP addresses.
     alive_handler(name, system) == config::HANDLERS[0].0
 }
 

@@ -7,9 +7,9 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::change::allowed_servers;
-use super::compose::{EffectiveEntries, EffectiveSystem};
 use super::dangling::systems_of;
+use super::edit_checks::allowed_servers;
+use super::effective::{EffectiveEntries, EffectiveSystem};
 use super::entry::CatalogKey;
 use super::file::parse_value;
 use super::store::Catalog;

@@ -16,12 +16,13 @@
 //!
 //! A change becomes a running config in three steps:
 //!
-//! 1. `file` turns a config file into a file layer, and `change` turns an edit into records.
+//! 1. `file` turns a config file into a file layer, and `apply_edit` turns an edit into records.
 //! 2. `store` merges these with the layers and records from other servers and from the disk.
 //!    `patches` merges concurrent changes of different settings of one entry.
 //! 3. `compose` builds a `Config` from the result and from the local settings in this server's own
 //!    file. If only a few items have changed, `composed` updates the previous config instead.
 
+mod apply_edit;
 pub(crate) mod balance;
 mod bootstrap;
 mod carry_over;
@@ -33,6 +34,8 @@ mod dangling;
 #[doc(hidden)]
 pub mod disk;
 mod edit;
+mod edit_checks;
+mod effective;
 mod entry;
 mod export;
 mod file;
@@ -40,6 +43,7 @@ mod forgotten;
 #[doc(hidden)]
 pub mod homes;
 mod list;
+mod local;
 mod merge;
 mod patches;
 mod plain_items;
@@ -58,9 +62,10 @@ pub const FEATURE_VERSION: u16 = 3;
 
 pub use crate::aliases::catalog::*;
 pub use crate::config::{LOCAL_KEYS, VOTES};
+pub use apply_edit::HOME;
 pub use bootstrap::BootstrapSettings;
 pub(crate) use carry_over::History;
-pub use change::{CatalogTransaction, HOME};
+pub use change::CatalogTransaction;
 pub use compare::{EntryChanges, FileChange};
 pub(crate) use compare::{PER_HOST_INTERFACE_HINT, describe_changes_by_server};
 pub(crate) use compose::EntryWarning;
@@ -69,13 +74,14 @@ pub use composed::ComposedConfig;
 pub use edit::Edit;
 pub(crate) use entry::HomeKey;
 pub use entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
-pub(crate) use file::LibrarySettings;
-pub use file::{FileLayer, LocalSettings, ResolvedScript, open};
+pub use file::FileLayer;
 pub(crate) use forgotten::{AUTOMATIC_WRITER, joining_entry};
 pub use list::{
     ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedServer, ListedSystem, ListedValue,
     Listing,
 };
+pub(crate) use local::LibrarySettings;
+pub use local::{LocalSettings, ResolvedScript, open};
 #[doc(hidden)]
 pub use merge::{FileRefusal, MergePreview, MergeScope};
 pub(crate) use merge::{LoadedFile, MergePlan};

@@ -1,31 +1,17 @@
 //! A shortcut for `compose`, which builds the config from the catalog. A program that embeds flip
 //! may have thousands of items that differ only in their names, and parsing each of them is slow.
-//! So only the first item of such a system is loaded, as an example, and copied for the others.
+//! So only the first of these *plain* items of a system is loaded, as an example, and copied for
+//! the others.
 //!
 //! The result is the same as that of a full load. Whenever that is not certain, the shortcut
 //! returns `None`, and the caller does a full load. So all errors come from a full load.
 
-use super::compose::{EffectiveEntries, EffectiveSystem, LoadedEntries};
+use super::compose::LoadedEntries;
+use super::effective::{EffectiveEntries, EffectiveSystem};
 use super::entry::CatalogKey;
 use crate::base::id::ItemId;
 use crate::base::limits;
 use crate::config::{Item, bounds};
-
-/// Returns whether a name is valid for an item of a program, and needs no escapes in JSON.
-fn is_plain_item_name(name: &str) -> bool {
-    (1..=bounds::ITEM_NAME_BYTES).contains(&name.len())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-}
-
-fn has_many_plain_items(system: &EffectiveSystem) -> bool {
-    (limits::MAX_SMALL_CONFIG_ITEMS + 1..=bounds::ITEMS).contains(&system.items.len())
-        && system.items.iter().all(|(name, json)| is_only_name(name, json) && is_plain_item_name(name))
-}
-
-/// Returns whether the JSON of an item is its name in quotes.
-fn is_only_name(name: &str, json: &str) -> bool {
-    json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) == Some(name)
-}
 
 /// Calls `load` with only the first item of each system that has many plain items, and adds the
 /// other items to the result. Returns none if the caller has to load all entries.
@@ -80,6 +66,22 @@ fn shortened(entries: &EffectiveEntries, is_shortened: &[bool]) -> EffectiveEntr
 
     let EffectiveEntries { cluster, servers, .. } = entries;
     EffectiveEntries { cluster: cluster.clone(), servers: servers.clone(), systems, ..Default::default() }
+}
+
+fn has_many_plain_items(system: &EffectiveSystem) -> bool {
+    (limits::MAX_SMALL_CONFIG_ITEMS + 1..=bounds::ITEMS).contains(&system.items.len())
+        && system.items.iter().all(|(name, json)| is_only_name(name, json) && is_plain_item_name(name))
+}
+
+/// Returns whether the JSON of an item is its name in quotes.
+fn is_only_name(name: &str, json: &str) -> bool {
+    json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) == Some(name)
+}
+
+/// Returns whether a name is valid for an item of a program, and needs no escapes in JSON.
+fn is_plain_item_name(name: &str) -> bool {
+    (1..=bounds::ITEM_NAME_BYTES).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 #[cfg(test)]

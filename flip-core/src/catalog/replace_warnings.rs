@@ -5,7 +5,9 @@
 //! - A change in the file is *hidden*, because the edit of a command stays in effect over it.
 //! - The edit of a command is *undone*, because it expires with the previous file.
 
-use super::compare::{EntryChanges, format_names};
+use std::sync::Arc;
+
+use super::compare::{EntryChanges, ValueSource, format_names};
 use super::entry::CatalogKey;
 use super::file::{FileLayer, parse_value};
 use super::store::Catalog;
@@ -28,19 +30,19 @@ impl ReplaceWarning {
             return Vec::new();
         }
 
-        let raise = format!("set \"version\": {}", current.version + 1);
+        let raise_version = format!("set \"version\": {}", current.version + 1);
         if file.rank() < current.rank() {
             let message = format!(
                 "the file is ignored: it has version {}, but the cluster runs version {}",
                 file.version, current.version
             );
-            return vec![Self::new(message, &raise)];
+            return vec![Self::new(message, &raise_version)];
         }
 
         let mut warnings = Vec::new();
         if file.rank() == current.rank() {
             let message = format!("the file has changed, but its version is still {}", file.version);
-            warnings.push(Self::new(message + ", so it applies to this server only", &raise));
+            warnings.push(Self::new(message + ", so it applies to this server only", &raise_version));
         }
         warnings.extend(Self::about_commands(file, catalog));
         warnings
@@ -48,7 +50,7 @@ impl ReplaceWarning {
 
     /// Returns the warnings that commands hide changes of a file, or that the file undoes commands.
     pub(crate) fn about_commands(file: &FileLayer, catalog: &Catalog) -> Vec<Self> {
-        let (hidden, undone) = clashes(file, catalog);
+        let Clashes { hidden, undone } = find_clashes(file, catalog);
 
         let mut warnings = Vec::new();
         if !hidden.is_empty() {
@@ -69,40 +71,51 @@ impl ReplaceWarning {
     }
 }
 
-/// Returns `(hidden, undone)`: the entries whose change in the file would have no effect, and the
-/// entries whose edits by commands would expire.
-fn clashes(file: &FileLayer, catalog: &Catalog) -> (Vec<String>, Vec<String>) {
+/// The entries that both a new file and a command have changed, by name.
+struct Clashes {
+    /// The file's change of these would have no effect.
+    hidden: Vec<String>,
+    /// The command's change of these would expire.
+    undone: Vec<String>,
+}
+
+fn find_clashes(file: &FileLayer, catalog: &Catalog) -> Clashes {
     let mut after = catalog.clone();
     after.set_file_tentatively(file.clone());
 
     let mut hidden = Vec::new();
     let mut undone = Vec::new();
     for (key, record) in catalog.records() {
+        // No file can have a `Home` key, so it cannot clash with one.
         if matches!(key, CatalogKey::Home(..)) || !catalog.is_in_effect(record) {
             continue;
         }
 
-        // The entry in the old and in the new file, and in the config before and after the reload.
-        let [old, new, running, result] =
-            [catalog.file().value(key), file.value(key), catalog.value(key), after.value(key)]
-                .map(|text| text.map(|text| without_voters_copy(key, &text, file)));
-        if old != new && result != new {
+        let parse = |text: Option<Arc<str>>| text.map(|text| parse_for_comparison(key, &text, file));
+        let in_old_file = parse(catalog.file().value(key));
+        let in_new_file = parse(file.value(key));
+        let running = parse(catalog.value(key));
+        let after_reload = parse(after.value(key));
+
+        let is_changed_by_file = in_old_file != in_new_file;
+        let is_changed_by_command = running != in_old_file;
+        if is_changed_by_file && after_reload != in_new_file {
             hidden.push(key.to_string());
-        } else if result != running && running != old {
+        } else if is_changed_by_command && after_reload != running {
             let mut changes = EntryChanges::default();
-            changes.record(key, running.as_ref(), result.as_ref(), false);
+            changes.record(key, running.as_ref(), after_reload.as_ref(), ValueSource::File);
             undone.extend([changes.added, changes.removed, changes.changed].concat());
         }
     }
 
     hidden.sort_unstable();
     undone.sort_unstable();
-    (hidden, undone)
+    Clashes { hidden, undone }
 }
 
 /// Parses an entry for a comparison. Unless the file has `voters`, that key is left out: flip
 /// maintains the list itself, and keeps it across files.
-fn without_voters_copy(key: &CatalogKey, text: &str, file: &FileLayer) -> serde_json::Value {
+fn parse_for_comparison(key: &CatalogKey, text: &str, file: &FileLayer) -> serde_json::Value {
     let mut value = parse_value(text);
     if *key == CatalogKey::Cluster
         && !file.lists_voters()

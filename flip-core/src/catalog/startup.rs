@@ -19,7 +19,8 @@ use std::net::SocketAddr;
 use super::change::CatalogTransaction;
 use super::compose::{self, InvalidCatalog};
 use super::entry::CatalogKey;
-use super::file::{FileLayer, LocalSettings};
+use super::file::FileLayer;
+use super::local::LocalSettings;
 use super::store::Catalog;
 use super::votes::VoterSnapshot;
 use crate::base::id::ShortId;
@@ -37,6 +38,192 @@ pub struct StartupState {
     pub config: Config,
     /// Notes for the operator, one line each.
     pub notes: Vec<String>,
+}
+
+/// Merges the server's own file with the stored catalog. The file layer with the higher version
+/// wins. If the versions are equal, the server's own file wins, because an operator may just have
+/// changed it. A file that conflicts with the stored edits is rejected, and the last config stays.
+///
+/// A file with `"reload": "merge"` only fills an empty catalog here. The node merges it once it has
+/// the latest edits.
+///
+/// # Errors
+/// If neither the catalog nor the file alone makes a valid config for this server.
+pub fn load_at_start(
+    file: &FileLayer,
+    local: &LocalSettings,
+    stored: Option<Catalog>,
+) -> Result<StartupState, InvalidCatalog> {
+    let mut notes = Vec::new();
+    let mut catalog = stored.unwrap_or_default();
+    catalog.set_file_tentatively(catalog.file().localized(local));
+    if let Some(warning) = local.bootstrap().and_then(|own| own.mismatch(catalog.file())) {
+        notes.push(warning);
+    }
+
+    if local.merges {
+        defer_merge(&mut catalog, file);
+    } else if !file.is_empty() && file.rank() < catalog.file().rank() {
+        notes.push(format!(
+            "ignoring the config file: its version {} is older than the cluster's version {}",
+            file.version,
+            catalog.file().version
+        ));
+    }
+
+    let mut composed = compose::config(&catalog, local);
+    catalog.has_edited_voters = false;
+    if !local.merges && replaces_file(file, &catalog) {
+        composed = replace_file_or_keep_last(&mut catalog, file, local, composed, &mut notes);
+    }
+
+    match composed {
+        Ok(config) if lists_this_server(&config) => Ok(StartupState { catalog, config, notes }),
+        Ok(_) => {
+            let why = format!(
+                "server {id} was removed from the cluster; to add it back, run `flip server add {id} \
+                 ADDRESS` on another server, or delete its state dir and join again",
+                id = local.id
+            );
+            Err(InvalidCatalog(vec![why]))
+        }
+        Err(invalid) => {
+            let Some(config) = without_invalid_edits(&catalog, file, local) else { return Err(invalid) };
+            notes.push(format!("leaving out the invalid parts of the stored cluster config: {invalid}"));
+            Ok(StartupState { catalog, config, notes })
+        }
+    }
+}
+
+/// Puts a file with `"reload": "merge"` aside for the running node, unless it was merged before.
+fn defer_merge(catalog: &mut Catalog, file: &FileLayer) {
+    if catalog.file().is_empty() {
+        // This server may be about to meet a cluster. With its version, the file would replace that
+        // cluster's file layer instead of being merged into it.
+        catalog.set_file(file.without_version());
+    }
+    catalog.own_files.unmerged = if catalog.has_loaded(file) { None } else { Some(file.clone()) };
+}
+
+/// Makes a file the catalog's file layer, and returns the resulting config. But if that config is
+/// invalid and `last`, the config without the file, can run, the file is rejected and `last` stays.
+fn replace_file_or_keep_last(
+    catalog: &mut Catalog,
+    file: &FileLayer,
+    local: &LocalSettings,
+    last: Result<Config, InvalidCatalog>,
+    notes: &mut Vec<String>,
+) -> Result<Config, InvalidCatalog> {
+    let mut with_file = catalog.clone();
+    let new = replace_file_layer(&mut with_file, file, local);
+
+    match (&new, &last) {
+        // The file stays out of the catalog, from where it would spread to the other servers.
+        (Err(invalid), Ok(last_config)) if lists_this_server(last_config) => {
+            let why = format!("the config file conflicts with changes made by commands: {invalid}");
+            notes.push(format!("{why}; still running the previous config"));
+            catalog.file_rejection = Some(why);
+            return last;
+        }
+        (Ok(new_config), Ok(last_config)) => {
+            with_file.has_edited_voters = voter_ids(last_config) != voter_ids(new_config);
+            notes.extend(multi_voter_change_warning(last_config, new_config));
+        }
+        _ => {}
+    }
+
+    *catalog = with_file;
+    new
+}
+
+fn lists_this_server(config: &Config) -> bool {
+    // For a removed server, `me` is past the end of the list.
+    config.me < config.servers.len()
+}
+
+fn replaces_file(file: &FileLayer, catalog: &Catalog) -> bool {
+    !file.is_empty() && file.rank() >= catalog.file().rank() && file != catalog.file()
+}
+
+/// Replaces the file layer under the edits of a catalog, and returns the config of both.
+fn replace_file_layer(
+    catalog: &mut Catalog,
+    file: &FileLayer,
+    local: &LocalSettings,
+) -> Result<Config, InvalidCatalog> {
+    let snapshot = VoterSnapshot::of(catalog);
+    catalog.set_file(file.clone());
+
+    let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
+    let mut changes = CatalogTransaction::default();
+    changes.preserve_voters(catalog, &snapshot, stamp);
+    if let Ok(config) = compose::config(catalog, local) {
+        return Ok(config);
+    }
+
+    // The file may have removed servers or systems that edits still name. A reload always removes
+    // such references, and says so. At a start no operator would see that, so they are removed only
+    // if the config is invalid with them.
+    changes.remove_dangling_references(catalog, snapshot.servers(), changes.len(), stamp);
+    compose::config(catalog, local)
+}
+
+/// Returns the config of an invalid catalog with the edits that do fit, so that a bad one does not
+/// discard the others. Of two that conflict, the older one stays.
+fn without_invalid_edits(catalog: &Catalog, own_file: &FileLayer, local: &LocalSettings) -> Option<Config> {
+    let valid_config = |catalog: &Catalog| compose::config(catalog, local).ok().filter(lists_this_server);
+    // Begin without any edits: with the stored file layer, or else with this server's own file.
+    let (mut accepted, mut config) = [catalog.file(), own_file].into_iter().find_map(|file| {
+        let base = Catalog::new(file.clone());
+        valid_config(&base).map(|config| (base, config))
+    })?;
+
+    let mut edits: Vec<_> = catalog.records().filter(|(_, record)| catalog.is_in_effect(record)).collect();
+    edits.sort_by_key(|(_, record)| record.stamp);
+
+    // Bisects, because each attempt loads the whole config.
+    let mut batches = vec![edits.as_slice()];
+    for _ in 0..MAX_BISECTION_STEPS {
+        let Some(batch) = batches.pop() else { break };
+        let mut tentative = accepted.clone();
+        for (key, record) in batch {
+            tentative.put((*key).clone(), Some((*record).clone()));
+        }
+
+        if let Some(valid) = valid_config(&tentative) {
+            accepted = tentative;
+            config = valid;
+        } else if batch.len() > 1 {
+            let (older, newer) = batch.split_at(batch.len() / 2);
+            batches.extend([newer, older]);
+        }
+    }
+    Some(config)
+}
+
+fn voter_ids(config: &Config) -> BTreeSet<String> {
+    config.voters.iter().map(|voter| config.servers[*voter].id.clone()).collect()
+}
+
+/// Returns a warning if a file changes more than one vote at once, and some item must never have
+/// two holders. The old and the new voters may then have majorities that share no server, and a
+/// start asks no voter for its consent (rule R9 in `docs/internals/guarantees.md`).
+fn multi_voter_change_warning(before: &Config, after: &Config) -> Option<String> {
+    let (old, new) = (voter_ids(before), voter_ids(after));
+    let changed: Vec<_> = old.symmetric_difference(&new).map(String::as_str).collect();
+    if changed.len() <= 1 {
+        return None;
+    }
+
+    let mut items = after.systems.iter().flat_map(|system| &system.items);
+    let item = items.find(|item| item.policy.isolated == IsolationPolicy::Drop)?;
+    Some(format!(
+        "the config file changes several voters at once ({}), and {} has \"isolated\": \"drop\": two \
+         servers may hold the item if the network is partitioned before all servers have this file. \
+         Change one voter at a time with `flip server add` and `flip server remove`",
+        changed.join(", "),
+        item.name,
+    ))
 }
 
 impl StartupState {
@@ -98,175 +285,8 @@ pub fn check_file(file: &FileLayer, local: &LocalSettings, stored: &Catalog) -> 
     if local.merges || !replaces_file(file, stored) {
         return Ok(());
     }
-    merge_file(&mut stored.clone(), file, local)?;
+    replace_file_layer(&mut stored.clone(), file, local)?;
     Ok(())
-}
-
-/// Merges the server's own file with the stored catalog. The file layer with the higher version
-/// wins. If the versions are equal, the server's own file wins, because an operator may just have
-/// changed it. A file that conflicts with the stored edits is rejected, and the last config stays.
-///
-/// A file with `"reload": "merge"` only fills an empty catalog here. The node merges it once it has
-/// the latest edits.
-///
-/// # Errors
-/// If neither the catalog nor the file alone makes a valid config for this server.
-pub fn load_at_start(
-    file: &FileLayer,
-    local: &LocalSettings,
-    stored: Option<Catalog>,
-) -> Result<StartupState, InvalidCatalog> {
-    let mut notes = Vec::new();
-    let mut catalog = stored.unwrap_or_default();
-    catalog.set_file_tentatively(catalog.file().localized(local));
-    if let Some(warning) = local.bootstrap().and_then(|own| own.mismatch(catalog.file())) {
-        notes.push(warning);
-    }
-
-    if local.merges {
-        if catalog.file().is_empty() {
-            // This server may be about to meet a cluster. With its version, the file would replace
-            // that cluster's file layer instead of being merged into it.
-            catalog.set_file(file.without_version());
-        }
-        catalog.own_files.unmerged = if catalog.has_loaded(file) { None } else { Some(file.clone()) };
-    } else if !file.is_empty() && file.rank() < catalog.file().rank() {
-        notes.push(format!(
-            "ignoring the config file: its version {} is older than the cluster's version {}",
-            file.version,
-            catalog.file().version
-        ));
-    }
-
-    let mut composed = compose::config(&catalog, local);
-    catalog.has_edited_voters = false;
-    if !local.merges && replaces_file(file, &catalog) {
-        let mut merged = catalog.clone();
-        match (merge_file(&mut merged, file, local), &composed) {
-            // The file stays out of the catalog, from where it would spread to the other servers.
-            (Err(invalid), Ok(last)) if is_member(last) => {
-                let why = format!("the config file conflicts with changes made by commands: {invalid}");
-                notes.push(format!("{why}; still running the previous config"));
-                catalog.file_rejection = Some(why);
-            }
-            (new, last) => {
-                if let (Ok(new), Ok(last)) = (&new, last) {
-                    merged.has_edited_voters = voter_ids(last) != voter_ids(new);
-                    if let Some(warning) = multi_voter_change_warning(last, new) {
-                        notes.push(warning);
-                    }
-                }
-                catalog = merged;
-                composed = new;
-            }
-        }
-    }
-
-    match composed {
-        Ok(config) if is_member(&config) => Ok(StartupState { catalog, config, notes }),
-        Ok(_) => {
-            let why = format!(
-                "server {id} was removed from the cluster; to add it back, run `flip server add {id} \
-                 ADDRESS` on another server, or delete its state dir and join again",
-                id = local.id
-            );
-            Err(InvalidCatalog(vec![why]))
-        }
-        Err(invalid) => {
-            let Some(config) = without_invalid_edits(&catalog, file, local) else { return Err(invalid) };
-            notes.push(format!("leaving out the invalid parts of the stored cluster config: {invalid}"));
-            Ok(StartupState { catalog, config, notes })
-        }
-    }
-}
-
-fn is_member(config: &Config) -> bool {
-    config.me < config.servers.len()
-}
-
-fn replaces_file(file: &FileLayer, catalog: &Catalog) -> bool {
-    !file.is_empty() && file.rank() >= catalog.file().rank() && file != catalog.file()
-}
-
-/// Puts a file under the edits of a catalog, and returns the config of both.
-fn merge_file(
-    catalog: &mut Catalog,
-    file: &FileLayer,
-    local: &LocalSettings,
-) -> Result<Config, InvalidCatalog> {
-    let snapshot = VoterSnapshot::of(catalog);
-    catalog.set_file(file.clone());
-
-    let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
-    let mut changes = CatalogTransaction::default();
-    changes.preserve_voters(catalog, &snapshot, stamp);
-    if let Ok(config) = compose::config(catalog, local) {
-        return Ok(config);
-    }
-
-    // The file may have removed servers or systems that edits still name. A reload always removes
-    // such references, and says so. At a start no operator would see that, so they are removed only
-    // if the config is invalid with them.
-    changes.remove_dangling_references(catalog, snapshot.servers(), changes.len(), stamp);
-    compose::config(catalog, local)
-}
-
-/// Returns the config of an invalid catalog with the edits that do fit, so that a bad one does not
-/// discard the others. Of two that conflict, the older one stays.
-fn without_invalid_edits(catalog: &Catalog, own_file: &FileLayer, local: &LocalSettings) -> Option<Config> {
-    let valid_config = |catalog: &Catalog| compose::config(catalog, local).ok().filter(is_member);
-    // Begin without any edits: with the stored file layer, or else with this server's own file.
-    let (mut accepted, mut config) = [catalog.file(), own_file].into_iter().find_map(|file| {
-        let base = Catalog::new(file.clone());
-        valid_config(&base).map(|config| (base, config))
-    })?;
-
-    let mut edits: Vec<_> = catalog.records().filter(|(_, record)| catalog.is_in_effect(record)).collect();
-    edits.sort_by_key(|(_, record)| record.stamp);
-
-    // Bisects, because each attempt loads the whole config.
-    let mut batches = vec![edits.as_slice()];
-    for _ in 0..MAX_BISECTION_STEPS {
-        let Some(batch) = batches.pop() else { break };
-        let mut tentative = accepted.clone();
-        for (key, record) in batch {
-            tentative.put((*key).clone(), Some((*record).clone()));
-        }
-
-        if let Some(valid) = valid_config(&tentative) {
-            accepted = tentative;
-            config = valid;
-        } else if batch.len() > 1 {
-            let (older, newer) = batch.split_at(batch.len() / 2);
-            batches.extend([newer, older]);
-        }
-    }
-    Some(config)
-}
-
-fn voter_ids(config: &Config) -> BTreeSet<String> {
-    config.voters.iter().map(|voter| config.servers[*voter].id.clone()).collect()
-}
-
-/// Returns a warning if a file changes more than one vote at once, and some item must never have
-/// two holders. The old and the new voters may then have majorities that share no server, and a
-/// start asks no voter for its consent (rule R9 in `docs/internals/guarantees.md`).
-fn multi_voter_change_warning(before: &Config, after: &Config) -> Option<String> {
-    let (old, new) = (voter_ids(before), voter_ids(after));
-    let changed: Vec<_> = old.symmetric_difference(&new).map(String::as_str).collect();
-    if changed.len() <= 1 {
-        return None;
-    }
-
-    let mut items = after.systems.iter().flat_map(|system| &system.items);
-    let item = items.find(|item| item.policy.isolated == IsolationPolicy::Drop)?;
-    Some(format!(
-        "the config file changes several voters at once ({}), and {} has \"isolated\": \"drop\": two \
-         servers may hold the item if the network is partitioned before all servers have this file. \
-         Change one voter at a time with `flip server add` and `flip server remove`",
-        changed.join(", "),
-        item.name,
-    ))
 }
 
 #[cfg(test)]

@@ -12,11 +12,17 @@
 //! A record that changes or hides an entry of the file is *bound* to the version of that file. It
 //! is in effect only under that version, and becomes a tombstone when a higher version takes
 //! effect.
+//!
+//! To find their differences, two servers compare *sums*: the keys are hashed into *buckets*, and
+//! each bucket has the sum of the hashes of its records.
+
+mod file_conflicts;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
+use self::file_conflicts::ConflictingFile;
 use super::entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
 use super::file::FileLayer;
 use super::merge::LoadedFile;
@@ -35,7 +41,7 @@ pub struct Catalog {
     /// The garbage collection watermark: all servers have the tombstones up to this counter, so
     /// they are purged.
     floor: u64,
-    /// The largest counter seen.
+    /// The Lamport clock: the largest counter seen in any stamp.
     count: u64,
     /// The largest counter of a tombstone.
     max_tombstone_count: u64,
@@ -59,14 +65,20 @@ pub(crate) struct OwnFiles {
     pub(crate) unmerged: Option<FileLayer>,
 }
 
-/// Another server's file of the same version.
-#[derive(Clone, Debug)]
-pub(crate) struct ConflictingFile {
-    pub(crate) hash: u64,
-    /// None until that server has sent it.
-    pub(crate) file: Option<FileLayer>,
-    /// True if that server has answered since it has this file. Earlier releases do not send it.
-    answered: bool,
+/// The result of merging a record.
+pub(super) enum RecordMerge {
+    /// The record is known or outdated.
+    Refused,
+    /// `previous` is the record that it has replaced; none for a new key.
+    Stored { previous: Option<CatalogRecord> },
+}
+
+/// The counters of a catalog, saved before a *tentative* change: one that is made only to check its
+/// result, and is then rolled back.
+#[derive(Clone, Copy)]
+pub(crate) struct SavedCounters {
+    count: u64,
+    max_tombstone_count: u64,
 }
 
 /// The result of merging a file layer.
@@ -311,31 +323,31 @@ impl Catalog {
 
     /// Merges a record that this or another server made. Returns false if the present record wins.
     pub fn merge(&mut self, key: CatalogKey, record: CatalogRecord) -> bool {
-        self.replace_if_wanted(key, record).is_some()
+        matches!(self.try_merge(key, record), RecordMerge::Stored { .. })
     }
 
-    /// Like [`Self::merge`], but returns `None` if the record is refused, and otherwise `Some` of
-    /// the previous record, which is `None` for a new key.
-    pub(super) fn replace_if_wanted(
-        &mut self,
-        key: CatalogKey,
-        record: CatalogRecord,
-    ) -> Option<Option<CatalogRecord>> {
+    /// Like [`Self::merge`], but also returns the record that was replaced.
+    pub(super) fn try_merge(&mut self, key: CatalogKey, record: CatalogRecord) -> RecordMerge {
         // Even a refused record advances the Lamport clock.
-        self.count = self.count.max(record.stamp.count);
+        self.advance_clock(record.stamp);
 
         let key_hash = key.hash();
         if !self.wants_hashed(&key, key_hash, &record) {
-            return None;
+            return RecordMerge::Refused;
         }
-        Some(self.put_hashed(key, key_hash, Some(record)))
+        RecordMerge::Stored { previous: self.put_hashed(key, key_hash, Some(record)) }
+    }
+
+    /// Makes the next stamp later than this one.
+    pub(super) fn advance_clock(&mut self, stamp: LamportStamp) {
+        self.count = self.count.max(stamp.count);
     }
 
     /// Merges a record that comes from the same disk or server as the present floor. Such a record
     /// cannot belong to a key whose removal was purged, so an unknown key is accepted even at or
     /// below the floor.
     pub(crate) fn merge_from_snapshot(&mut self, key: CatalogKey, record: CatalogRecord) {
-        self.count = self.count.max(record.stamp.count);
+        self.advance_clock(record.stamp);
 
         let key_hash = key.hash();
         let known = self.records.get(&key, key_hash);
@@ -377,16 +389,15 @@ impl Catalog {
         self.floor > 0 || self.records().any(|(_, record)| record.stamp.count <= floor)
     }
 
-    /// Returns the counters that a tentative change modifies beside the records.
-    pub(crate) const fn counters(&self) -> (u64, u64) {
-        (self.count, self.max_tombstone_count)
+    pub(crate) const fn save_counters(&self) -> SavedCounters {
+        SavedCounters { count: self.count, max_tombstone_count: self.max_tombstone_count }
     }
 
     /// Restores the counters after a tentative change, so that a record which no server has does
     /// not count as known to all.
-    pub(crate) fn set_counters(&mut self, count: u64, max_tombstone_count: u64) {
-        self.count = count.max(self.floor);
-        self.max_tombstone_count = max_tombstone_count;
+    pub(crate) fn restore_counters(&mut self, saved: SavedCounters) {
+        self.count = saved.count.max(self.floor);
+        self.max_tombstone_count = saved.max_tombstone_count;
     }
 
     /// Merges the file layer of another server, or of this server's own file.
@@ -399,50 +410,6 @@ impl Catalog {
                 self.set_file(file.clone());
                 FileMerge::Adopted
             }
-        }
-    }
-
-    /// Returns the servers whose file has the same version and other content.
-    pub(crate) const fn file_conflicts(&self) -> &BTreeMap<ServerHash, ConflictingFile> {
-        &self.file_conflicts
-    }
-
-    /// Records that a server has a conflicting file with this hash. Returns false if that was
-    /// known.
-    pub(crate) fn record_file_conflict(&mut self, server: ServerHash, hash: u64) -> bool {
-        if self.file_conflicts.get(&server).is_some_and(|other| other.hash == hash) {
-            return false;
-        }
-
-        // Another server may have sent the same file already.
-        let same = self.file_conflicts.values().find(|other| other.hash == hash);
-        let file = same.and_then(|other| other.file.clone());
-        self.file_conflicts.insert(server, ConflictingFile { hash, file, answered: false });
-        true
-    }
-
-    /// Clears the conflict with a server that now has the same file, or one of another version.
-    pub(crate) fn clear_file_conflict(&mut self, server: ServerHash) {
-        self.file_conflicts.remove(&server);
-    }
-
-    /// Returns whether this server should ask another one for its file, to show the operator how
-    /// the two differ.
-    pub(crate) fn should_fetch_file_of(&self, server: ServerHash) -> bool {
-        let known = self.file_conflicts.values().filter(|other| other.file.is_some()).count();
-        let other = self.file_conflicts.get(&server);
-        other.is_some_and(|other| other.file.is_none() && !other.answered)
-            && known < limits::MAX_PEER_CONFIG_FILES
-    }
-
-    /// Stores the conflicting file of a server; none if its response had no file.
-    pub(crate) fn record_file_of(&mut self, server: ServerHash, file: Option<FileLayer>) {
-        let Some(other) = self.file_conflicts.get_mut(&server) else { return };
-        other.answered = true;
-        if let Some(file) = file
-            && file.hash == other.hash
-        {
-            other.file = Some(file);
         }
     }
 

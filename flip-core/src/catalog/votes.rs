@@ -2,7 +2,8 @@
 //! `votes` on a server, but the catalog stores the list `voters` in the cluster's settings, which
 //! every release understands.
 //!
-//! Three kinds of *notes* (entries that are no part of the config) add to that list:
+//! Without that list, all servers of a small cluster vote, and flip chooses the voters of a large
+//! one. Three kinds of *notes* (entries that are no part of the config) add to the list:
 //!
 //! - A *promised vote* becomes a vote once the server runs. A new server does not vote at once,
 //!   because it could cost the others their quorum if it never starts.
@@ -16,7 +17,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::change::{CatalogTransaction, EditResult};
+use super::apply_edit::EditResult;
+use super::change::CatalogTransaction;
 use super::edit::Edit;
 use super::entry::{CatalogKey, HomeKey, LamportStamp};
 use super::file::{self, FileLayer};
@@ -27,17 +29,156 @@ use crate::config::VOTES;
 
 const VOTERS_KEY: &str = "voters";
 
-/// Removes the key `votes` from the settings of a server, and returns its value.
-pub(super) fn take_votes_setting(value: &mut Map<String, Value>) -> Result<Option<bool>, String> {
-    match value.shift_remove(VOTES) {
-        None => Ok(None),
-        Some(Value::Bool(votes)) => Ok(Some(votes)),
-        Some(other) => Err(format!("`{VOTES}` must be true or false, found {other}")),
-    }
-}
+impl CatalogTransaction {
+    /// Sets the voting state of a new server. `votes` is its setting of that name, if it has one.
+    /// The server has no vote until it has stored the catalog, so a server that never starts cannot
+    /// cost the others their quorum.
+    pub(super) fn set_initial_vote(
+        &mut self,
+        catalog: &mut Catalog,
+        id: &str,
+        votes: Option<bool>,
+        stamp: LamportStamp,
+    ) -> EditResult {
+        let ids = catalog.server_ids();
+        let listed = catalog.listed_voters();
+        let may_have_more_voters =
+            listed.as_ref().map_or(ids.len(), Vec::len) < limits::MAX_ALL_VOTING_SERVERS;
+        // If the config file lists the voters, a new server gets a vote only if the edit asks for
+        // it.
+        let is_promised = may_have_more_voters && votes.unwrap_or_else(|| !catalog.file_lists_voters());
 
-fn parse_settings(text: Option<Arc<str>>) -> Map<String, Value> {
-    text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+        // In a large cluster, flip chooses the voters.
+        let voters_are_automatic = listed.is_none() && !may_have_more_voters;
+        if ids.is_empty() || voters_are_automatic {
+            return match votes {
+                Some(votes) => self.set_vote(catalog, id, votes, stamp),
+                None => Ok(()),
+            };
+        }
+
+        // Without a list, all servers vote, including the new one. So the present servers are
+        // written down as the list.
+        if listed.is_none() {
+            self.set_voters(catalog, ids, stamp);
+        }
+        if is_promised {
+            self.set(catalog, promised_vote_key(id), "true".into(), stamp);
+        }
+        Ok(())
+    }
+
+    /// Gives a server a vote or takes it away.
+    pub(super) fn set_vote(
+        &mut self,
+        catalog: &mut Catalog,
+        id: &str,
+        votes: bool,
+        stamp: LamportStamp,
+    ) -> EditResult {
+        self.remove_vote_notes(catalog, id, stamp);
+
+        let listed = catalog.listed_voters();
+        let has_list = listed.is_some();
+        let mut voters = listed.unwrap_or_else(|| {
+            let ids = catalog.server_ids();
+            let shorts = ShortId::of_all(ids.iter().map(String::as_str));
+            quorum::voters(&shorts).into_iter().map(|at| ids[at].clone()).collect()
+        });
+
+        let is_voter = voters.iter().any(|voter| voter == id);
+        let nothing_to_do = if has_list {
+            is_voter == votes
+        } else {
+            // Without a list, all servers of a small cluster vote.
+            votes && (is_voter || voters.len() < limits::MAX_ALL_VOTING_SERVERS)
+        };
+        if nothing_to_do {
+            return Ok(());
+        }
+
+        voters.retain(|voter| voter != id);
+        if votes {
+            voters.push(id.to_owned());
+        } else if voters.is_empty() {
+            return Err(format!("server {id} is the only voter; make another server a voter first"));
+        }
+
+        self.set_voters(catalog, voters, stamp);
+        Ok(())
+    }
+
+    /// Removes all three notes about a server's vote: promised, desired and spare.
+    pub(super) fn remove_vote_notes(&mut self, catalog: &mut Catalog, id: &str, stamp: LamportStamp) {
+        self.remove_if_present(catalog, promised_vote_key(id), stamp);
+        self.remove_if_present(catalog, desired_vote_key(id), stamp);
+        self.remove_if_present(catalog, CatalogKey::note(&spare_vote_note(id)), stamp);
+    }
+
+    pub(crate) fn set_desired_vote(
+        &mut self,
+        catalog: &mut Catalog,
+        id: &str,
+        votes: bool,
+        founding: u64,
+        stamp: LamportStamp,
+    ) {
+        let desired = json!(DesiredVote { votes, founding, version: catalog.file().version });
+        self.set(catalog, desired_vote_key(id), desired.to_string().into(), stamp);
+    }
+
+    /// Copies the voter set on which the voters have agreed into the list `voters`, and removes the
+    /// promised votes that this fulfils. A member that has lost its vote becomes a spare, unless an
+    /// operator has made a choice for it.
+    pub(crate) fn copy_voters(&mut self, catalog: &mut Catalog, voters: &[String], stamp: LamportStamp) {
+        for id in catalog.listed_voters().unwrap_or_else(|| catalog.server_ids()) {
+            let is_member = catalog.value(&CatalogKey::Server(id.clone())).is_some();
+            if is_member && !voters.contains(&id) && catalog.value(&desired_vote_key(&id)).is_none() {
+                self.set(catalog, CatalogKey::note(&spare_vote_note(&id)), "true".into(), stamp);
+            }
+        }
+
+        for id in voters {
+            self.remove_if_present(catalog, promised_vote_key(id), stamp);
+        }
+        self.set_voters(catalog, voters.to_vec(), stamp);
+    }
+
+    fn set_voters(&mut self, catalog: &mut Catalog, voters: Vec<String>, stamp: LamportStamp) {
+        let patch = Map::from_iter([(VOTERS_KEY.to_owned(), voters.into())]);
+        let mut settings = catalog.cluster_settings();
+        settings.extend(patch.clone());
+
+        let text = file::canonical_json(&Value::Object(settings));
+        self.set_patched(catalog, CatalogKey::Cluster, text, &patch, stamp);
+    }
+
+    /// Keeps the votes when a later config file without `voters` takes effect: servers that had no
+    /// vote still have none, and servers that are new in the file get one when they run.
+    pub(crate) fn preserve_voters(
+        &mut self,
+        catalog: &mut Catalog,
+        before: &VoterSnapshot,
+        stamp: LamportStamp,
+    ) {
+        let settings = catalog.cluster_settings();
+        let ids = catalog.server_ids();
+        if settings.contains_key(VOTERS_KEY) || ids.len() >= limits::MAX_ALL_VOTING_SERVERS {
+            return;
+        }
+
+        let voters: Vec<_> = ids.iter().filter(|id| before.was_voter(id)).cloned().collect();
+        // No list is needed if all servers voted before. If none did, this is the first file or an
+        // entirely new set of servers, and all of them vote at once.
+        if voters.is_empty() || voters.len() == ids.len() {
+            return;
+        }
+
+        self.set_voters(catalog, voters, stamp);
+        for id in ids.iter().filter(|id| !before.servers.contains(*id)) {
+            self.set(catalog, promised_vote_key(id), "true".into(), stamp);
+        }
+    }
 }
 
 impl Catalog {
@@ -67,7 +208,7 @@ impl Catalog {
     }
 
     /// Returns the id of the existing server whose key `votes` an edit sets, and the value.
-    pub(crate) fn vote_in<'e>(&self, edit: &'e Edit) -> Option<(&'e str, bool)> {
+    pub(crate) fn vote_set_by<'e>(&self, edit: &'e Edit) -> Option<(&'e str, bool)> {
         let (Edit::SetServer { id, value, .. } | Edit::ChangeServer { id, change: value }) = edit else {
             return None;
         };
@@ -154,154 +295,17 @@ pub(crate) fn spare_vote_note(id: &str) -> String {
     format!("spare vote of {id}")
 }
 
-impl CatalogTransaction {
-    /// Sets the voting state of a new server. It has no vote until it has stored the catalog, so a
-    /// server that never starts cannot cost the others their quorum.
-    pub(super) fn add_server(
-        &mut self,
-        catalog: &mut Catalog,
-        id: &str,
-        votes: Option<bool>,
-        stamp: LamportStamp,
-    ) -> EditResult {
-        let ids = catalog.server_ids();
-        let listed = catalog.listed_voters();
-        let has_room = listed.as_ref().map_or(ids.len(), Vec::len) < limits::MAX_ALL_VOTING_SERVERS;
-        // If the config file lists the voters, a new server gets a vote only if the edit asks for
-        // it.
-        let promised = has_room && votes.unwrap_or_else(|| !catalog.file_lists_voters());
-
-        // In a large cluster, flip chooses the voters.
-        let voters_are_automatic = listed.is_none() && !has_room;
-        if ids.is_empty() || voters_are_automatic {
-            return match votes {
-                Some(votes) => self.set_vote(catalog, id, votes, stamp),
-                None => Ok(()),
-            };
-        }
-
-        // Without a list, all servers vote, including the new one. So the present servers are
-        // written down as the list.
-        if listed.is_none() {
-            self.set_voters(catalog, ids, stamp);
-        }
-        if promised {
-            self.set(catalog, promised_vote_key(id), "true".into(), stamp);
-        }
-        Ok(())
+/// Removes the key `votes` from the settings of a server, and returns its value.
+pub(super) fn take_votes_setting(value: &mut Map<String, Value>) -> Result<Option<bool>, String> {
+    match value.shift_remove(VOTES) {
+        None => Ok(None),
+        Some(Value::Bool(votes)) => Ok(Some(votes)),
+        Some(other) => Err(format!("`{VOTES}` must be true or false, found {other}")),
     }
+}
 
-    /// Gives a server a vote or takes it away.
-    pub(super) fn set_vote(
-        &mut self,
-        catalog: &mut Catalog,
-        id: &str,
-        votes: bool,
-        stamp: LamportStamp,
-    ) -> EditResult {
-        self.remove_promised_vote(catalog, id, stamp);
-
-        let listed = catalog.listed_voters();
-        let is_listed = listed.is_some();
-        let mut voters = listed.unwrap_or_else(|| {
-            let ids = catalog.server_ids();
-            let shorts = ShortId::of_all(ids.iter().map(String::as_str));
-            quorum::voters(&shorts).into_iter().map(|at| ids[at].clone()).collect()
-        });
-
-        let is_voter = voters.iter().any(|voter| voter == id);
-        let nothing_to_do = if is_listed {
-            is_voter == votes
-        } else {
-            // Without a list, all servers of a small cluster vote.
-            votes && (is_voter || voters.len() < limits::MAX_ALL_VOTING_SERVERS)
-        };
-        if nothing_to_do {
-            return Ok(());
-        }
-
-        voters.retain(|voter| voter != id);
-        if votes {
-            voters.push(id.to_owned());
-        } else if voters.is_empty() {
-            return Err(format!("server {id} is the only voter; make another server a voter first"));
-        }
-
-        self.set_voters(catalog, voters, stamp);
-        Ok(())
-    }
-
-    /// Removes all three notes about a server's vote: promised, desired and spare.
-    pub(super) fn remove_promised_vote(&mut self, catalog: &mut Catalog, id: &str, stamp: LamportStamp) {
-        self.remove_if_present(catalog, promised_vote_key(id), stamp);
-        self.remove_if_present(catalog, desired_vote_key(id), stamp);
-        self.remove_if_present(catalog, CatalogKey::note(&spare_vote_note(id)), stamp);
-    }
-
-    pub(crate) fn set_desired_vote(
-        &mut self,
-        catalog: &mut Catalog,
-        id: &str,
-        votes: bool,
-        founding: u64,
-        stamp: LamportStamp,
-    ) {
-        let desired = json!(DesiredVote { votes, founding, version: catalog.file().version });
-        self.set(catalog, desired_vote_key(id), desired.to_string().into(), stamp);
-    }
-
-    /// Copies the voter set on which the voters have agreed into the list `voters`, and removes the
-    /// promised votes that this fulfils. A member that has lost its vote becomes a spare, unless an
-    /// operator has made a choice for it.
-    pub(crate) fn copy_voters(&mut self, catalog: &mut Catalog, voters: &[String], stamp: LamportStamp) {
-        for id in catalog.listed_voters().unwrap_or_else(|| catalog.server_ids()) {
-            let is_member = catalog.value(&CatalogKey::Server(id.clone())).is_some();
-            if is_member && !voters.contains(&id) && catalog.value(&desired_vote_key(&id)).is_none() {
-                self.set(catalog, CatalogKey::note(&spare_vote_note(&id)), "true".into(), stamp);
-            }
-        }
-
-        for id in voters {
-            self.remove_if_present(catalog, promised_vote_key(id), stamp);
-        }
-        self.set_voters(catalog, voters.to_vec(), stamp);
-    }
-
-    fn set_voters(&mut self, catalog: &mut Catalog, voters: Vec<String>, stamp: LamportStamp) {
-        let patch = Map::from_iter([(VOTERS_KEY.to_owned(), voters.into())]);
-        let mut settings = catalog.cluster_settings();
-        settings.extend(patch.clone());
-
-        let text = file::canonical_json(&Value::Object(settings));
-        self.set_patched(catalog, CatalogKey::Cluster, text, &patch, stamp);
-    }
-
-    /// Keeps the votes when a later config file without `voters` takes effect: servers that had no
-    /// vote still have none, and servers that are new in the file get one when they run.
-    pub(crate) fn preserve_voters(
-        &mut self,
-        catalog: &mut Catalog,
-        before: &VoterSnapshot,
-        stamp: LamportStamp,
-    ) {
-        let settings = catalog.cluster_settings();
-        let ids = catalog.server_ids();
-        if settings.contains_key(VOTERS_KEY) || ids.len() >= limits::MAX_ALL_VOTING_SERVERS {
-            return;
-        }
-
-        let voters: Vec<_> = ids.iter().filter(|id| before.was_voter(id)).cloned().collect();
-        // No list is needed if all servers voted before. If none did, this is the first file or an
-        // entirely new set of servers, and all of them vote at once.
-        if voters.is_empty() || voters.len() == ids.len() {
-            return;
-        }
-
-        self.set_voters(catalog, voters, stamp);
-        for id in ids.iter().filter(|id| !before.servers.contains(*id)) {
-            self.set(catalog, promised_vote_key(id), "true".into(), stamp);
-        }
-    }
+fn parse_settings(text: Option<Arc<str>>) -> Map<String, Value> {
+    text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
 }
 
 #[cfg(test)]

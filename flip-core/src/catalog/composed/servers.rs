@@ -1,5 +1,5 @@
-//! Patches the config when members join or leave a cluster of the library. `ComposedConfig::after`
-//! tries this before a full rebuild.
+//! Patches the config when members join or leave a cluster of programs that embed flip.
+//! `ComposedConfig::after` tries this before a full rebuild, which would parse all items again.
 //!
 //! An item of such a cluster refers to a server only by its *home*, the server to which the item
 //! belongs when all is well. So the config is loaded without any items, the previous items are
@@ -8,10 +8,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{ComposedConfig, Keys, SystemPatch};
-use crate::catalog::compose::{self, EffectiveEntries, LoadedEntries};
+use super::{ChangedKeys, ComposedConfig, StoredHome, SystemPatch};
+use crate::catalog::compose::{self, LoadedEntries};
+use crate::catalog::effective::EffectiveEntries;
 use crate::catalog::entry::CatalogKey;
-use crate::catalog::file::LocalSettings;
+use crate::catalog::local::LocalSettings;
 use crate::catalog::store::Catalog;
 use crate::config::{Config, Failback, Item, bounds};
 
@@ -21,21 +22,24 @@ impl ComposedConfig {
         &self,
         catalog: &Catalog,
         local: &LocalSettings,
-        changed: &Keys<'_>,
+        changed: &ChangedKeys<'_>,
     ) -> Option<Self> {
-        if self.config.frozen.is_some() || !self.has_file_of(catalog) || !self.has_only_plain_items() {
+        if self.config.frozen.is_some()
+            || !self.has_file_of(catalog)
+            || !self.are_items_independent_of_servers()
+        {
             return None;
         }
 
-        let (servers, homes): (Keys<'_>, Keys<'_>) =
+        let (server_keys, home_keys): (ChangedKeys<'_>, ChangedKeys<'_>) =
             changed.iter().partition(|key| matches!(key, CatalogKey::Server(_)));
-        let patches = self.plan_patches(catalog, &homes)?;
+        let patches = self.plan_patches(catalog, &home_keys)?;
         if patches.values().any(|patch| !patch.items.is_empty()) {
             return None;
         }
 
         let entries = EffectiveEntries {
-            servers: self.servers_after(catalog, &servers),
+            servers: self.servers_after(catalog, &server_keys),
             ..EffectiveEntries::clone(&self.without_items)
         };
         let LoadedEntries { config, mut warnings, .. } = compose::load_effective(&entries, local).ok()?;
@@ -45,7 +49,7 @@ impl ComposedConfig {
         warnings.extend(about_others.cloned());
 
         // The estimate only grows, until a full rebuild corrects it.
-        let added_len: usize = servers.iter().filter_map(|key| server_line_len(catalog, key)).sum();
+        let added_len: usize = server_keys.iter().filter_map(|key| server_line_len(catalog, key)).sum();
         let max_text_len = self.max_text_len + added_len;
         if max_text_len > bounds::CATALOG_BYTES {
             return None;
@@ -62,34 +66,39 @@ impl ComposedConfig {
             warnings: Arc::new(warnings),
         };
         for at in 0..self.config.systems.len() {
-            let items = self.items_for(&mut patched, catalog, at, patches.get(&at));
+            let items = self.copy_items_with_new_homes(&mut patched, catalog, at, patches.get(&at));
             patched.config_mut().systems.get_mut(at)?.items = items;
         }
         Some(patched)
     }
 
-    /// Returns whether the config sets `lease`, all items belong to programs that embed flip, and
-    /// no item has a setting that names a server, not even a missing server.
-    fn has_only_plain_items(&self) -> bool {
+    /// Returns whether a change of the servers can affect nothing in an item but its home.
+    fn are_items_independent_of_servers(&self) -> bool {
         let Config { lease_is_given, systems, .. } = &*self.config;
+        let is_independent = |item: &Item| {
+            let names_servers = item.prefer.is_some() || item.placing.is_some();
+            !names_servers && item.checks.is_empty()
+        };
         if !lease_is_given
-            || !systems.iter().all(|system| system.is_embedded() && system.items.iter().all(is_plain))
+            || !systems.iter().all(|system| system.is_embedded() && system.items.iter().all(is_independent))
         {
             return false;
         }
 
+        // An item that names a missing server has no trace of that, except for a warning.
         let mut dangling = self.warnings.iter().filter(|warning| warning.is_dangling);
         dangling.all(|warning| matches!(warning.key, CatalogKey::Server(_)))
     }
 
-    fn servers_after(&self, catalog: &Catalog, changed: &Keys<'_>) -> Vec<(String, Arc<str>)> {
+    fn servers_after(&self, catalog: &Catalog, changed: &ChangedKeys<'_>) -> Vec<(String, Arc<str>)> {
         let known = self.without_items.servers.iter().map(|(id, _)| CatalogKey::Server(id.clone()));
         let known: Vec<_> = known.collect();
         catalog.effective_servers(known.iter().chain(changed.iter().copied()))
     }
 
-    /// Returns the items of a system, with their homes among the servers of the `patched` config.
-    fn items_for(
+    /// Returns the items of the system at position `at`, with their homes among the servers of the
+    /// `patched` config. A home is *dangling* if it names a server that is not in the system.
+    fn copy_items_with_new_homes(
         &self,
         patched: &mut Self,
         catalog: &Catalog,
@@ -97,7 +106,7 @@ impl ComposedConfig {
         patch: Option<&SystemPatch<'_>>,
     ) -> Vec<Item> {
         let servers = self.config.servers.iter();
-        let positions: Vec<_> =
+        let new_positions: Vec<_> =
             servers.map(|server| compose::home_index(&patched.config.servers, at, &server.id)).collect();
 
         let mut items = self.config.systems[at].items.clone();
@@ -108,19 +117,14 @@ impl ComposedConfig {
             let has_new_home = patch.is_some_and(|patch| patch.homes.contains_key(&item.id));
 
             if may_get_home || has_new_home || item.policy.failback != Failback::Auto {
-                patched.has_dangling_homes |= !patched.update_home(catalog, at, item);
+                patched.has_dangling_homes |= patched.update_home(catalog, at, item) == StoredHome::Dangling;
             } else if let Some(home) = item.home {
-                item.home = positions[home];
+                item.home = new_positions[home];
                 patched.has_dangling_homes |= item.home.is_none();
             }
         }
         items
     }
-}
-
-/// Returns whether an item has no setting that names a server, and no health check.
-fn is_plain(item: &Item) -> bool {
-    item.prefer.is_none() && item.placing.is_none() && item.checks.is_empty()
 }
 
 /// Returns an upper bound for the length of a server's line in the rendered config; none if it was

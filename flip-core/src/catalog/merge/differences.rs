@@ -18,7 +18,7 @@ impl Catalog {
     /// Returns the edit that makes the running config equal to a file. It leaves alone what flip
     /// keeps by itself: the items of pools and federations, and its copy of the voters.
     pub(super) fn edit_to_equal(&self, file: &Entries, me: &str) -> FileEdit {
-        let mut running = Entries::of_running(self).seen_by(me);
+        let mut running = Entries::running_changes(self).without_other_interfaces(me);
         running.0.retain(|key, settings| file.0.contains_key(key) || !is_managed_item(key, settings));
 
         let mut edit = running.edit_to(file);
@@ -43,7 +43,7 @@ impl Catalog {
     /// Returns a line for each entry in which the running config differs from the file of the
     /// server `me`.
     pub(crate) fn differences_from(&self, file: &FileLayer, me: &str) -> Vec<String> {
-        let file = Entries::of_file(file).seen_by(me);
+        let file = Entries::of_file(file).without_other_interfaces(me);
         let applied = self.applied_entries();
 
         let mut lines = Vec::new();

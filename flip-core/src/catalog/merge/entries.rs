@@ -83,7 +83,7 @@ impl Entries {
     }
 
     /// Returns the entries that are in effect.
-    pub(super) fn of_running(catalog: &Catalog) -> Self {
+    pub(super) fn running_changes(catalog: &Catalog) -> Self {
         let effective = catalog.effective();
         let mut entries = Self::default();
         entries.insert(CatalogKey::Cluster, &effective.cluster);
@@ -107,14 +107,14 @@ impl Entries {
         let is_ip = file::is_ip(name, &parse_value(text));
         for (item, value) in items {
             let key = CatalogKey::Item(name.to_owned(), item.clone());
-            let settings = settings_of(&key, long_form(parse_value(value.as_ref()), is_ip));
+            let settings = settings_of(&key, expand_short_item(parse_value(value.as_ref()), is_ip));
             self.0.insert(key, settings);
         }
     }
 
     /// Leaves out the interfaces of all servers but `me`, because a server's interface is set only
     /// by the file on that server.
-    pub(super) fn seen_by(mut self, me: &str) -> Self {
+    pub(super) fn without_other_interfaces(mut self, me: &str) -> Self {
         let own = CatalogKey::Server(me.to_owned());
         for (key, settings) in self.0.iter_mut().filter(|(key, _)| **key != own) {
             settings.retain(|path, _| !is_interface(key, path));
@@ -166,7 +166,7 @@ pub(super) fn is_interface(key: &CatalogKey, path: &KeyPath) -> bool {
 }
 
 /// Returns an item that is only a text as the object that means the same.
-pub(super) fn long_form(item: Value, is_ip: bool) -> Value {
+pub(super) fn expand_short_item(item: Value, is_ip: bool) -> Value {
     match item {
         Value::String(text) if is_ip => json!({ "ip": text }),
         Value::String(text) => json!({ "name": text }),
@@ -194,17 +194,19 @@ pub(super) fn settings_of(key: &CatalogKey, value: Value) -> Settings {
 
 /// Returns whether an empty object of this name means the same as no object. That is not true for
 /// all objects: an empty `pool`, say, is an error.
-pub(super) fn is_container(name: &str) -> bool {
+pub(super) fn is_omitted_if_empty(name: &str) -> bool {
     name == "config" || name == "cluster"
 }
 
 fn add_settings(settings: &mut Settings, above: &[String], object: Map<String, Value>) {
     for (name, value) in object {
-        let is_container = is_container(&name);
+        let is_omitted_if_empty = is_omitted_if_empty(&name);
         let path = [above, &[name]].concat();
         match value {
             Value::Null => {}
-            Value::Object(inner) if is_container || !inner.is_empty() => add_settings(settings, &path, inner),
+            Value::Object(inner) if is_omitted_if_empty || !inner.is_empty() => {
+                add_settings(settings, &path, inner)
+            }
             value => {
                 settings.insert(path, value);
             }

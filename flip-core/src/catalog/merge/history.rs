@@ -10,11 +10,10 @@
 //! | `applied HASH` | an entry or a key that a file has changed since the base |
 //! | `seen HASH` | nothing: a file with this hash was loaded |
 //! | `latest file` | the hash of the file that was merged last, and the highest `version` |
-//! | `base HASH` | a *claim*: since when this base is in use, if servers have different bases |
 //!
 //! Each key has a note of its own, so that concurrent changes of one entry do not overwrite each
-//! other. The first three kinds expire when a file with a higher version replaces the base, as do
-//! the edits that they describe.
+//! other. All of them expire when a file with a higher version replaces the base, as do the edits
+//! that they describe.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -25,20 +24,19 @@ use super::{FileRefusal, MergePlan};
 use crate::base::hash::finalize_u64;
 use crate::base::limits::MAX_CATALOG_ENTRY_LEN;
 use crate::catalog::change::CatalogTransaction;
-use crate::catalog::edit::Edit;
-use crate::catalog::entry::{CatalogKey, CatalogRecord, EntryName, HomeKey, LamportStamp};
+use crate::catalog::entry::{CatalogKey, CatalogRecord, HomeKey, JsonKey, LamportStamp};
 use crate::catalog::store::Catalog;
 use crate::config::ReloadMode;
 
 const APPLIED_PREFIX: &str = "applied ";
 const SEEN_PREFIX: &str = "seen ";
 const LATEST_FILE: &str = "latest file";
-const BASE_PREFIX: &str = "base ";
 
 /// How many files are remembered. An older one is no longer recognized as an old copy.
 const MAX_SEEN_FILES: usize = 1000;
 const MAX_PREVIOUS_VALUE_LEN: usize = MAX_CATALOG_ENTRY_LEN / 8;
 
+/// The text of a note `applied HASH`.
 #[derive(Deserialize, Serialize)]
 struct AppliedNote {
     #[serde(flatten)]
@@ -64,11 +62,18 @@ pub(super) struct PreviousValue {
 #[serde(rename_all = "snake_case")]
 enum Applied {
     /// An entry was added with these keys, or removed. That ends the earlier notes of its keys.
-    Entry(EntryName, Option<Vec<(KeyPath, Value)>>),
+    Entry(JsonKey, Option<Vec<(KeyPath, Value)>>),
     /// A key was set or removed.
-    Key(EntryName, KeyPath, Option<Value>),
+    Key(JsonKey, KeyPath, Option<Value>),
 }
 
+enum AppliedSetting {
+    AsInBase,
+    Set(Value),
+    Removed,
+}
+
+/// The text of the note `latest file`.
 #[derive(Deserialize, Serialize)]
 struct LatestFile {
     hash: u64,
@@ -76,22 +81,18 @@ struct LatestFile {
 }
 
 /// Returns the key of the note about an entry, or about one of its keys.
-fn applied_note(key: &CatalogKey, path: Option<&KeyPath>) -> CatalogKey {
+fn applied_note_key(key: &CatalogKey, path: Option<&KeyPath>) -> CatalogKey {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&key.hash().to_be_bytes()).update(json!(path).to_string().as_bytes());
     CatalogKey::note(&format!("{APPLIED_PREFIX}{:016x}", finalize_u64(&hasher)))
 }
 
-fn seen_note(hash: u64) -> CatalogKey {
+fn seen_note_key(hash: u64) -> CatalogKey {
     CatalogKey::note(&format!("{SEEN_PREFIX}{hash:016x}"))
 }
 
-fn base_note_name(hash: u64) -> String {
-    format!("{BASE_PREFIX}{hash:016x}")
-}
-
 impl Catalog {
-    fn read_note<T: DeserializeOwned>(&self, key: &CatalogKey) -> Option<T> {
+    pub(super) fn read_note<T: DeserializeOwned>(&self, key: &CatalogKey) -> Option<T> {
         serde_json::from_str(&self.value(key)?).ok()
     }
 
@@ -101,12 +102,12 @@ impl Catalog {
 
     /// Returns the value that a key had in *applied* before its last change.
     pub(super) fn previous_value(&self, key: &CatalogKey, path: &KeyPath) -> Option<PreviousValue> {
-        let note: AppliedNote = self.read_note(&applied_note(key, Some(path)))?;
+        let note: AppliedNote = self.read_note(&applied_note_key(key, Some(path)))?;
         Some(PreviousValue { value: note.previous?, is_concurrent: note.concurrent })
     }
 
     /// Returns the notes of one kind that are in effect, the oldest first.
-    fn notes_with_prefix(&self, prefix: &str) -> Vec<&CatalogKey> {
+    pub(super) fn notes_with_prefix(&self, prefix: &str) -> Vec<&CatalogKey> {
         let mut notes: Vec<_> = self
             .records()
             .filter(|(key, record)| {
@@ -143,44 +144,47 @@ impl Catalog {
         entries
     }
 
-    /// Returns the value that a later file than the base gave a setting of the cluster, if one did.
-    /// It is `Some(None)` if that file removed the setting.
-    fn applied_setting(&self, name: &str) -> Option<Option<Value>> {
-        match self.read_applied(&applied_note(&CatalogKey::Cluster, Some(&vec![name.to_owned()])))? {
-            Applied::Key(_, _, value) => Some(value),
-            Applied::Entry(..) => None,
+    /// Returns how the files after the base have left one of the cluster's settings.
+    fn applied_setting(&self, name: &str) -> AppliedSetting {
+        match self.read_applied(&applied_note_key(&CatalogKey::Cluster, Some(&vec![name.to_owned()]))) {
+            Some(Applied::Key(_, _, Some(value))) => AppliedSetting::Set(value),
+            Some(Applied::Key(_, _, None)) => AppliedSetting::Removed,
+            Some(Applied::Entry(..)) | None => AppliedSetting::AsInBase,
         }
     }
 
     /// Returns whether the config file names the voters.
     pub(crate) fn file_lists_voters(&self) -> bool {
         match self.applied_setting(VOTERS) {
-            Some(voters) => voters.is_some(),
-            None => self.file().lists_voters(),
+            AppliedSetting::Set(_) => true,
+            AppliedSetting::Removed => false,
+            AppliedSetting::AsInBase => self.file().lists_voters(),
         }
     }
 
     /// Returns whether the config file names a server.
     pub(crate) fn file_lists_server(&self, id: &str) -> bool {
         let key = CatalogKey::Server(id.to_owned());
-        match self.read_applied(&applied_note(&key, None)) {
+        match self.read_applied(&applied_note_key(&key, None)) {
             Some(Applied::Entry(_, settings)) => settings.is_some(),
             Some(Applied::Key(..)) | None => self.file().value(&key).is_some(),
         }
     }
 
-    /// Returns the global items in the config file, each with its system.
+    /// Returns the items that the config file gives to a federation of clusters, each with its
+    /// system.
     #[doc(hidden)]
     #[must_use]
     pub fn global_items(&self) -> Vec<(String, Value)> {
         match self.applied_setting(GLOBAL_ITEMS) {
-            Some(items) => items.and_then(|items| serde_json::from_value(items).ok()).unwrap_or_default(),
-            None => self.file().global_items(),
+            AppliedSetting::Set(items) => serde_json::from_value(items).unwrap_or_default(),
+            AppliedSetting::Removed => Vec::new(),
+            AppliedSetting::AsInBase => self.file().global_items(),
         }
     }
 
     pub(super) fn has_seen(&self, hash: u64) -> bool {
-        self.value(&seen_note(hash)).is_some() || Entries::of_file(self.file()).hash() == hash
+        self.value(&seen_note_key(hash)).is_some() || Entries::of_file(self.file()).hash() == hash
     }
 
     fn latest_file(&self) -> Option<LatestFile> {
@@ -191,7 +195,7 @@ impl Catalog {
         self.latest_file().map(|latest| latest.hash)
     }
 
-    /// Returns whether a file has been merged, or the edition says that files are.
+    /// Returns whether a file has been merged, or the cluster's settings say that files are.
     pub(crate) fn merges_files(&self) -> bool {
         let settings = self.value(&CatalogKey::Cluster).unwrap_or_default();
         self.value(&CatalogKey::note(LATEST_FILE)).is_some()
@@ -203,52 +207,6 @@ impl Catalog {
         let merged = self.latest_file().map_or(0, |latest| latest.version);
         let loaded = self.loaded_file().map_or(0, |loaded| loaded.file.version);
         self.file().version.max(merged).max(loaded)
-    }
-
-    /// Returns the earliest time, in milliseconds, from which some server is known to have had the
-    /// base with this hash.
-    pub(super) fn base_since(&self, hash: u64) -> Option<u64> {
-        self.read_note(&CatalogKey::note(&base_note_name(hash)))
-    }
-
-    /// Returns the latest time that any claim of a base names.
-    pub(super) fn newest_base_since(&self) -> Option<u64> {
-        self.notes_with_prefix(BASE_PREFIX).into_iter().filter_map(|note| self.read_note(note)).max()
-    }
-
-    /// Returns whether another server's base of the same version replaces this one.
-    ///
-    /// A server without state starts with its own file as the base, which may be an old copy or a
-    /// new edit. The base that has been in use longer is the cluster's.
-    pub(crate) fn prefers_base(&self, hash: u64, merges_files: bool) -> bool {
-        if hash == self.file().hash {
-            return false;
-        }
-        let Some(theirs) = self.base_since(hash) else { return false };
-
-        let own = [self.base_since(self.file().hash), self.loaded_file().map(|loaded| loaded.since)];
-        match own.into_iter().flatten().min() {
-            Some(own) => (theirs, hash) < (own, self.file().hash),
-            // This server knows no time for its own base. If its own file is merged, it yields to
-            // the claim. A server that has joined waits for the claims of both bases instead,
-            // because the first claim to arrive may be a newcomer's.
-            None => merges_files,
-        }
-    }
-
-    /// Returns the edit that records since when this server has its base, if another server has a
-    /// different one and no earlier time is recorded.
-    pub(crate) fn base_claim(&self) -> Option<Edit> {
-        if self.file_conflicts().is_empty() {
-            return None;
-        }
-
-        let since = self.loaded_file()?.since;
-        let hash = self.file().hash;
-        if self.base_since(hash).is_some_and(|claimed| claimed <= since) {
-            return None;
-        }
-        Some(Edit::SetNote { name: base_note_name(hash), text: Some(since.to_string()) })
     }
 }
 
@@ -263,39 +221,41 @@ impl CatalogTransaction {
         stamp: LamportStamp,
     ) -> Result<(), FileRefusal> {
         let MergePlan { entries: file, applied: before, .. } = plan;
-        let name = EntryName::of(key);
+        let name = JsonKey::of(key);
         let mut notes = Vec::new();
         match change {
             EntryChange::Add(_) => {
                 let settings = file.0.get(key).cloned().unwrap_or_default();
                 let added = Applied::Entry(name, Some(settings.into_iter().collect()));
-                notes.push((applied_note(key, None), added));
+                notes.push((applied_note_key(key, None), added));
             }
             EntryChange::Change(paths) => {
                 for path in paths {
                     let changed = Applied::Key(name.clone(), path.clone(), file.value(key, path).cloned());
-                    notes.push((applied_note(key, Some(path)), changed));
+                    notes.push((applied_note_key(key, Some(path)), changed));
                 }
             }
             EntryChange::Remove => {
                 // The notes of the entry's keys go too, so that entries that come and go leave
                 // nothing behind.
                 for path in before.0.get(key).into_iter().flat_map(|settings| settings.keys()) {
-                    self.remove_if_present(catalog, applied_note(key, Some(path)), stamp);
+                    self.remove_if_present(catalog, applied_note_key(key, Some(path)), stamp);
                 }
 
                 // Only an entry of the base needs a note to stay removed.
                 if catalog.file().value(key).is_some() {
-                    notes.push((applied_note(key, None), Applied::Entry(name, None)));
+                    notes.push((applied_note_key(key, None), Applied::Entry(name, None)));
                 } else {
-                    self.remove_if_present(catalog, applied_note(key, None), stamp);
+                    self.remove_if_present(catalog, applied_note_key(key, None), stamp);
                 }
             }
         }
 
         for (note, change) in notes {
             let (previous, concurrent) = match &change {
-                Applied::Key(_, path, _) => (before.value(key, path).cloned(), plan.has_skipped(key, path)),
+                Applied::Key(_, path, _) => {
+                    (before.value(key, path).cloned(), plan.has_unloaded_value(key, path))
+                }
                 Applied::Entry(..) => (None, false),
             };
             // A long previous value is dropped, so that the note has room for the new value.
@@ -322,7 +282,7 @@ impl CatalogTransaction {
     ) {
         let latest = LatestFile { hash, version: version.max(catalog.highest_version()) };
         self.set_bound_note(catalog, CatalogKey::note(LATEST_FILE), &json!(latest).to_string(), stamp);
-        self.set_bound_note(catalog, seen_note(hash), "true", stamp);
+        self.set_bound_note(catalog, seen_note_key(hash), "true", stamp);
 
         let seen = catalog.notes_with_prefix(SEEN_PREFIX);
         let excess = seen.len().saturating_sub(MAX_SEEN_FILES);

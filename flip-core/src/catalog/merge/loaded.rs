@@ -14,7 +14,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::catalog::file::{FileLayer, LocalSettings};
+use crate::catalog::file::FileLayer;
+use crate::catalog::local::LocalSettings;
 use crate::catalog::store::Catalog;
 
 const MAGIC: &str = "flip loaded 1\n";
@@ -49,7 +50,7 @@ impl LoadedFile {
         let base = Base { version: catalog.file().version, hash: catalog.file().hash };
         // The earlier time wins, so a newcomer whose clock is behind must not get a time before the
         // known ones.
-        let after_others = catalog.newest_base_since().map_or(0, |since| since.saturating_add(1));
+        let after_others = catalog.latest_claimed_base_time().map_or(0, |since| since.saturating_add(1));
         let since = catalog.loaded_file().map_or(generation.max(after_others), |loaded| loaded.since);
         Self { file, base, since }
     }
@@ -67,7 +68,7 @@ impl LoadedFile {
     }
 
     /// Returns whether the file was merged into a base that has turned out not to be the cluster's.
-    pub(crate) const fn has_lost_its_base(&self, base: &FileLayer) -> bool {
+    pub(crate) const fn was_merged_into_other_base(&self, base: &FileLayer) -> bool {
         self.base.version == base.version && self.base.hash != base.hash
     }
 }
@@ -75,7 +76,7 @@ impl LoadedFile {
 impl Catalog {
     /// Returns the file that this server has merged into this catalog last.
     pub(crate) fn loaded_file(&self) -> Option<&LoadedFile> {
-        self.own_files.loaded.as_ref().filter(|loaded| !loaded.has_lost_its_base(self.file()))
+        self.own_files.loaded.as_ref().filter(|loaded| !loaded.was_merged_into_other_base(self.file()))
     }
 
     /// Adds the content of the state dir's file `loaded`. A damaged one counts as none, so all keys

@@ -3,7 +3,8 @@
 //! reload, `node::replica::file_merge` makes a `MergePlan` and applies it to the catalog, the
 //! cluster's replicated config.
 //!
-//! The new file is compared with three states:
+//! A *key* is one setting of an *entry*: a server, a system, an item or the cluster's settings. The
+//! new file is compared with three states, by four rules:
 //!
 //! | state | kept by | is |
 //! | --- | --- | --- |
@@ -25,11 +26,13 @@
 //! The file layer of the catalog stays the cluster's first file, the *base*. Later files are
 //! records on top of the base, like commands, so files and commands cannot hide each other.
 
+mod base_claims;
 mod differences;
 mod entries;
 mod history;
 mod loaded;
 mod patch;
+mod preview;
 #[cfg(test)]
 mod tests;
 
@@ -39,14 +42,12 @@ use std::fmt;
 
 use self::entries::{Entries, EntryChange, FileEdit, KeyPath};
 pub(crate) use self::loaded::LoadedFile;
+pub use self::preview::MergePreview;
 use super::change::CatalogTransaction;
 use super::compare::EntryChanges;
-use super::compose;
 use super::entry::{CatalogKey, LamportStamp};
-use super::file::{FileLayer, LocalSettings};
+use super::file::FileLayer;
 use super::store::Catalog;
-use crate::base::id::ShortId;
-use crate::config::Config;
 
 /// How much of a file counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,6 +57,222 @@ pub enum MergeScope {
     Changes,
     /// All of it: the running config becomes equal to the file (`flip reload --replace`).
     Everything,
+}
+
+/// The changes that a file is about to make in a catalog.
+pub(crate) struct MergePlan<'f> {
+    file: &'f FileLayer,
+    /// The content of the file, and its hash.
+    entries: Entries,
+    hash: u64,
+    applied: Entries,
+    loaded: Option<Entries>,
+    /// The changes to make in *applied*.
+    applied_changes: FileEdit,
+    /// The changes to make in the running config. They differ from `applied_changes` by rule F4,
+    /// and with `MergeScope::Everything`.
+    running_changes: FileEdit,
+    /// True if the file has to be recorded as the latest one.
+    becomes_latest: bool,
+}
+
+impl<'f> MergePlan<'f> {
+    /// Plans the merge of a file that the server `me` loads.
+    ///
+    /// # Errors
+    /// If the file is an old copy, or has an old version.
+    pub(crate) fn new(
+        catalog: &Catalog,
+        file: &'f FileLayer,
+        me: &str,
+        scope: MergeScope,
+    ) -> Result<Self, FileRefusal> {
+        let entries = Entries::of_file(file).without_other_interfaces(me);
+        let applied = catalog.applied_entries().without_other_interfaces(me);
+        let loaded =
+            catalog.loaded_file().map(|loaded| Entries::of_file(&loaded.file).without_other_interfaces(me));
+        let hash = entries.hash();
+        let is_seen = catalog.has_seen(hash);
+
+        let mut applied_changes = applied.edit_to(&entries);
+        let running_changes = match scope {
+            MergeScope::Everything => catalog.edit_to_equal(&entries, me),
+            MergeScope::Changes => {
+                if let Some(loaded) = &loaded {
+                    applied_changes = common_changes(&loaded.edit_to(&entries), applied_changes);
+                }
+
+                let counts_again = |loaded| is_latest_or_revert(catalog, hash, loaded, &applied);
+                let is_old_copy = is_seen
+                    && changes_shared_keys(&applied_changes)
+                    && !loaded.as_ref().is_some_and(counts_again);
+                if is_old_copy {
+                    return Err(FileRefusal::OldCopy(describe(&applied_changes)));
+                }
+
+                let mut running_changes = applied_changes.clone();
+                if let Some(loaded) = &loaded {
+                    drop_repeated_changes(&mut running_changes, catalog, &entries, loaded, &applied);
+                }
+                running_changes
+            }
+        };
+
+        let cluster_version = catalog.highest_version();
+        // Version 0 stands for a file without `version`, which is never too old.
+        if (1..cluster_version).contains(&file.version) && !running_changes.is_empty() {
+            return Err(FileRefusal::OlderVersion { file: file.version, cluster: cluster_version });
+        }
+
+        let raises_version = file.version > cluster_version && catalog.loaded_file().is_some();
+        let becomes_latest = !is_seen || !applied_changes.is_empty() || raises_version;
+        Ok(Self { file, entries, hash, applied, loaded, applied_changes, running_changes, becomes_latest })
+    }
+
+    /// Returns whether the catalog stays as it is.
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.becomes_latest && self.running_changes.is_empty()
+    }
+
+    /// Returns whether another file has given a key a value that this server has not loaded.
+    fn has_unloaded_value(&self, key: &CatalogKey, path: &KeyPath) -> bool {
+        self.loaded.as_ref().is_some_and(|loaded| loaded.value(key, path) != self.applied.value(key, path))
+    }
+
+    /// Returns the keys of the changed entries. Those of the file are in its order, which new
+    /// entries keep. The removed ones come last, so that a new server finds the voters as they
+    /// were.
+    fn changed_keys(&self) -> Vec<CatalogKey> {
+        let changed: BTreeSet<_> = self.applied_changes.keys().chain(self.running_changes.keys()).collect();
+        let removed = changed.iter().rev().filter(|key| !self.entries.0.contains_key(key));
+
+        let mut keys: Vec<_> = self.file.keys_in_order().filter(|key| changed.contains(key)).collect();
+        keys.extend(removed.map(|key| (*key).clone()));
+        keys
+    }
+
+    /// Makes the changes, with stamps from `first` on. Returns what has changed in the running
+    /// config.
+    ///
+    /// # Errors
+    /// If an entry cannot be stored. The resulting config is not checked here.
+    pub(crate) fn apply(
+        &self,
+        catalog: &mut Catalog,
+        changes: &mut CatalogTransaction,
+        first: LamportStamp,
+    ) -> Result<EntryChanges, FileRefusal> {
+        let servers_before = catalog.server_ids();
+        let mut stamp = first;
+        let mut made_changes = BTreeMap::new();
+
+        for key in &self.changed_keys() {
+            stamp.count += 1;
+            // An entry's note in *applied* and its record in the running config share one stamp. So
+            // of two concurrent changes, the same change wins in both.
+            if let Some(change) = self.applied_changes.get(key) {
+                changes.record_applied(catalog, key, change, self, stamp)?;
+            }
+            if let Some(change) = self.running_changes.get(key)
+                && let Some(made) = changes.merge_entry(catalog, key, change, self, stamp)?
+            {
+                made_changes.insert(key.clone(), made);
+            }
+        }
+
+        stamp.count += 1;
+        if self.becomes_latest {
+            changes.record_seen(catalog, self.hash, self.file.version, stamp);
+        }
+        if made_changes.iter().any(|(key, change)| change.may_leave_references(key)) {
+            changes.remove_dangling_references(catalog, &servers_before, changes.len(), stamp);
+        }
+        Ok(describe(&made_changes))
+    }
+}
+
+/// Returns whether a file with this hash counts although it was seen before (F3). `loaded` is the
+/// file that this server had before it.
+fn is_latest_or_revert(catalog: &Catalog, hash: u64, loaded: &Entries, applied: &Entries) -> bool {
+    // The rest of the latest file still counts: a server that had missed an earlier one may have
+    // brought only a part of it.
+    let latest = catalog.latest_file_hash();
+    if latest == Some(hash) {
+        return true;
+    }
+
+    // This server was up to date, so the earlier file is a revert.
+    let loaded_hash = loaded.hash();
+    latest == Some(loaded_hash) || loaded_hash == applied.hash()
+}
+
+/// Returns the changes that are in both edits (F1 and F2). One leads from *loaded* to the file, and
+/// the other from *applied* to the file.
+fn common_changes(from_loaded: &FileEdit, from_applied: FileEdit) -> FileEdit {
+    let mut common = FileEdit::new();
+    for (key, new) in from_applied {
+        let change = match (from_loaded.get(&key), new) {
+            (Some(EntryChange::Remove), EntryChange::Remove) => EntryChange::Remove,
+            (Some(EntryChange::Add(_)), new @ EntryChange::Add(_)) => new,
+            (Some(EntryChange::Add(edited) | EntryChange::Change(edited)), EntryChange::Change(paths)) => {
+                EntryChange::Change(edited & &paths)
+            }
+            // Among these is a change of an entry that another file has removed since.
+            _ => continue,
+        };
+
+        if !matches!(&change, EntryChange::Change(paths) if paths.is_empty()) {
+            common.insert(key, change);
+        }
+    }
+    common
+}
+
+/// Takes those changes out of an edit that an earlier file has made already, and that would now
+/// undo a command (F4).
+fn drop_repeated_changes(
+    edit: &mut FileEdit,
+    catalog: &Catalog,
+    file: &Entries,
+    loaded: &Entries,
+    applied: &Entries,
+) {
+    // Flattening the running config is slow, and is needed only for the rare repeated change.
+    let running = LazyCell::new(|| Entries::running_changes(catalog));
+
+    edit.retain(|key, change| {
+        let EntryChange::Change(paths) = change else { return true };
+        paths.retain(|path| {
+            let Some(previous) = catalog.previous_value(key, path) else { return true };
+            let is_unordered = previous.is_concurrent || loaded.value(key, path) != applied.value(key, path);
+            let is_repeated = is_unordered && file.value(key, path) == Some(&previous.value);
+            // If the running value equals *applied*, there is no command to undo.
+            !is_repeated || running.value(key, path) == applied.value(key, path)
+        });
+        !paths.is_empty()
+    });
+}
+
+/// Returns whether an edit has more than this server's interface, in which the copies of one file
+/// may differ.
+fn changes_shared_keys(edit: &FileEdit) -> bool {
+    edit.iter().any(|(key, change)| match change {
+        EntryChange::Change(paths) => paths.iter().any(|path| !entries::is_interface(key, path)),
+        EntryChange::Add(_) | EntryChange::Remove => true,
+    })
+}
+
+/// Names the entries and keys of an edit. Values are left out, because they may be secrets.
+fn describe(edit: &FileEdit) -> EntryChanges {
+    let mut described = EntryChanges::default();
+    for (key, change) in edit {
+        match change {
+            EntryChange::Add(_) => described.added.push(key.to_string()),
+            EntryChange::Remove => described.removed.push(key.to_string()),
+            EntryChange::Change(paths) => described.changed.push(entries::name_with_keys(key, paths)),
+        }
+    }
+    described
 }
 
 /// Why a file changes nothing.
@@ -98,283 +315,3 @@ impl fmt::Display for FileRefusal {
 }
 
 impl std::error::Error for FileRefusal {}
-
-/// The changes that a file is about to make in a catalog.
-pub(crate) struct MergePlan<'f> {
-    file: &'f FileLayer,
-    entries: Entries,
-    hash: u64,
-    applied: Entries,
-    loaded: Option<Entries>,
-    /// The changes to make in *applied*.
-    of_applied: FileEdit,
-    /// The changes to make in the running config. They differ from `of_applied` by rule F4, and
-    /// with `MergeScope::Everything`.
-    of_running: FileEdit,
-    /// True if the file has to be recorded as the latest one.
-    is_news: bool,
-}
-
-impl<'f> MergePlan<'f> {
-    /// Plans the merge of a file that the server `me` loads.
-    ///
-    /// # Errors
-    /// If the file is an old copy, or has an old version.
-    pub(crate) fn new(
-        catalog: &Catalog,
-        file: &'f FileLayer,
-        me: &str,
-        scope: MergeScope,
-    ) -> Result<Self, FileRefusal> {
-        let entries = Entries::of_file(file).seen_by(me);
-        let applied = catalog.applied_entries().seen_by(me);
-        let loaded = catalog.loaded_file().map(|loaded| Entries::of_file(&loaded.file).seen_by(me));
-        let hash = entries.hash();
-        let is_seen = catalog.has_seen(hash);
-
-        let mut of_applied = applied.edit_to(&entries);
-        let of_running = match scope {
-            MergeScope::Everything => catalog.edit_to_equal(&entries, me),
-            MergeScope::Changes => {
-                if let Some(loaded) = &loaded {
-                    of_applied = common_changes(&loaded.edit_to(&entries), of_applied);
-                }
-
-                let is_old_copy = is_seen
-                    && changes_shared_keys(&of_applied)
-                    && !loaded.as_ref().is_some_and(|loaded| is_deliberate(catalog, hash, loaded, &applied));
-                if is_old_copy {
-                    return Err(FileRefusal::OldCopy(describe(&of_applied)));
-                }
-
-                let mut of_running = of_applied.clone();
-                if let Some(loaded) = &loaded {
-                    drop_repeated_changes(&mut of_running, catalog, &entries, loaded, &applied);
-                }
-                of_running
-            }
-        };
-
-        let cluster_version = catalog.highest_version();
-        // Version 0 stands for a file without `version`, which is never too old.
-        if (1..cluster_version).contains(&file.version) && !of_running.is_empty() {
-            return Err(FileRefusal::OlderVersion { file: file.version, cluster: cluster_version });
-        }
-
-        let raises_version = file.version > cluster_version && catalog.loaded_file().is_some();
-        let is_news = !is_seen || !of_applied.is_empty() || raises_version;
-        Ok(Self { file, entries, hash, applied, loaded, of_applied, of_running, is_news })
-    }
-
-    /// Returns whether the catalog stays as it is.
-    pub(crate) fn is_empty(&self) -> bool {
-        !self.is_news && self.of_running.is_empty()
-    }
-
-    /// Returns whether another file has given a key a value that this server has not loaded.
-    fn has_skipped(&self, key: &CatalogKey, path: &KeyPath) -> bool {
-        self.loaded.as_ref().is_some_and(|loaded| loaded.value(key, path) != self.applied.value(key, path))
-    }
-
-    /// Returns the keys of the changed entries. Those of the file are in its order, which new
-    /// entries keep. The removed ones come last, so that a new server finds the voters as they
-    /// were.
-    fn changed_keys(&self) -> Vec<CatalogKey> {
-        let changed: BTreeSet<_> = self.of_applied.keys().chain(self.of_running.keys()).collect();
-        let removed = changed.iter().rev().filter(|key| !self.entries.0.contains_key(key));
-
-        let mut keys: Vec<_> = self.file.keys_in_order().filter(|key| changed.contains(key)).collect();
-        keys.extend(removed.map(|key| (*key).clone()));
-        keys
-    }
-
-    /// Makes the changes, with stamps from `first` on. Returns what has changed in the running
-    /// config.
-    ///
-    /// # Errors
-    /// If an entry cannot be stored. The resulting config is not checked here.
-    pub(crate) fn apply(
-        &self,
-        catalog: &mut Catalog,
-        changes: &mut CatalogTransaction,
-        first: LamportStamp,
-    ) -> Result<EntryChanges, FileRefusal> {
-        let servers_before = catalog.server_ids();
-        let mut stamp = first;
-        let mut done = BTreeMap::new();
-
-        for key in &self.changed_keys() {
-            stamp.count += 1;
-            // An entry's note in *applied* and its record in the running config share one stamp. So
-            // of two concurrent changes, the same change wins in both.
-            if let Some(change) = self.of_applied.get(key) {
-                changes.record_applied(catalog, key, change, self, stamp)?;
-            }
-            if let Some(change) = self.of_running.get(key)
-                && let Some(made) = changes.merge_entry(catalog, key, change, self, stamp)?
-            {
-                done.insert(key.clone(), made);
-            }
-        }
-
-        stamp.count += 1;
-        if self.is_news {
-            changes.record_seen(catalog, self.hash, self.file.version, stamp);
-        }
-        if done.iter().any(|(key, change)| change.may_leave_references(key)) {
-            changes.remove_dangling_references(catalog, &servers_before, changes.len(), stamp);
-        }
-        Ok(describe(&done))
-    }
-}
-
-/// Returns whether a file with this hash counts although it was seen before (F3). `loaded` is the
-/// file that this server had before it.
-fn is_deliberate(catalog: &Catalog, hash: u64, loaded: &Entries, applied: &Entries) -> bool {
-    // The rest of the latest file still counts: a server that had missed an earlier one may have
-    // brought only a part of it.
-    let latest = catalog.latest_file_hash();
-    if latest == Some(hash) {
-        return true;
-    }
-
-    // This server was up to date, so the earlier file is a revert.
-    let loaded_hash = loaded.hash();
-    latest == Some(loaded_hash) || loaded_hash == applied.hash()
-}
-
-/// Returns the changes that are in both edits (F1 and F2). `here` leads from *loaded* to the file,
-/// and `news` leads from *applied* to the file.
-fn common_changes(here: &FileEdit, news: FileEdit) -> FileEdit {
-    let mut common = FileEdit::new();
-    for (key, new) in news {
-        let change = match (here.get(&key), new) {
-            (Some(EntryChange::Remove), EntryChange::Remove) => EntryChange::Remove,
-            (Some(EntryChange::Add(_)), new @ EntryChange::Add(_)) => new,
-            (Some(EntryChange::Add(own) | EntryChange::Change(own)), EntryChange::Change(paths)) => {
-                EntryChange::Change(own & &paths)
-            }
-            // Among these is a change of an entry that another file has removed since.
-            _ => continue,
-        };
-
-        if !matches!(&change, EntryChange::Change(paths) if paths.is_empty()) {
-            common.insert(key, change);
-        }
-    }
-    common
-}
-
-/// Takes those changes out of an edit that an earlier file has made already, and that would now
-/// undo a command (F4).
-fn drop_repeated_changes(
-    edit: &mut FileEdit,
-    catalog: &Catalog,
-    file: &Entries,
-    loaded: &Entries,
-    applied: &Entries,
-) {
-    // Flattening the running config is slow, and is needed only for the rare repeated change.
-    let running = LazyCell::new(|| Entries::of_running(catalog));
-
-    edit.retain(|key, change| {
-        let EntryChange::Change(paths) = change else { return true };
-        paths.retain(|path| {
-            let Some(previous) = catalog.previous_value(key, path) else { return true };
-            let is_unordered = previous.is_concurrent || loaded.value(key, path) != applied.value(key, path);
-            let is_repeated = is_unordered && file.value(key, path) == Some(&previous.value);
-            // If the running value equals *applied*, there is no command to undo.
-            !is_repeated || running.value(key, path) == applied.value(key, path)
-        });
-        !paths.is_empty()
-    });
-}
-
-/// Returns whether an edit has more than this server's interface, in which the copies of one file
-/// may differ.
-fn changes_shared_keys(edit: &FileEdit) -> bool {
-    edit.iter().any(|(key, change)| match change {
-        EntryChange::Change(paths) => paths.iter().any(|path| !entries::is_interface(key, path)),
-        EntryChange::Add(_) | EntryChange::Remove => true,
-    })
-}
-
-/// Names the entries and keys of an edit. Values are left out, because they may be secrets.
-fn describe(edit: &FileEdit) -> EntryChanges {
-    let mut described = EntryChanges::default();
-    for (key, change) in edit {
-        match change {
-            EntryChange::Add(_) => described.added.push(key.to_string()),
-            EntryChange::Remove => described.removed.push(key.to_string()),
-            EntryChange::Change(paths) => described.changed.push(entries::name_with_keys(key, paths)),
-        }
-    }
-    described
-}
-
-/// The effect that a reload of a file would have.
-#[derive(Debug)]
-pub struct MergePreview {
-    /// The changes on all servers.
-    pub changes: EntryChanges,
-    /// The entries in which the running config would still differ from the file, each with the
-    /// cause.
-    pub differences: Vec<String>,
-    pub(crate) config: Config,
-}
-
-impl MergePreview {
-    /// Merges a file into a copy of the catalog, by the same steps as a reload and a start.
-    ///
-    /// # Errors
-    /// If these would refuse the file.
-    pub fn new(
-        file: &FileLayer,
-        local: &LocalSettings,
-        stored: &Catalog,
-        scope: MergeScope,
-    ) -> Result<Self, FileRefusal> {
-        let mut catalog = stored.clone();
-        catalog.set_file_tentatively(stored.file().localized(local));
-        let plan = MergePlan::new(&catalog, file, &local.id, scope)?;
-
-        let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
-        let changes = plan.apply(&mut catalog, &mut CatalogTransaction::default(), stamp)?;
-        let config =
-            compose::config(&catalog, local).map_err(|invalid| FileRefusal::Conflict(invalid.to_string()))?;
-
-        Ok(Self { changes, differences: catalog.differences_from(file, &local.id), config })
-    }
-}
-
-/// The effect of a reload, as the end of a sentence that begins with `flip reload`. More lines may
-/// follow.
-impl fmt::Display for MergePreview {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// A cluster that commands have built up may differ in thousands of items.
-        const MAX_LISTED_DIFFERENCES: usize = 20;
-
-        if self.changes != EntryChanges::default() {
-            write!(f, "would, on all servers, {}", self.changes)?;
-        } else if self.differences.is_empty() {
-            f.write_str("would change nothing: the file matches the running config")?;
-        } else {
-            f.write_str("would change nothing")?;
-        }
-        if self.differences.is_empty() {
-            return Ok(());
-        }
-
-        f.write_str("\nthe running config would still differ from the file:")?;
-        for line in self.differences.iter().take(MAX_LISTED_DIFFERENCES) {
-            write!(f, "\n  {line}")?;
-        }
-        let more = self.differences.len().saturating_sub(MAX_LISTED_DIFFERENCES);
-        if more > 0 {
-            write!(f, "\n  and {more} more")?;
-        }
-        f.write_str(
-            "\n`flip export` prints the running config; `flip reload --replace` makes it equal to the file",
-        )
-    }
-}

@@ -11,7 +11,8 @@ use serde_json::{Map, Value};
 
 use super::entries::{self, EntryChange, GLOBAL_ITEMS, KeyPath, Settings, VOTERS};
 use super::{FileRefusal, MergePlan};
-use crate::catalog::change::{CatalogTransaction, apply_merge_patch};
+use crate::catalog::apply_edit::apply_merge_patch;
+use crate::catalog::change::CatalogTransaction;
 use crate::catalog::edit::Edit;
 use crate::catalog::entry::{CatalogKey, LamportStamp};
 use crate::catalog::file::{self, parse_value};
@@ -28,20 +29,22 @@ impl CatalogTransaction {
         plan: &MergePlan<'_>,
         stamp: LamportStamp,
     ) -> Result<Option<EntryChange>, FileRefusal> {
-        let written = plan.file.value(key).map(|text| parse_value(&text)).unwrap_or_default();
+        let in_file = plan.file.value(key).map(|text| parse_value(&text)).unwrap_or_default();
         let edit = match (catalog.value(key), change) {
-            (Some(_), EntryChange::Remove) => removal(key),
-            (None, EntryChange::Add(_)) if has_owner(catalog, key) => replacement(key, written),
+            (Some(_), EntryChange::Remove) => removal_edit(key),
+            (None, EntryChange::Add(_)) if !is_item_without_system(catalog, key) => {
+                replacement_edit(key, in_file)
+            }
             (Some(running), EntryChange::Add(paths) | EntryChange::Change(paths)) => {
                 let running = parse_value(&running);
-                if !running.is_array() && !written.is_array() {
-                    let wanted = plan.entries.0.get(key).cloned().unwrap_or_default();
-                    let target = PatchTarget { key, running, written, wanted };
+                if !running.is_array() && !in_file.is_array() {
+                    let file_settings = plan.entries.0.get(key).cloned().unwrap_or_default();
+                    let target = PatchTarget { key, running, in_file, file_settings };
                     return self.merge_keys(catalog, target, paths, stamp);
                 }
 
                 // A list counts as one key, so it is replaced as a whole.
-                if running == written { None } else { replacement(key, written) }
+                if running == in_file { None } else { replacement_edit(key, in_file) }
             }
             // The entry is not in the running config: a command has removed the entry or its
             // system. Only a file that adds the entry anew brings it back.
@@ -50,7 +53,7 @@ impl CatalogTransaction {
 
         let Some(edit) = edit else { return Ok(None) };
         let is_replaced = catalog.value(key).is_some() && *change != EntryChange::Remove;
-        self.apply_edit(catalog, &edit, stamp).map_err(FileRefusal::Conflict)?;
+        self.apply_without_cleanup(catalog, &edit, stamp).map_err(FileRefusal::Conflict)?;
         // An entry that was replaced as a whole is reported as changed, without a list of keys.
         Ok(Some(if is_replaced { EntryChange::Change(BTreeSet::new()) } else { change.clone() }))
     }
@@ -63,29 +66,31 @@ impl CatalogTransaction {
         paths: &BTreeSet<KeyPath>,
         stamp: LamportStamp,
     ) -> Result<Option<EntryChange>, FileRefusal> {
-        let PatchTarget { key, running, written, wanted } = target;
-        let running = entries::long_form(running, is_address(catalog, key));
-        let present = entries::settings_of(key, running.clone());
+        let PatchTarget { key, running, in_file, file_settings } = target;
+        let running = entries::expand_short_item(running, is_address(catalog, key));
+        let running_settings = entries::settings_of(key, running.clone());
 
-        let changed =
-            paths.iter().filter(|path| **path != [GLOBAL_ITEMS] && present.get(*path) != wanted.get(*path));
+        // The items of a federation are compared under a made-up key, which no entry may get.
+        let changed = paths.iter().filter(|path| {
+            **path != [GLOBAL_ITEMS] && running_settings.get(*path) != file_settings.get(*path)
+        });
         let changed: BTreeSet<_> = changed.cloned().collect();
         if *key == CatalogKey::Cluster && paths.iter().any(|path| *path == [VOTERS]) {
             // A list in the file overrules what commands have said about single votes.
             for id in catalog.server_ids() {
-                self.remove_promised_vote(catalog, &id, stamp);
+                self.remove_vote_notes(catalog, &id, stamp);
             }
         }
         if changed.is_empty() {
             return Ok(None);
         }
 
-        let change = merge_patch(&running, &wanted, &changed);
+        let change = merge_patch(&running, &file_settings, &changed);
         let result = apply_merge_patch(running, &change);
         let edit = match key.clone() {
             // A script gets an item in the form in which it is written.
-            _ if written.is_string() && entries::settings_of(key, result.clone()) == wanted => {
-                replacement(key, written)
+            _ if in_file.is_string() && entries::settings_of(key, result.clone()) == file_settings => {
+                replacement_edit(key, in_file)
             }
             CatalogKey::Server(id) => Some(Edit::ChangeServer { id, change }),
             CatalogKey::System(name) => Some(Edit::ChangeSystem { name, change }),
@@ -97,7 +102,7 @@ impl CatalogTransaction {
             }
         };
         if let Some(edit) = edit {
-            self.apply_edit(catalog, &edit, stamp).map_err(FileRefusal::Conflict)?;
+            self.apply_without_cleanup(catalog, &edit, stamp).map_err(FileRefusal::Conflict)?;
         }
         Ok(Some(EntryChange::Change(changed)))
     }
@@ -108,15 +113,15 @@ struct PatchTarget<'k> {
     key: &'k CatalogKey,
     running: Value,
     /// Its value in the file.
-    written: Value,
-    /// The keys of that value.
-    wanted: Settings,
+    in_file: Value,
+    /// That value, flattened into key paths.
+    file_settings: Settings,
 }
 
-/// Returns false for an item whose system a command has removed.
-fn has_owner(catalog: &Catalog, key: &CatalogKey) -> bool {
-    let CatalogKey::Item(system, _) = key else { return true };
-    catalog.value(&CatalogKey::System(system.clone())).is_some()
+/// Returns whether a key is that of an item whose system a command has removed.
+fn is_item_without_system(catalog: &Catalog, key: &CatalogKey) -> bool {
+    let CatalogKey::Item(system, _) = key else { return false };
+    catalog.value(&CatalogKey::System(system.clone())).is_none()
 }
 
 fn is_address(catalog: &Catalog, key: &CatalogKey) -> bool {
@@ -125,7 +130,7 @@ fn is_address(catalog: &Catalog, key: &CatalogKey) -> bool {
     settings.is_some_and(|settings| file::is_ip(system, &parse_value(&settings)))
 }
 
-fn removal(key: &CatalogKey) -> Option<Edit> {
+fn removal_edit(key: &CatalogKey) -> Option<Edit> {
     match key.clone() {
         CatalogKey::Server(id) => Some(Edit::RemoveServer { id }),
         CatalogKey::System(name) => Some(Edit::RemoveSystem { name }),
@@ -135,7 +140,7 @@ fn removal(key: &CatalogKey) -> Option<Edit> {
 }
 
 /// Returns the edit that adds an entry, or replaces all of its keys.
-fn replacement(key: &CatalogKey, value: Value) -> Option<Edit> {
+fn replacement_edit(key: &CatalogKey, value: Value) -> Option<Edit> {
     match (key.clone(), value) {
         (CatalogKey::Server(id), Value::Object(value)) => Some(Edit::SetServer { id, value, new: false }),
         (CatalogKey::System(name), Value::Object(value)) => Some(Edit::SetSystem { name, value, new: false }),
@@ -144,10 +149,10 @@ fn replacement(key: &CatalogKey, value: Value) -> Option<Edit> {
     }
 }
 
-/// Returns the merge patch (RFC 7396) that gives the `changed` keys of an entry their `wanted`
-/// values.
-fn merge_patch(running: &Value, wanted: &Settings, changed: &BTreeSet<KeyPath>) -> Map<String, Value> {
-    let (set, removed): (Vec<_>, Vec<_>) = changed.iter().partition(|path| wanted.contains_key(*path));
+/// Returns the merge patch (RFC 7396) that gives the `changed` keys of an entry the values that
+/// they have in the file.
+fn merge_patch(running: &Value, file_settings: &Settings, changed: &BTreeSet<KeyPath>) -> Map<String, Value> {
+    let (set, removed): (Vec<_>, Vec<_>) = changed.iter().partition(|path| file_settings.contains_key(*path));
 
     // Removals come first, because an object may take the place of a plain value, or the reverse.
     let mut patch = Map::new();
@@ -155,27 +160,36 @@ fn merge_patch(running: &Value, wanted: &Settings, changed: &BTreeSet<KeyPath>) 
         insert_at(&mut patch, path, Value::Null);
     }
     for path in set {
-        insert_at(&mut patch, path, wanted[path].clone());
+        insert_at(&mut patch, path, file_settings[path].clone());
     }
 
-    // An object is removed along with its last key, because an empty object may be an error, as an
-    // empty `pool` is.
     for path in removed {
-        for parent in (1..path.len()).rev().map(|len| &path[..len]) {
-            // `config` and `cluster` may stay empty. Removing one of them would also remove a key
-            // that another server adds at this moment.
-            if parent.last().is_some_and(|name| entries::is_container(name)) {
-                break;
-            }
-
-            let result = apply_merge_patch(running.clone(), &patch);
-            let left = parent.iter().fold(&result, |value, name| &value[name]);
-            if left.as_object().is_some_and(Map::is_empty) && !wanted.contains_key(parent) {
-                insert_at(&mut patch, parent, Value::Null);
-            }
-        }
+        remove_emptied_parents(&mut patch, path, running, file_settings);
     }
     patch
+}
+
+/// Extends a patch that removes the key at `path`, so that it also removes the objects which that
+/// leaves empty. An empty object may be an error, as an empty `pool` is.
+fn remove_emptied_parents(
+    patch: &mut Map<String, Value>,
+    path: &[String],
+    running: &Value,
+    file_settings: &Settings,
+) {
+    for parent in (1..path.len()).rev().map(|len| &path[..len]) {
+        // `config` and `cluster` may stay empty. Removing one of them would also remove a key that
+        // another server adds at this moment.
+        if parent.last().is_some_and(|name| entries::is_omitted_if_empty(name)) {
+            break;
+        }
+
+        let patched = apply_merge_patch(running.clone(), patch);
+        let patched_parent = parent.iter().fold(&patched, |value, name| &value[name]);
+        if patched_parent.as_object().is_some_and(Map::is_empty) && !file_settings.contains_key(parent) {
+            insert_at(patch, parent, Value::Null);
+        }
+    }
 }
 
 fn insert_at(patch: &mut Map<String, Value>, path: &[String], value: Value) {

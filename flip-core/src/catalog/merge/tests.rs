@@ -1,7 +1,7 @@
 use serde_json::{Map, Value, json};
 
 use super::*;
-use crate::catalog::{Edit, ReplaceWarning, load_at_start, open};
+use crate::catalog::{Edit, LocalSettings, ReplaceWarning, load_at_start, open};
 use crate::config::{self, ConfigOverrides, ConfigSource};
 
 /// Returns a file with the servers a to c, after a change.

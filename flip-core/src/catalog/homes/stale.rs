@@ -1,0 +1,81 @@
+//! Detects and repairs uneven homes after concurrent changes of a system's members. An item's
+//! *home* is the server that holds it while all servers are up.
+//!
+//! Two concurrent changes each assign homes without knowing the other change. So each change also
+//! stores a *members note* in the catalog (the cluster's replicated config): a hash of the members
+//! for which it assigned the homes. If the note that wins does not match the real members, the
+//! homes are *stale*, and `node::replica::rebalance` stores the result of `rebalance`.
+
+use super::{Receivers, target_homes};
+use crate::base::hash::finalize_u64;
+use crate::catalog::entry::{CatalogKey, HomeKey};
+use crate::catalog::store::Catalog;
+use crate::config::{Config, SystemKind};
+use crate::placement;
+
+/// Returns the notes for the systems whose members change. A stale note stays until [`rebalance`].
+pub(crate) fn members_notes(before: &Config, after: &Config, catalog: &Catalog) -> Vec<(CatalogKey, String)> {
+    let mut notes = Vec::new();
+    for (at, system) in after.systems.iter().enumerate() {
+        let Some(old) = before.systems.iter().position(|old| old.name == system.name) else { continue };
+        let text = members_note_text(after, at, catalog);
+        if system.kind != SystemKind::Replicate
+            && text != members_note_text(before, old, catalog)
+            && !has_stale_homes(before, old, catalog)
+        {
+            notes.push((members_note(&system.name), text));
+        }
+    }
+    notes
+}
+
+pub(crate) fn needs_rebalance(config: &Config, system: usize, catalog: &Catalog) -> bool {
+    config.frozen.is_none() && has_stale_homes(config, system, catalog)
+}
+
+/// Returns the homes and notes that even out the systems with stale homes in the fewest moves.
+/// Items that an operator placed stay.
+pub(crate) fn rebalance(config: &Config, catalog: &Catalog) -> Vec<(CatalogKey, String)> {
+    let mut to_store = Vec::new();
+    for (at, system) in config.systems.iter().enumerate() {
+        if !needs_rebalance(config, at, catalog) {
+            continue;
+        }
+        to_store.push((members_note(&system.name), members_note_text(config, at, catalog)));
+
+        let Some(wanted) = target_homes(config, config, at, catalog, Receivers::AllMembers) else { continue };
+        if wanted == placement::homes(config, at) {
+            continue;
+        }
+        for (item, home) in system.items.iter().zip(wanted) {
+            if item.prefer.is_none() && item.home != Some(home) {
+                let key = HomeKey::Home { system: &system.name, item: &item.name }.encode();
+                to_store.push((key, config.servers[home].id.clone()));
+            }
+        }
+    }
+    to_store
+}
+
+/// Returns whether the homes of a system were assigned for other members than it has. A note that
+/// was written under another config file does not count: servers with conflicting files would never
+/// agree.
+fn has_stale_homes(config: &Config, system: usize, catalog: &Catalog) -> bool {
+    catalog.value(&members_note(&config.systems[system].name)).is_some_and(|note| {
+        note.starts_with(&format!("{:016x}", catalog.file().hash))
+            && *note != members_note_text(config, system, catalog)
+    })
+}
+
+/// Returns the key of the note that says for which members the homes of a system were assigned.
+pub(in crate::catalog) fn members_note(system: &str) -> CatalogKey {
+    CatalogKey::note(&format!("members of {:016x}", CatalogKey::System(system.to_owned()).hash()))
+}
+
+/// Returns the text of that note: the hashes of the config file and of the members.
+fn members_note_text(config: &Config, system: usize, catalog: &Catalog) -> String {
+    let members = (0..config.servers.len()).filter(|server| config.takes_part(*server, system));
+    let ids: Vec<&str> = members.map(|server| config.servers[server].id.as_str()).collect();
+    let members_hash = finalize_u64(blake3::Hasher::new().update(ids.join("\n").as_bytes()));
+    format!("{:016x} {members_hash:016x}", catalog.file().hash)
+}

@@ -1,0 +1,275 @@
+//! The part of a config file that applies only to the server that read it, and never leaves that
+//! server: its id, the cluster's key, its scripts, and so on. The rest of the file is the
+//! [`FileLayer`], which is replicated to all servers. `open` splits the file at a start, and
+//! `LocalSettings::read` at a reload.
+//!
+//! A server that *joins* has a file that lists no servers, only *seeds*: addresses at which it
+//! looks for members. Its file layer is empty, and it gets the layer from the cluster.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use super::bootstrap::BootstrapSettings;
+use super::file::FileLayer;
+use crate::config::{
+    self, ClusterKey, ConfigOverrides, ConfigProblem, ConfigSource, LOCAL_KEYS, ResolvedHosts, SeedAddress,
+};
+
+/// The local keys that `LocalSettings::top_level_keys` leaves out: secrets, keys that have a field
+/// of their own, and the hint for editors.
+const DISCARDED_LOCAL_KEYS: [&str; 5] = ["id", "key", "key_file", "$schema", "reload"];
+
+/// The settings that a config file or the command line has for its own server only.
+#[derive(Clone, Debug)]
+pub struct LocalSettings {
+    /// Id of this server.
+    pub id: String,
+    /// The cluster's key. It is derived once.
+    pub key: ClusterKey,
+    /// True if the file is that of a server that joins.
+    pub(crate) joins: bool,
+    /// True if the file lists the servers, and has `"reload": "merge"`.
+    pub(crate) merges: bool,
+    /// The [`LOCAL_KEYS`] of the file, except for secrets and the id.
+    pub(super) top_level_keys: Map<String, Value>,
+    /// The `top_level_keys` with which the daemon was started; none until the first reload.
+    keys_at_start: Option<Map<String, Value>>,
+    /// The `interface` in this server's `config`, from its own file.
+    pub(super) interface: Option<Value>,
+    pub(super) scripts: Vec<ResolvedScript>,
+    /// The old address of this server, which the others may still use, and the one at which it
+    /// listens now; none if it has not moved.
+    pub(super) address_change: Option<(SocketAddr, SocketAddr)>,
+    /// Addresses at which members may be, beside those in the cluster's config.
+    pub(super) seed_addresses: Vec<SocketAddr>,
+    /// The seeds that the server was started with.
+    pub(crate) seeds: Vec<SeedAddress>,
+    /// The resolved addresses of the host names in the cluster's config.
+    pub(super) resolved_hosts: ResolvedHosts,
+    pub(crate) bootstrap: Option<BootstrapSettings>,
+    /// None in a daemon, as opposed to a program that embeds flip as a library.
+    pub(crate) library: Option<LibrarySettings>,
+}
+
+/// The local settings that only the library has.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LibrarySettings {
+    /// How long missing voters must be absent from DNS before the others go on without them.
+    pub(crate) recover_after: Option<Duration>,
+    /// True if the member has no socket, so that no other one has ever known it.
+    pub(crate) is_standalone: bool,
+}
+
+/// Splits the text of a config file that was loaded without an error.
+#[must_use]
+pub fn open(
+    text: &str,
+    loaded: &config::Config,
+    scripts: &[config::NamedScript<'_>],
+) -> (FileLayer, LocalSettings) {
+    let scripts = scripts.iter().map(ResolvedScript::of).collect();
+    split(text, &loaded.my().id, loaded.key.clone(), scripts)
+}
+
+fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) -> (FileLayer, LocalSettings) {
+    let mut local = LocalSettings::alone(id, key).with_scripts(scripts);
+    let Some(Value::Object(mut root)) = config::to_json(text) else { return (FileLayer::default(), local) };
+
+    local.merges = config::ReloadMode::of(&root) == config::ReloadMode::Merge;
+    let version = root.remove("version").and_then(|version| version.as_u64()).unwrap_or_default();
+    for name in LOCAL_KEYS.iter().copied() {
+        if let Some(value) = root.remove(name)
+            && !DISCARDED_LOCAL_KEYS.contains(&name)
+        {
+            local.top_level_keys.insert(name.to_owned(), value);
+        }
+    }
+
+    // The key `bind` is valid only in the file of a server that joins.
+    if root.contains_key(config::BIND) {
+        local.joins = true;
+        local.interface = root.remove("interface");
+        local.bootstrap = BootstrapSettings::of(root);
+        return (FileLayer::default(), local);
+    }
+
+    let own = root.get("servers").and_then(|servers| servers.get(id));
+    local.interface = own.and_then(|own| own.get("config")?.get("interface")).cloned();
+    let file = FileLayer::new(version, &Value::Object(root)).unwrap_or_default();
+    (file.localized(&local), local)
+}
+
+impl LocalSettings {
+    /// Returns the settings of a server without a config file. It knows only its id and the
+    /// cluster's key.
+    #[must_use]
+    pub fn alone(id: &str, key: ClusterKey) -> Self {
+        Self {
+            id: id.to_owned(),
+            key,
+            joins: false,
+            merges: false,
+            top_level_keys: Map::new(),
+            keys_at_start: None,
+            interface: None,
+            scripts: Vec::new(),
+            address_change: None,
+            seed_addresses: Vec::new(),
+            seeds: Vec::new(),
+            resolved_hosts: ResolvedHosts::default(),
+            bootstrap: None,
+            library: None,
+        }
+    }
+
+    /// Splits a config file, which must be valid for this server. The file of a server that joined
+    /// has no settings for the cluster.
+    ///
+    /// # Errors
+    /// All problems of the file.
+    pub fn read(&self, source: &ConfigSource<'_>) -> Result<(FileLayer, Self), Vec<ConfigProblem>> {
+        let scripts = self.scripts();
+        let overrides =
+            ConfigOverrides { id: Some(&self.id), scripts: &scripts, ..ConfigOverrides::default() };
+        if config::is_join_config(source.text) {
+            config::load_join_config_with_key(source, &overrides, &self.key)?;
+        } else {
+            config::load_with_key(source, &overrides, &self.key)?;
+        }
+
+        let (file, mut local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
+        // These settings describe the running process and not its file, so they outlast a reload.
+        local.keys_at_start = Some(self.keys_at_start.as_ref().unwrap_or(&self.top_level_keys).clone());
+        local.address_change = self.address_change;
+        local.seed_addresses.clone_from(&self.seed_addresses);
+        local.resolved_hosts.clone_from(&self.resolved_hosts);
+        Ok((file, local))
+    }
+
+    /// Returns the settings for a new cluster, if the file has `bootstrap_expect`.
+    #[must_use]
+    pub const fn bootstrap(&self) -> Option<&BootstrapSettings> {
+        self.bootstrap.as_ref()
+    }
+
+    /// Returns whether this server's file is an edit of the running config (`"reload": "merge"`).
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn merges_file(&self) -> bool {
+        self.merges
+    }
+
+    /// Adds the scripts that this server found.
+    #[must_use]
+    pub fn with_scripts(mut self, scripts: Vec<ResolvedScript>) -> Self {
+        self.scripts = scripts;
+        self
+    }
+
+    /// Returns whether the others may look for this server at another address than it has.
+    pub(crate) const fn has_moved(&self) -> bool {
+        self.address_change.is_some()
+    }
+
+    /// Returns addresses at which members may be, beside those in the cluster's config.
+    pub(crate) fn seed_addresses(&self) -> &[SocketAddr] {
+        &self.seed_addresses
+    }
+
+    /// Adds addresses at which members may be, beside those in the cluster's config.
+    #[must_use]
+    pub fn with_members(mut self, members: Vec<SocketAddr>) -> Self {
+        self.seed_addresses = members;
+        self
+    }
+
+    /// Returns the resolved addresses of the host names in the cluster's config.
+    #[must_use]
+    pub const fn answers(&self) -> &ResolvedHosts {
+        &self.resolved_hosts
+    }
+
+    /// Sets the resolved addresses of the host names in the cluster's config.
+    #[must_use]
+    pub fn with_answers(mut self, answers: ResolvedHosts) -> Self {
+        self.resolved_hosts = answers;
+        self
+    }
+
+    pub(crate) fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) {
+        self.resolved_hosts.clone_from(answers);
+    }
+
+    /// Returns the scripts that this server found.
+    #[must_use]
+    pub fn resolved_scripts(&self) -> &[ResolvedScript] {
+        &self.scripts
+    }
+
+    /// Returns the keys that have changed since the daemon started. They take effect at its next
+    /// start.
+    pub(crate) fn pending_restart(&self) -> Vec<&'static str> {
+        let Some(at_start) = &self.keys_at_start else { return Vec::new() };
+        LOCAL_KEYS
+            .iter()
+            .copied()
+            .filter(|name| self.top_level_keys.get(*name) != at_start.get(*name))
+            .collect()
+    }
+
+    /// Returns the end of an answer that names those keys; empty if there are none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restart_note(&self) -> String {
+        match self.pending_restart().as_slice() {
+            [] => String::new(),
+            keys => format!("; restart the daemon to apply: {}", keys.join(", ")),
+        }
+    }
+
+    pub(super) fn scripts(&self) -> Vec<config::NamedScript<'_>> {
+        self.scripts.iter().map(ResolvedScript::as_script).collect()
+    }
+}
+
+/// A script name and the file that was found for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResolvedScript {
+    name: String,
+    found: ScriptResolution,
+}
+
+/// An owned copy of [`config::ScriptFileStatus`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum ScriptResolution {
+    Body,
+    Functions(Vec<String>),
+    Missing(String),
+    Invalid(String),
+}
+
+impl ResolvedScript {
+    /// Copies the result of a search for a script.
+    #[must_use]
+    pub fn of(script: &config::NamedScript<'_>) -> Self {
+        let found = match script.found {
+            config::ScriptFileStatus::Body => ScriptResolution::Body,
+            config::ScriptFileStatus::Functions(names) => ScriptResolution::Functions(names.to_vec()),
+            config::ScriptFileStatus::Missing(place) => ScriptResolution::Missing(place.to_owned()),
+            config::ScriptFileStatus::Wrong(why) => ScriptResolution::Invalid(why.to_owned()),
+        };
+        Self { name: script.name.to_owned(), found }
+    }
+
+    fn as_script(&self) -> config::NamedScript<'_> {
+        let found = match &self.found {
+            ScriptResolution::Body => config::ScriptFileStatus::Body,
+            ScriptResolution::Functions(names) => config::ScriptFileStatus::Functions(names),
+            ScriptResolution::Missing(place) => config::ScriptFileStatus::Missing(place),
+            ScriptResolution::Invalid(why) => config::ScriptFileStatus::Wrong(why),
+        };
+        config::NamedScript { name: &self.name, found }
+    }
+}

@@ -12,7 +12,7 @@ use crate::config::Config;
 
 /// Marks a frame as a [`SeedMessage`]. A join request has its kind after 32 bytes of ids, so the
 /// 33rd byte makes this an invalid kind.
-const PREFIX: [u8; 33] = [0xB1; 33];
+const FRAME_PREFIX: [u8; 33] = [0xB1; 33];
 
 /// A seed, as it goes into the first catalog.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -46,13 +46,13 @@ pub(crate) struct SeedMessage {
 
 impl SeedMessage {
     pub(crate) fn seal(&self, config: &Config, direction: JoinDirection, random: [u8; 24]) -> Vec<u8> {
-        join::seal(&config.key, &config.cluster_id, direction, &(PREFIX, self), random)
+        join::seal(&config.key, &config.cluster_id, direction, &(FRAME_PREFIX, self), random)
     }
 
     pub(crate) fn open(config: &Config, direction: JoinDirection, frame: &[u8]) -> Option<Self> {
         let keys = std::iter::once(&config.key).chain(&config.accepted_key);
         let (_, content) = join::open(keys, &config.cluster_id, direction, frame)?;
-        let (PREFIX, message) = content else { return None };
+        let (FRAME_PREFIX, message) = content else { return None };
         Some(message)
     }
 }

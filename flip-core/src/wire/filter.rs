@@ -43,16 +43,6 @@ pub(super) struct HeaderKey {
     pub(super) join_tag: [u8; 4],
 }
 
-/// Returns the sender that the header of a packet names.
-pub(crate) const fn sender_of(head: &[u8; HEADER_LEN]) -> ShortId {
-    ShortId(u16::from_be_bytes([head[2], head[3]]))
-}
-
-/// Returns the big-endian number at this offset of a header.
-fn u64_at(head: &[u8; HEADER_LEN], offset: usize) -> u64 {
-    u64::from_be_bytes(std::array::from_fn(|at| head[offset + at]))
-}
-
 impl HeaderFilter {
     pub(super) const fn new(
         config: Arc<Config>,
@@ -148,6 +138,16 @@ impl HeaderFilter {
     pub fn servers_at(&self, ip: IpAddr) -> usize {
         self.config.servers.iter().filter(|server| server.ips().any(|own| own == ip)).count()
     }
+}
+
+/// Returns the sender that the header of a packet names.
+pub(crate) const fn sender_of(head: &[u8; HEADER_LEN]) -> ShortId {
+    ShortId(u16::from_be_bytes([head[2], head[3]]))
+}
+
+/// Returns the big-endian number at this offset of a header.
+fn u64_at(head: &[u8; HEADER_LEN], offset: usize) -> u64 {
+    u64::from_be_bytes(std::array::from_fn(|at| head[offset + at]))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::config::ClusterKey;
 
 /// Marks a frame as a greeting or its reply. A join request has its kind after 32 bytes of ids, so
 /// the 33rd byte makes this an invalid kind.
-const PREFIX: [u8; 33] = [0xB2; 33];
+const FRAME_PREFIX: [u8; 33] = [0xB2; 33];
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Greeting {
@@ -54,7 +54,7 @@ pub(crate) struct MemberSummary {
 
 impl Greeting {
     pub(crate) fn seal(&self, key: &ClusterKey, cluster_id: &str, random: [u8; 24]) -> Vec<u8> {
-        join::seal(key, cluster_id, JoinDirection::Question, &(PREFIX, self), random)
+        join::seal(key, cluster_id, JoinDirection::Question, &(FRAME_PREFIX, self), random)
     }
 
     /// Returns the greeting in a frame, and the key for its reply.
@@ -64,14 +64,14 @@ impl Greeting {
         frame: &[u8],
     ) -> Option<(&'k ClusterKey, Self)> {
         let (key, content) = join::open(keys, cluster_id, JoinDirection::Question, frame)?;
-        let (PREFIX, greeting) = content else { return None };
+        let (FRAME_PREFIX, greeting) = content else { return None };
         Some((key, greeting))
     }
 }
 
 impl GreetingReply {
     pub(crate) fn seal(&self, key: &ClusterKey, cluster_id: &str, random: [u8; 24]) -> Vec<u8> {
-        join::seal(key, cluster_id, JoinDirection::Answer, &(PREFIX, self), random)
+        join::seal(key, cluster_id, JoinDirection::Answer, &(FRAME_PREFIX, self), random)
     }
 
     pub(crate) fn open<'k>(
@@ -80,7 +80,7 @@ impl GreetingReply {
         frame: &[u8],
     ) -> Option<Self> {
         let (_, content) = join::open::<([u8; 33], Self)>(keys, cluster_id, JoinDirection::Answer, frame)?;
-        let (PREFIX, reply) = content else { return None };
+        let (FRAME_PREFIX, reply) = content else { return None };
 
         let set = reply.member.as_ref().and_then(|member| member.set.as_ref());
         set.is_none_or(VoterSet::is_valid).then_some(reply)

@@ -122,6 +122,11 @@ pub struct Hello {
     pub wire: u8,
 }
 
+impl Hello {
+    /// The value of `challenge` or `proof` if there is none.
+    pub(crate) const NONE: [u8; 8] = [0; 8];
+}
+
 /// The sender's feature version, so that a newer server writes nothing into the catalog that an
 /// older one cannot read. Releases up to a7e94e9 do not send it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -563,8 +568,17 @@ macro_rules! message_kinds {
     };
 }
 
+/// A kind that no release knows, so that every receiver skips it.
+const PADDING: u8 = 0;
+
 const SWIM_KIND: u8 = 1;
 const FACTS_WANTED_KIND: u8 = 11;
+// The kinds that are looked for in a body before it is decoded.
+const STATE_KIND: u8 = 13;
+const EXCHANGE_KIND: u8 = 27;
+const HELLO_KIND: u8 = 32;
+const DUPLICATE_KIND: u8 = 33;
+const PATH_REPORT_KIND: u8 = 37;
 
 message_kinds! {
     2 => Ping, "ping";
@@ -606,6 +620,27 @@ message_kinds! {
 
 /// One more than the largest kind.
 pub const KINDS: usize = 38;
+
+/// Splits a body into its messages. If one of them is malformed, none is returned.
+///
+/// # Errors
+/// If a length is wrong, or the content of a known kind is malformed.
+pub fn decode_all(mut body: &[u8]) -> Result<Vec<Message>, DecodeError> {
+    let mut messages = Vec::new();
+    while let [kind, high, low, rest @ ..] = body {
+        // A state or an exchange is the only message of its frame, and may be longer than the
+        // length field can express.
+        let is_long = matches!(*kind, STATE_KIND | EXCHANGE_KIND);
+        let len = if is_long { rest.len() } else { usize::from(u16::from_be_bytes([*high, *low])) };
+        let (content, after) = rest.split_at_checked(len).ok_or(DecodeError)?;
+        body = after;
+
+        if let Some(message) = Message::decode_content(*kind, content)? {
+            messages.push(message);
+        }
+    }
+    if body.is_empty() { Ok(messages) } else { Err(DecodeError) }
+}
 
 /// Returns the kind and the content of each message in a valid body, without padding.
 pub(crate) fn contents(mut body: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
@@ -680,36 +715,6 @@ pub fn without_hello(body: &[u8]) -> &[u8] {
         [HELLO_KIND, 0, len, rest @ ..] => rest.get(usize::from(*len)..).unwrap_or_default(),
         _ => body,
     }
-}
-
-/// A kind that no release knows, so that every receiver skips it.
-const PADDING: u8 = 0;
-// The kinds that are looked for in a body before it is decoded.
-const STATE_KIND: u8 = 13;
-const EXCHANGE_KIND: u8 = 27;
-const HELLO_KIND: u8 = 32;
-const DUPLICATE_KIND: u8 = 33;
-const PATH_REPORT_KIND: u8 = 37;
-
-/// Splits a body into its messages. If one of them is malformed, none is returned.
-///
-/// # Errors
-/// If a length is wrong, or the content of a known kind is malformed.
-pub fn decode_all(mut body: &[u8]) -> Result<Vec<Message>, DecodeError> {
-    let mut messages = Vec::new();
-    while let [kind, high, low, rest @ ..] = body {
-        // A state or an exchange is the only message of its frame, and may be longer than the
-        // length field can express.
-        let is_long = matches!(*kind, STATE_KIND | EXCHANGE_KIND);
-        let len = if is_long { rest.len() } else { usize::from(u16::from_be_bytes([*high, *low])) };
-        let (content, after) = rest.split_at_checked(len).ok_or(DecodeError)?;
-        body = after;
-
-        if let Some(message) = Message::decode_content(*kind, content)? {
-            messages.push(message);
-        }
-    }
-    if body.is_empty() { Ok(messages) } else { Err(DecodeError) }
 }
 
 /// Returns whether a list of that many held items fits into one datagram.

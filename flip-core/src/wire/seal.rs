@@ -22,9 +22,9 @@
 //!
 //! A datagram gets the cheapest checks first, so that a flood costs a comparison or a short hash
 //! each. [`PacketSealer::header`] checks length, version, header MAC and sender, and allocates
-//! nothing. Before [`PacketSealer::open`], the caller checks the replay window and its budget. An
-//! attacker who copies headers from the network and changes their counters cannot compute the
-//! header MAC, and so uses up nobody's budget.
+//! nothing. Before [`PacketSealer::open`], the caller checks the replay window, and a rate limit
+//! on decryption for each sender. An attacker who copies headers from the network and changes their
+//! counters cannot compute the header MAC, and so uses up nobody's rate limit.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -80,8 +80,10 @@ pub struct PacketSealer {
     local_addr: SocketAddr,
 }
 
+/// The secrets that are derived from one cluster key for one wire version.
 struct KeyMaterial {
     wire: u8,
+    /// The id of the key.
     id: u8,
     mac: HeaderMac,
     key: ClusterKey,
@@ -123,6 +125,64 @@ impl PacketSealer {
         };
         sealer.set_ring(ring);
         sealer
+    }
+
+    /// Seals `body` for the server that listens at `to`. If this node has no key with the id `key`,
+    /// its active key is used. If it does not support version `wire`, the active key and
+    /// `WIRE_VERSION` are used. `random` must be fresh for every call.
+    pub fn seal(&mut self, to: SocketAddr, wire: u8, key: u8, body: &[u8], random: u64) -> Vec<u8> {
+        self.counter += 1;
+        let me = self.config.my().short;
+        let position = self.key_index(wire, key);
+        let material = &self.keys[position];
+
+        let mut out = Vec::with_capacity(body.len() + OVERHEAD);
+        out.extend_from_slice(&[VERSION_BASE + material.wire, material.id]);
+        out.extend_from_slice(&me.0.to_be_bytes());
+        out.extend_from_slice(&[0; 4]);
+        out.extend_from_slice(&self.session.to_be_bytes());
+        out.extend_from_slice(&self.counter.to_be_bytes());
+        out.extend_from_slice(&random.to_be_bytes());
+
+        let mac = material.mac.compute(&associated_data(&out, to));
+        out[HEADER_MAC_RANGE].copy_from_slice(&mac);
+
+        out.extend_from_slice(body);
+
+        let cipher = self.cipher(position, self.config.me);
+        let (header, text) = out.split_at_mut(HEADER_LEN);
+        let tag = cipher.seal(&associated_data(header, to), &nonce(header), text);
+        out.extend_from_slice(&tag);
+        out
+    }
+
+    /// Performs the checks that cost nothing: length (`shortest` to `longest` bytes), version, key,
+    /// header MAC and sender.
+    ///
+    /// # Errors
+    /// The reason for the refusal.
+    pub fn header(&self, data: &[u8], shortest: usize, longest: usize) -> Result<PacketHeader, Refusal> {
+        if data.len() < shortest.max(OVERHEAD) || data.len() > longest {
+            return Err(Refusal::Length);
+        }
+        self.filter.packet(data.first_chunk().ok_or(Refusal::Length)?)
+    }
+
+    /// Opens a packet into `body`, which must be empty. `header` is the result of
+    /// [`PacketSealer::header`] for this packet.
+    ///
+    /// # Errors
+    /// If the packet was forged or damaged, or is for another server. The content of `body` must
+    /// not be used then.
+    pub fn open(&mut self, header: &PacketHeader, data: &[u8], body: &mut Vec<u8>) -> Result<(), Refusal> {
+        let (head, rest) = data.split_at_checked(HEADER_LEN).ok_or(Refusal::Length)?;
+        let (text, tag) = rest.split_at_checked(rest.len().wrapping_sub(TAG_LEN)).ok_or(Refusal::Length)?;
+        let tag = tag.try_into().map_err(|_| Refusal::Length)?;
+
+        body.extend_from_slice(text);
+        let aad = associated_data(head, self.local_addr);
+        let cipher = self.cipher(self.key_index(header.wire, header.key), header.server);
+        cipher.open(&aad, &nonce(head), body, tag).map_err(|_| Refusal::Seal)
     }
 
     /// Replaces the ring. Keys that are not in the new one still open packets until
@@ -224,64 +284,6 @@ impl PacketSealer {
         self.counter = 0;
     }
 
-    /// Seals `body` for the server that listens at `to`. If this node has no key with the id `key`,
-    /// its active key is used. If it does not support version `wire`, the active key and
-    /// `WIRE_VERSION` are used. `random` must be fresh for every call.
-    pub fn seal(&mut self, to: SocketAddr, wire: u8, key: u8, body: &[u8], random: u64) -> Vec<u8> {
-        self.counter += 1;
-        let me = self.config.my().short;
-        let position = self.key_index(wire, key);
-        let material = &self.keys[position];
-
-        let mut out = Vec::with_capacity(body.len() + OVERHEAD);
-        out.extend_from_slice(&[VERSION_BASE + material.wire, material.id]);
-        out.extend_from_slice(&me.0.to_be_bytes());
-        out.extend_from_slice(&[0; 4]);
-        out.extend_from_slice(&self.session.to_be_bytes());
-        out.extend_from_slice(&self.counter.to_be_bytes());
-        out.extend_from_slice(&random.to_be_bytes());
-
-        let mac = material.mac.compute(&associated_data(&out, to));
-        out[HEADER_MAC_RANGE].copy_from_slice(&mac);
-
-        out.extend_from_slice(body);
-
-        let cipher = self.cipher(position, self.config.me);
-        let (header, text) = out.split_at_mut(HEADER_LEN);
-        let tag = cipher.seal(&associated_data(header, to), &nonce(header), text);
-        out.extend_from_slice(&tag);
-        out
-    }
-
-    /// Performs the checks that cost nothing: length (`shortest` to `longest` bytes), version, key,
-    /// header MAC and sender.
-    ///
-    /// # Errors
-    /// The reason for the refusal.
-    pub fn header(&self, data: &[u8], shortest: usize, longest: usize) -> Result<PacketHeader, Refusal> {
-        if data.len() < shortest.max(OVERHEAD) || data.len() > longest {
-            return Err(Refusal::Length);
-        }
-        self.filter.packet(data.first_chunk().ok_or(Refusal::Length)?)
-    }
-
-    /// Opens a packet into `body`, which must be empty. `header` is the result of
-    /// [`PacketSealer::header`] for this packet.
-    ///
-    /// # Errors
-    /// If the packet was forged or damaged, or is for another server. The content of `body` must
-    /// not be used then.
-    pub fn open(&mut self, header: &PacketHeader, data: &[u8], body: &mut Vec<u8>) -> Result<(), Refusal> {
-        let (head, rest) = data.split_at_checked(HEADER_LEN).ok_or(Refusal::Length)?;
-        let (text, tag) = rest.split_at_checked(rest.len().wrapping_sub(TAG_LEN)).ok_or(Refusal::Length)?;
-        let tag = tag.try_into().map_err(|_| Refusal::Length)?;
-
-        body.extend_from_slice(text);
-        let aad = associated_data(head, self.local_addr);
-        let cipher = self.cipher(self.key_index(header.wire, header.key), header.server);
-        cipher.open(&aad, &nonce(head), body, tag).map_err(|_| Refusal::Seal)
-    }
-
     /// Returns the position of the key with this id in this version. If there is none, the active
     /// key is used, in the oldest version if necessary.
     fn key_index(&self, wire: u8, key: u8) -> usize {
@@ -299,11 +301,11 @@ impl PacketSealer {
         let KeyMaterial { wire, key, ciphers, .. } = &mut self.keys[key_index];
         ciphers
             .entry(server)
-            .or_insert_with(|| cipher(*wire, key, &config.cluster_id, &config.servers[server].id))
+            .or_insert_with(|| derive_cipher(*wire, key, &config.cluster_id, &config.servers[server].id))
     }
 }
 
-fn cipher(wire: u8, key: &ClusterKey, cluster_id: &str, sender: &str) -> Cipher {
+fn derive_cipher(wire: u8, key: &ClusterKey, cluster_id: &str, sender: &str) -> Cipher {
     let context = if wire == WIRE_VERSION { "flip packet v1" } else { "flip packet v2, of tests alone" };
     Cipher::new(context, key, cluster_id, sender)
 }

@@ -16,9 +16,9 @@ use crate::base::voter_set::{ClusterFounding, DiskId, SetId, VoterSet};
 /// The first feature version at which servers agree on their voters.
 pub(crate) const AGREEMENT_VERSION: u16 = 4;
 /// The kind of a [`VoterMessage`] on the wire.
-pub(crate) const MESSAGE_KIND: u8 = 38;
+pub(crate) const VOTER_MESSAGE_KIND: u8 = 38;
 /// The kind of a [`MessagePart`] on the wire.
-pub(crate) const PART_KIND: u8 = 39;
+pub(crate) const VOTER_MESSAGE_PART_KIND: u8 = 39;
 /// A longer message travels in parts of this many bytes.
 const MAX_PART_LEN: usize = 1000;
 /// The first line of the stored state.
@@ -190,7 +190,7 @@ impl VoterMessage {
     pub(crate) fn encode(&self) -> Vec<(u8, Vec<u8>)> {
         let whole = to_bytes(self);
         if whole.len() <= MAX_PART_LEN {
-            return vec![(MESSAGE_KIND, whole)];
+            return vec![(VOTER_MESSAGE_KIND, whole)];
         }
 
         let hash = checksum(&whole);
@@ -198,7 +198,7 @@ impl VoterMessage {
         let mut parts = Vec::new();
         for (index, bytes) in (0..count).zip(whole.chunks(MAX_PART_LEN)) {
             let part = MessagePart { hash, index, count, bytes: bytes.to_vec() };
-            parts.push((PART_KIND, to_bytes(&part)));
+            parts.push((VOTER_MESSAGE_PART_KIND, to_bytes(&part)));
         }
         parts
     }
@@ -223,7 +223,7 @@ pub(crate) struct Reassembly {
 }
 
 impl Reassembly {
-    /// Adds the content of a [`PART_KIND`]. Returns the message once it is complete.
+    /// Adds the content of a [`VOTER_MESSAGE_PART_KIND`]. Returns the message once it is complete.
     pub(crate) fn add(&mut self, content: &[u8]) -> Option<VoterMessage> {
         let part: MessagePart = codec::decode(content).ok()?;
         if self.hash != part.hash || self.parts.len() != usize::from(part.count) {
@@ -284,7 +284,7 @@ mod tests {
         let set = set("a").successor((0..MAX_ALL_VOTING_SERVERS).map(voter).collect());
         let message = VoterMessage::Set { set, has_quorum: true };
         let parts = message.encode();
-        assert!(parts.len() > 2 && parts.iter().all(|(kind, _)| *kind == PART_KIND));
+        assert!(parts.len() > 2 && parts.iter().all(|(kind, _)| *kind == VOTER_MESSAGE_PART_KIND));
 
         let mut reassembly = Reassembly::default();
         for (_, content) in parts[1..].iter().rev().chain(&parts[1..]) {

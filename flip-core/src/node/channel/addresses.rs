@@ -27,7 +27,8 @@ use crate::wire::seal::WIRE_VERSION;
 #[derive(Debug, Default)]
 pub(crate) struct PeerAddresses {
     observed: BTreeMap<usize, ObservedAddress>,
-    /// Other addresses at which members may be.
+    /// Addresses from the start of this node at which any member may be, such as those of the
+    /// *seeds*, at which a server looks for its cluster.
     pub(crate) seed_addresses: Vec<SocketAddr>,
     /// The addresses of the seeds by the latest lookups.
     pub(crate) current_seeds: Vec<SocketAddr>,
@@ -95,7 +96,7 @@ impl Ctx {
     }
 
     /// Returns whether this node has kept a server's address from before a change of the config.
-    pub(super) fn has_kept_address(&self, server: usize) -> bool {
+    pub(super) fn address_predates_config(&self, server: usize) -> bool {
         self.channel.addresses.observed.get(&server).is_some_and(|observed| observed.predates_config)
     }
 
@@ -112,7 +113,7 @@ impl Ctx {
 
     /// Returns whether a server may be expected at `addr`: the config lists that address for it,
     /// the address is that of a seed (where any member may be), or the server has no known address.
-    pub(crate) fn may_be_at(&self, server: usize, addr: SocketAddr) -> bool {
+    pub(crate) fn is_plausible_address(&self, server: usize, addr: SocketAddr) -> bool {
         self.config.servers[server].has_address(addr)
             || self.channel.addresses.seed_addresses.contains(&addr)
             || self.channel.addresses.current_seeds.contains(&addr)
@@ -173,7 +174,8 @@ impl Ctx {
 
         for to in candidates {
             if to != self.local_addr() && self.server_at(to).is_none() {
-                let hello = Hello { challenge: [0; 8], proof: [0; 8], wire: self.channel.seals.newest() };
+                let hello =
+                    Hello { challenge: Hello::NONE, proof: Hello::NONE, wire: self.channel.seals.newest() };
                 self.send_now(to, &Message::Hello(hello), WIRE_VERSION, self.channel.seals.ring().active());
             }
         }
@@ -199,7 +201,8 @@ impl Ctx {
     fn address_hint(&self, server: usize, at: SocketAddr) -> OperatorHint {
         let Server { id, addr, .. } = &self.config.servers[server];
         let hint = OperatorHint::new(format!("server {id} listens on {at}, but is configured as {addr}"));
-        let correction = Command::from_edits(vec![Edit::set_server_address(id, at)], false);
+        let force = false;
+        let correction = Command::from_edits(vec![Edit::set_server_address(id, at)], force);
 
         let has_moved = at.ip() != addr.ip();
         if has_moved {

@@ -79,8 +79,8 @@ impl Ctx {
 
         // Streams need no budget, because there are few of them.
         if let Some(from) = from {
-            let expected = from == self.addr_of(header.server);
-            self.channel.sessions.charge(&header, expected, self.now)?;
+            let is_from_known_address = from == self.addr_of(header.server);
+            self.channel.sessions.take_decrypt_token(&header, is_from_known_address, self.now)?;
         }
 
         let mut body = self.channel.outbox.buffer();

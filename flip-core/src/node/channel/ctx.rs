@@ -122,6 +122,12 @@ impl Ctx {
         }
     }
 
+    /// Returns a random number that no copy of this process has as well. If a snapshot of a machine
+    /// is run twice, both copies draw the same random numbers, but not in the same nanosecond.
+    pub(crate) fn random_number(&mut self) -> u64 {
+        rand::Rng::next_u64(&mut self.rng) ^ self.now.as_nanos()
+    }
+
     /// Returns the digest of the config that this node works with.
     pub(crate) const fn config_digest(&self) -> u32 {
         fold_config_digest(self.voters_hash, self.content_hash)

@@ -8,7 +8,8 @@
 //!  A ── Hello { proof: b }, and the content again ──▶ B   A's session is live at B
 //! ```
 //!
-//! A challenge is a random number, and a proof is its echo. Zeros stand for "none".
+//! A *challenge* is a random number, and a *proof* is its echo. A session that has proven itself
+//! is *live*.
 //!
 //! Until its session has proven itself, a datagram gets no answer but a challenge, which is not
 //! longer than the datagram. The challenge goes to the known address of the sender or to the
@@ -24,18 +25,61 @@ use crate::base::limits;
 use crate::node::channel::admission::OpenedPacket;
 use crate::node::channel::ctx::Ctx;
 use crate::node::channel::outbox::encode;
-use crate::node::channel::sessions::SessionStatus;
+use crate::node::channel::sessions::{ChallengeTarget, SessionStatus};
 use crate::wire::message::{self, DuplicateNotice, Hello, Message};
 use crate::wire::seal::{OVERHEAD, PacketHeader};
 
+/// The caller's task after a step of the handshake.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FollowUp {
+    None,
+    /// Ping the server at its known address.
+    Ping,
+}
+
 impl Ctx {
+    /// Answers a datagram of an unproven session with a challenge only, because it may be a replay
+    /// of any age. `may_have_moved` is true if no daemon with the sender's id is up at the known
+    /// address.
+    pub(crate) fn challenge_sender(
+        &mut self,
+        from: SocketAddr,
+        header: &PacketHeader,
+        status: SessionStatus,
+        hello: Option<Hello>,
+        may_have_moved: bool,
+    ) -> FollowUp {
+        let server = header.server;
+        let known_addr = self.addr_of(server);
+
+        // An unexpected source address has two explanations: a daemon runs there, or a NAT rule has
+        // rewritten the address of the known daemon. Without a sign of the first, the two addresses
+        // are challenged in turns. Never both at once, so that nobody receives more than they sent.
+        let has_proof = hello.is_some_and(|hello| hello.proof != Hello::NONE);
+        let target = if from == known_addr {
+            ChallengeTarget::KnownAddress
+        } else if has_proof || self.is_plausible_address(server, from) {
+            ChallengeTarget::SourceAddress
+        } else {
+            self.channel.sessions.alternate_challenge_target(server)
+        };
+        if status == SessionStatus::Duplicate || target == ChallengeTarget::SourceAddress {
+            return self.verify_other_address(from, header, hello, may_have_moved);
+        }
+
+        self.challenge_at(known_addr, header, hello);
+        FollowUp::None
+    }
+
     /// Answers the challenge of a live session, and sends again what the server has ignored until
-    /// now. Returns true if there was nothing to send again.
-    pub(crate) fn answer_challenge(&mut self, server: usize, challenge: [u8; 8]) -> bool {
+    /// now. Asks for a ping if there was nothing to send again.
+    pub(crate) fn answer_challenge(&mut self, server: usize, challenge: [u8; 8]) -> FollowUp {
         let hello = Message::Hello(self.hello(server, challenge));
         self.send(server, &hello);
 
-        let Some(content) = self.channel.sessions.take_resend_buffer(server, self.now) else { return true };
+        let Some(content) = self.channel.sessions.take_resend_buffer(server, self.now) else {
+            return FollowUp::Ping;
+        };
         let body = self.channel.outbox.body_for(server);
         if body.len() + content.len() + OVERHEAD <= limits::MAX_DATAGRAM_LEN {
             body.extend_from_slice(&content);
@@ -43,7 +87,7 @@ impl Ctx {
             let full = std::mem::replace(body, content);
             self.seal_and_send(server, full);
         }
-        false
+        FollowUp::None
     }
 
     /// Challenges the sender of a stream frame whose session is not live. A frame has neither a
@@ -52,53 +96,21 @@ impl Ctx {
         let OpenedPacket { header, status, .. } = frame;
         let known_addr = self.addr_of(header.server);
         if *status == SessionStatus::Duplicate {
-            self.challenge_other_address(known_addr, header, [0; 8]);
+            self.challenge_other_address(known_addr, header, Hello::NONE);
         } else {
             self.challenge_at(known_addr, header, None);
         }
-    }
-
-    /// Answers a datagram of an unproven session with a challenge only, because it may be a replay
-    /// of any age. `vacant` is true if no daemon with the sender's id is up at the known address.
-    /// Returns true if the server has to be pinged, to see whether two daemons have its id.
-    pub(crate) fn challenge_sender(
-        &mut self,
-        from: SocketAddr,
-        header: &PacketHeader,
-        status: SessionStatus,
-        hello: Option<Hello>,
-        vacant: bool,
-    ) -> bool {
-        let server = header.server;
-        let known_addr = self.addr_of(server);
-
-        // An unexpected source address has two explanations: a daemon runs there, or a NAT rule has
-        // rewritten the address of the known daemon. Without a sign of the first, the two addresses
-        // are challenged in turns. Never both at once, so that nobody receives more than they sent.
-        let challenges_source = if from == known_addr {
-            false
-        } else if hello.is_some_and(|hello| hello.proof != [0; 8]) || self.may_be_at(server, from) {
-            true
-        } else {
-            !self.channel.sessions.alternate_challenge_target(server)
-        };
-        if status == SessionStatus::Duplicate || challenges_source {
-            return self.verify_other_address(from, header, hello, vacant);
-        }
-
-        self.challenge_at(known_addr, header, hello);
-        false
     }
 
     /// Asks the daemon at `addr` to prove its session. If its `hello` has a challenge, the same
     /// message proves this node's session.
     fn challenge_at(&mut self, addr: SocketAddr, header: &PacketHeader, hello: Option<Hello>) {
         let server = header.server;
-        if !self.channel.sessions.admit_challenge(server, self.now) {
+        if !self.channel.sessions.pass_challenge_rate_limit(server, self.now) {
             return;
         }
 
-        let proof = hello.map_or([0; 8], |hello| hello.challenge);
+        let proof = hello.map_or(Hello::NONE, |hello| hello.challenge);
         // An earlier session of the sender may have proven itself, but not this one.
         let random = self.rng.random();
         let challenge = self.channel.sessions.challenge(server, random, self.now);
@@ -119,38 +131,38 @@ impl Ctx {
     }
 
     /// Examines a daemon that uses a server's id, but is at another address or is not the known
-    /// daemon. Returns true if the known daemon has to be pinged.
+    /// daemon.
     ///
     /// 1. The daemon gets a challenge at `at`, and must answer from there. The challenge carries
-    ///    this node's proof only if the known address is `vacant`. So a duplicate does not count
-    ///    this node as a contact.
-    /// 2. After its answer, the server has moved if the known address is `vacant`. The ordinary
-    ///    handshake follows at the new address.
+    ///    this node's proof only if the server `may_have_moved`. So a duplicate does not count this
+    ///    node as a contact.
+    /// 2. If the server `may_have_moved`, the answer shows that it has. The ordinary handshake
+    ///    follows at the new address.
     /// 3. Otherwise the daemon is a duplicate, provided that the known daemon still runs.
     fn verify_other_address(
         &mut self,
         at: SocketAddr,
         header: &PacketHeader,
         hello: Option<Hello>,
-        vacant: bool,
-    ) -> bool {
+        may_have_moved: bool,
+    ) -> FollowUp {
         let server = header.server;
         let answer = hello.map(|hello| Hello { proof: bind_to_address(hello.proof, at), ..hello });
         if !self.channel.sessions.verify_other_address(header, at, answer, self.now) {
             let proof = match hello {
-                Some(hello) if vacant => hello.challenge,
-                _ => [0; 8],
+                Some(hello) if may_have_moved => hello.challenge,
+                _ => Hello::NONE,
             };
             self.challenge_other_address(at, header, proof);
-            return false;
+            return FollowUp::None;
         }
 
         let is_duplicate = self.channel.sessions.is_duplicate_session(header, self.now);
-        if vacant && !is_duplicate && at != self.addr_of(server) {
+        if may_have_moved && !is_duplicate && at != self.addr_of(server) {
             reached!("address: a server changed its address");
             self.channel.sessions.begin_relocation(header, at);
             self.challenge_at(at, header, hello);
-            return false;
+            return FollowUp::None;
         }
 
         if at != self.addr_of(server) {
@@ -159,11 +171,11 @@ impl Ctx {
         if is_duplicate {
             self.report_duplicate(server, at);
             self.report_second_daemon(header.session, at, header);
-            return false;
+            return FollowUp::None;
         }
 
         // It is still open whether the known daemon runs. Its answer to a ping will show that.
-        self.channel.sessions.is_live(server)
+        if self.channel.sessions.is_live(server) { FollowUp::Ping } else { FollowUp::None }
     }
 
     /// Informs two daemons with the same id about each other. The second one, at `at`, has just
@@ -178,7 +190,7 @@ impl Ctx {
         let Some((first, known_for)) = self.channel.sessions.other_live_session(&second, self.now) else {
             return;
         };
-        if !self.channel.sessions.admit_duplicate_notice(server, self.now) {
+        if !self.channel.sessions.pass_duplicate_notice_rate_limit(server, self.now) {
             return;
         }
 

@@ -17,18 +17,12 @@
 //! Until a server has announced that it has the active key, messages to it are sealed with the key
 //! that it used last. For a server that never sent anything, the key varies: if each side of a
 //! split cluster has changed to a new key, only an older key is known to both.
-//!
-//! Programs that embed flip as a library never change the ring. Each of their processes seals with
-//! its configured secret, and may accept a second one. If such a process finds another secret in
-//! its state dir, it has a ring with both. That ring keeps version 0, so it is never sent to
-//! others.
 
 use std::collections::BTreeMap;
 
 use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::ClusterKey;
 use crate::config::index_map::IndexMap;
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
@@ -56,6 +50,7 @@ impl KeyDistribution {
 /// A change of the ring that was requested on this node.
 #[derive(Debug)]
 pub(crate) struct RingChange {
+    /// The id of the command that waits for the result.
     pub(crate) requester: u64,
     /// The change in a few words, for the operator.
     pub(crate) description: String,
@@ -65,12 +60,6 @@ pub(crate) struct RingChange {
 }
 
 impl Ctx {
-    /// Returns a random number that no copy of this process has as well. If a snapshot of a machine
-    /// is run twice, both copies draw the same random numbers, but not in the same nanosecond.
-    pub(crate) fn random_number(&mut self) -> u64 {
-        rand::Rng::next_u64(&mut self.rng) ^ self.now.as_nanos()
-    }
-
     /// Seals a body for `to`, with a key and in a wire version that it knows.
     pub(crate) fn seal(&mut self, to: usize, body: &[u8]) -> Vec<u8> {
         let random = self.random_number();
@@ -101,35 +90,6 @@ impl Ctx {
         ring.ids().filter(|id| *id != active).nth(turn).unwrap_or(active)
     }
 
-    /// Returns the key for a frame to a server that may not know this one. That is the active key,
-    /// except in a ring of version 0: it may hold two secrets of the library, of which either may
-    /// be the cluster's, so one is picked at random.
-    pub(crate) fn key_for_stranger(&self, random: [u8; 24]) -> &ClusterKey {
-        let ring = self.channel.seals.ring();
-        match ring.stamp().version {
-            0 => &ring.keys()[usize::from(random[0]) % ring.keys().len()],
-            _ => ring.active_key(),
-        }
-    }
-
-    /// Drops the former secret that a process of the library has found in its state dir. That is
-    /// safe once this node has a quorum, and all servers that it has heard use the configured
-    /// secret. Until then, the timer repeats the check.
-    pub(crate) fn drop_former_secret(&mut self, has_quorum: bool) {
-        let ring = self.channel.seals.ring();
-        if ring.stamp().version > 0 || ring.keys().len() == 1 {
-            return;
-        }
-
-        let own = key_id(&self.config.key);
-        let used: Vec<_> = self.others().filter_map(|server| self.channel.sessions.key(server)).collect();
-        if has_quorum && used.iter().all(|id| *id == own) {
-            self.adopt_ring(KeyRing::new(self.config.key.clone()));
-        } else {
-            self.timers.set(NodeTimer::RetireKeys, self.now + limits::KEY_GRACE_PERIOD);
-        }
-    }
-
     /// Returns the wire version for messages to a server: the newest one if the server and all
     /// voters support it.
     pub(crate) fn wire_version_for(&self, to: usize) -> u8 {
@@ -148,10 +108,10 @@ impl Ctx {
         self.channel.seals.ring().stamp()
     }
 
-    /// Returns the message that announces this node's keys. `want` asks the receiver for the same.
-    pub(crate) fn own_keys(&self, want: bool) -> KeyIds {
+    /// Returns the message that announces this node's keys. It asks for no answer.
+    pub(crate) fn own_key_ids(&self) -> KeyIds {
         let ring = self.channel.seals.ring();
-        KeyIds { stamp: ring.stamp(), ids: ring.ids().collect(), active: ring.active(), want }
+        KeyIds { stamp: ring.stamp(), ids: ring.ids().collect(), active: ring.active(), want: false }
     }
 
     pub(crate) fn has_current_ring(&self, server: usize) -> bool {
@@ -165,7 +125,7 @@ impl Ctx {
         if !has_changed || !self.channel.sessions.is_live(to) || self.has_current_ring(to) {
             return None;
         }
-        Some(Message::Keys(self.own_keys(true)))
+        Some(Message::Keys(KeyIds { want: true, ..self.own_key_ids() }))
     }
 
     /// Sends the whole ring to a server.

@@ -93,10 +93,11 @@ impl Ctx {
         // The server has moved, and the config has its new address. This needs the config to be
         // newer than the known address: otherwise another server may be at the configured one by
         // now, and pass the datagram on.
-        let has_moved = self.has_kept_address(server) && from == self.config.servers[server].addr;
+        let has_moved = self.address_predates_config(server) && from == self.config.servers[server].addr;
 
         if is_unresolved || has_moved {
-            self.record_address(server, from, false);
+            let was_live = false;
+            self.record_address(server, from, was_live);
         } else if from != known {
             self.channel.nat.rewritten_sources.insert(server, (from, self.now));
         } else if !self.channel.nat.rewritten_sources.is_empty() {

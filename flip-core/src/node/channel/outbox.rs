@@ -33,16 +33,148 @@ const INITIAL_BUFFER_CAPACITY: usize = 256;
 pub(crate) struct Outbox {
     /// By destination, ascending.
     bodies: Vec<(usize, Vec<u8>)>,
+    /// Empty buffers, which are used again to save allocations.
     spare: Vec<Vec<u8>>,
     /// Destinations that get a ping or a pong.
     pinged: Vec<usize>,
 }
 
-/// Encodes a message into a buffer of its own.
-pub(crate) fn encode(message: &Message) -> Vec<u8> {
-    let mut body = Vec::new();
-    message.encode(&mut body);
-    body
+impl Ctx {
+    /// Queues a message. It leaves when the current input has been processed, or when the datagram
+    /// is full.
+    pub(crate) fn send(&mut self, to: usize, message: &Message) {
+        self.send_encoded(to, message.kind(), |body| message.encode(body));
+    }
+
+    /// Queues a message that servers below feature version 5 skip.
+    pub(crate) fn send_item_message(&mut self, to: usize, message: &ItemMessage) {
+        self.send_content(to, ITEM_MESSAGE_KIND, &message.encode());
+    }
+
+    /// Queues a message of a kind that [`Message`] does not have.
+    pub(super) fn send_content(&mut self, to: usize, kind: u8, content: &[u8]) {
+        self.send_encoded(to, kind, |body| {
+            body.push(kind);
+            body.extend(u16::try_from(content.len()).unwrap_or_default().to_be_bytes());
+            body.extend(content);
+        });
+    }
+
+    /// Queues the message of this kind that `append` adds to a body.
+    fn send_encoded(&mut self, to: usize, kind: u8, append: impl FnOnce(&mut Vec<u8>)) {
+        // A new body for a server without a live session begins with a hello, to start the
+        // handshake.
+        if !self.channel.sessions.is_live(to) && !self.channel.outbox.has(to) {
+            // If the server does not know this session either, it ignores all messages but the
+            // hello.
+            let hello = Message::Hello(self.hello(to, Hello::NONE));
+            let body = self.channel.outbox.body_for(to);
+            hello.encode(body);
+            self.counters.sent.add(hello.kind(), body.len());
+        }
+
+        let body = self.channel.outbox.body_for(to);
+        let before = body.len();
+        append(body);
+        self.counters.sent.add(kind, body.len() - before);
+
+        // If the message does not fit, the earlier ones leave now, and it begins the next datagram.
+        if body.len() + OVERHEAD > limits::MAX_DATAGRAM_LEN && before > 0 {
+            let last = body.split_off(before);
+            let full = std::mem::replace(body, last);
+            self.seal_and_send(to, full);
+        }
+    }
+
+    /// Returns a hello for `to`. `proof` is the echo of that server's challenge, or zeros. The
+    /// hello has a challenge of this node too, unless the server's session has proven itself
+    /// already.
+    pub(crate) fn hello(&mut self, to: usize, proof: [u8; 8]) -> Hello {
+        let random = self.rng.next_u64();
+        let challenge = if self.channel.sessions.is_live(to) {
+            Hello::NONE
+        } else {
+            self.channel.sessions.challenge(to, random, self.now)
+        };
+        Hello { challenge, proof, wire: self.channel.seals.newest() }
+    }
+
+    /// Sends all queued messages. This node's keys go along if the receiver may not have them and
+    /// there is room.
+    pub(crate) fn flush(&mut self) {
+        let mut list = std::mem::take(&mut self.channel.outbox.bodies);
+        for (to, mut body) in list.drain(..) {
+            if let Some(keys) = self.piggybacked_keys(to) {
+                let before = body.len();
+                keys.encode(&mut body);
+                if body.len() + OVERHEAD > limits::MAX_DATAGRAM_LEN {
+                    body.truncate(before);
+                }
+            }
+            self.seal_and_send(to, body);
+        }
+        self.channel.outbox.recycle_body_list(list);
+    }
+
+    /// Seals a body and sends it. If the receiver may not know this session yet, the content is
+    /// kept, to be sent again.
+    pub(crate) fn seal_and_send(&mut self, to: usize, mut body: Vec<u8>) {
+        if !self.channel.sessions.is_live(to) {
+            let content = message::without_hello(&body);
+            if !content.is_empty() {
+                self.channel.sessions.buffer_for_resend(to, content, self.now);
+            }
+        }
+
+        message::pad(&mut body);
+        let data = self.seal(to, &body);
+        self.channel.outbox.recycle_buffer(body);
+        debug_assert!(data.len() <= limits::MAX_DATAGRAM_LEN, "a message of {} bytes", data.len());
+        self.send_datagram(self.addr_of(to), data);
+    }
+
+    /// Sends a sealed datagram. Without an address for the receiver, nothing is sent: the kernel
+    /// would deliver it to this host.
+    pub(crate) fn send_datagram(&mut self, to: SocketAddr, data: Vec<u8>) {
+        if to.ip().is_unspecified() {
+            return;
+        }
+
+        if self.channel.paths.is_empty() {
+            return self.send_on_path(PathTarget::by_udp(to), data);
+        }
+        for path in self.channel.paths.route(to, self.now) {
+            self.send_on_path(path, data.clone());
+        }
+    }
+
+    /// Sends a sealed datagram on one path to its receiver.
+    pub(super) fn send_on_path(&mut self, path: PathTarget, data: Vec<u8>) {
+        let (datagrams, bytes) = &mut self.channel.sent;
+        *datagrams += 1;
+        *bytes += data.len() as u64;
+
+        let to = path.address;
+        if path.by_stream {
+            self.emit(NodeOutput::Stream { to, data });
+        } else {
+            self.emit(NodeOutput::Datagram { to, data });
+        }
+    }
+
+    /// Sends to a server by TCP too, because UDP is blocked. Returns the index of that path.
+    pub(crate) fn enable_tcp_path(&mut self, server: usize) -> usize {
+        self.timers.set_earlier(NodeTimer::PathReport, self.now + PATH_REPORT_INTERVAL);
+        self.channel.paths.add_tcp_path(self.addr_of(server), self.now)
+    }
+
+    /// Opens a stream to a server, if its address is known.
+    pub(crate) fn open_stream(&mut self, server: usize, data: Vec<u8>) {
+        let to = self.addr_of(server);
+        if !to.ip().is_unspecified() {
+            self.emit(NodeOutput::Stream { to, data });
+        }
+    }
 }
 
 impl Outbox {
@@ -80,7 +212,7 @@ impl Outbox {
     }
 
     /// Takes back the list of bodies after a flush, so that its memory is used again.
-    pub(crate) fn recycle_list(&mut self, mut list: Vec<(usize, Vec<u8>)>) {
+    pub(crate) fn recycle_body_list(&mut self, mut list: Vec<(usize, Vec<u8>)>) {
         if list.capacity() <= MAX_SPARE_BUFFERS && self.bodies.is_empty() {
             list.clear();
             self.bodies = list;
@@ -106,175 +238,11 @@ impl Outbox {
     }
 }
 
-impl Ctx {
-    /// Queues a message. It leaves when the current input has been processed, or when the datagram
-    /// is full.
-    pub(crate) fn send(&mut self, to: usize, message: &Message) {
-        self.send_encoded(to, message.kind(), |body| message.encode(body));
-    }
-
-    /// Queues a message that servers below feature version 5 skip.
-    pub(crate) fn send_item_message(&mut self, to: usize, message: &ItemMessage) {
-        self.send_content(to, ITEM_MESSAGE_KIND, &message.encode());
-    }
-
-    /// Queues a message of a kind that [`Message`] does not have.
-    pub(super) fn send_content(&mut self, to: usize, kind: u8, content: &[u8]) {
-        self.send_encoded(to, kind, |body| {
-            body.push(kind);
-            body.extend(u16::try_from(content.len()).unwrap_or_default().to_be_bytes());
-            body.extend(content);
-        });
-    }
-
-    /// Queues the message of this kind that `append` adds to a body.
-    fn send_encoded(&mut self, to: usize, kind: u8, append: impl FnOnce(&mut Vec<u8>)) {
-        // A new body for a server without a live session begins with a hello, to start the
-        // handshake.
-        if !self.channel.sessions.is_live(to) && !self.channel.outbox.has(to) {
-            // If the server does not know this session either, it ignores all messages but the
-            // hello.
-            let hello = Message::Hello(self.hello(to, [0; 8]));
-            let body = self.channel.outbox.body_for(to);
-            hello.encode(body);
-            self.counters.sent.add(hello.kind(), body.len());
-        }
-
-        let body = self.channel.outbox.body_for(to);
-        let before = body.len();
-        append(body);
-        self.counters.sent.add(kind, body.len() - before);
-
-        // If the message does not fit, the earlier ones leave now, and it begins the next datagram.
-        if body.len() + OVERHEAD > limits::MAX_DATAGRAM_LEN && before > 0 {
-            let last = body.split_off(before);
-            let full = std::mem::replace(body, last);
-            self.seal_and_send(to, full);
-        }
-    }
-
-    /// Returns a hello for `to`. `proof` is the echo of that server's challenge, or zeros. The
-    /// hello has a challenge of this node too, unless the server's session has proven itself
-    /// already.
-    pub(crate) fn hello(&mut self, to: usize, proof: [u8; 8]) -> Hello {
-        let random = self.rng.next_u64();
-        let challenge = if self.channel.sessions.is_live(to) {
-            [0; 8]
-        } else {
-            self.channel.sessions.challenge(to, random, self.now)
-        };
-        Hello { challenge, proof, wire: self.channel.seals.newest() }
-    }
-
-    /// Sends all queued messages. This node's keys go along if the receiver may not have them and
-    /// there is room.
-    pub(crate) fn flush(&mut self) {
-        let mut list = std::mem::take(&mut self.channel.outbox.bodies);
-        for (to, mut body) in list.drain(..) {
-            if let Some(keys) = self.piggybacked_keys(to) {
-                let before = body.len();
-                keys.encode(&mut body);
-                if body.len() + OVERHEAD > limits::MAX_DATAGRAM_LEN {
-                    body.truncate(before);
-                }
-            }
-            self.seal_and_send(to, body);
-        }
-        self.channel.outbox.recycle_list(list);
-    }
-
-    /// Seals a body and sends it. If the receiver may not know this session yet, the content is
-    /// kept, to be sent again.
-    pub(crate) fn seal_and_send(&mut self, to: usize, mut body: Vec<u8>) {
-        if !self.channel.sessions.is_live(to) {
-            let content = message::without_hello(&body);
-            if !content.is_empty() {
-                self.channel.sessions.buffer_for_resend(to, content, self.now);
-            }
-        }
-
-        message::pad(&mut body);
-        let data = self.seal(to, &body);
-        self.channel.outbox.recycle_buffer(body);
-        debug_assert!(data.len() <= limits::MAX_DATAGRAM_LEN, "a message of {} bytes", data.len());
-        self.send_datagram(self.addr_of(to), data);
-    }
-
-    /// Sends a sealed datagram. Without an address for the receiver, nothing is sent: the kernel
-    /// would deliver it to this host.
-    pub(crate) fn send_datagram(&mut self, to: SocketAddr, data: Vec<u8>) {
-        if to.ip().is_unspecified() {
-            return;
-        }
-
-        if self.channel.paths.is_empty() {
-            return self.send_on_path(PathTarget::by_udp(to), data);
-        }
-        for path in self.channel.paths.route(to, self.now) {
-            self.send_on_path(path, data.clone());
-        }
-    }
-
-    /// Sends a sealed datagram on one path to its receiver.
-    fn send_on_path(&mut self, path: PathTarget, data: Vec<u8>) {
-        self.channel.sent.0 += 1;
-        self.channel.sent.1 += data.len() as u64;
-
-        let to = path.address;
-        if path.by_stream {
-            self.emit(NodeOutput::Stream { to, data });
-        } else {
-            self.emit(NodeOutput::Datagram { to, data });
-        }
-    }
-
-    /// Sends to a server by TCP too, because UDP is blocked. Returns the index of that path.
-    pub(crate) fn open_stream_path(&mut self, server: usize) -> usize {
-        self.timers.set_earlier(NodeTimer::PathReport, self.now + PATH_REPORT_INTERVAL);
-        self.channel.paths.open_stream(self.addr_of(server), self.now)
-    }
-
-    /// Sends a path report to each server with several paths, unless it `has_left`. A *path report*
-    /// tells a server on which paths its datagrams arrive.
-    pub(crate) fn send_path_reports(&mut self, has_left: impl Fn(usize) -> bool) {
-        if self.channel.paths.is_empty() {
-            return;
-        }
-
-        self.timers.set(NodeTimer::PathReport, self.now + PATH_REPORT_INTERVAL);
-        self.channel.paths.close_streams(self.now);
-        for addr in self.channel.paths.servers() {
-            if !self.server_at(addr).is_some_and(&has_left) {
-                self.send_path_report(addr);
-            }
-        }
-    }
-
-    /// Sends a path report, on all paths, to the server with this primary address.
-    pub(crate) fn send_path_report(&mut self, addr: SocketAddr) {
-        let Some(server) = self.server_at(addr) else { return };
-        if !self.channel.sessions.is_live(server) {
-            return;
-        }
-
-        let mask = self.channel.paths.report(addr, self.now);
-        let mut body = encode(&Message::Ways(mask));
-        message::pad(&mut body);
-        let data = self.seal(server, &body);
-
-        let paths: Vec<_> = self.channel.paths.targets(addr).collect();
-        for path in paths {
-            self.send_on_path(path, data.clone());
-        }
-    }
-
-    /// Opens a stream to a server, if its address is known.
-    pub(crate) fn open_stream(&mut self, server: usize, data: Vec<u8>) {
-        let to = self.addr_of(server);
-        if !to.ip().is_unspecified() {
-            self.emit(NodeOutput::Stream { to, data });
-        }
-    }
+/// Encodes a message into a buffer of its own.
+pub(crate) fn encode(message: &Message) -> Vec<u8> {
+    let mut body = Vec::new();
+    message.encode(&mut body);
+    body
 }
 
 #[cfg(test)]
@@ -291,7 +259,7 @@ mod tests {
         let mut list = std::mem::take(&mut bodies.bodies);
         let taken = std::mem::take(&mut list);
         assert_eq!(taken, [(2, vec![2]), (5, vec![1, 4]), (9, vec![3])]);
-        bodies.recycle_list(list);
+        bodies.recycle_body_list(list);
         bodies.recycle_buffer(vec![7; 3]);
         assert!(bodies.body_for(1).is_empty(), "a buffer that is used again has nothing of its former use");
     }

@@ -10,8 +10,7 @@
 //! ```
 //!
 //! So failure detection trusts whichever path works, and traffic does not double while all is well.
-//! A path report lists the paths on which its sender has recently received from the peer. Without
-//! it, nobody would notice that a path carries datagrams in one direction only.
+//! A *path report* lists the paths on which its sender has recently received from the peer.
 //!
 //! A server's primary (first) address identifies it: datagrams are sealed for it on every path.
 //!
@@ -19,11 +18,14 @@
 //! the order of preference: its UDP addresses as configured, then TCP if UDP is blocked. A server
 //! with a single path has no entry in the table.
 
+mod reports;
+mod tcp;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Duration;
 
-use crate::base::event::Transport;
 use crate::base::time::Time;
 use crate::config::Config;
 
@@ -50,8 +52,8 @@ struct PeerPaths {
     best: usize,
     /// Since when the server is suspected.
     suspected_since: Option<Time>,
-    /// Start and end of the last period in which it was suspected.
-    last_silence: Option<(Time, Time)>,
+    /// The last period in which the server was suspected.
+    last_suspicion: Option<Range<Time>>,
     /// After a suspicion, datagrams go on all paths until this time or the server's next report.
     await_report_until: Time,
     /// The server's last report: a bit for each path on which it receives from this node.
@@ -59,7 +61,7 @@ struct PeerPaths {
     /// When the server last reported, or when the TCP path was added.
     reported_at: Time,
     /// True if TCP has been the best path.
-    has_needed_stream: bool,
+    has_needed_tcp: bool,
 }
 
 /// Where a datagram goes.
@@ -111,7 +113,7 @@ impl PathTable {
             if secondaries.is_empty() {
                 // A server with one address has an entry only while it is reached by TCP too.
                 if let Some(peer) = before
-                    && peer.stream_index().is_some()
+                    && peer.tcp_path_index().is_some()
                 {
                     table.servers.insert(server.addr, peer);
                 }
@@ -132,65 +134,6 @@ impl PathTable {
         table
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.servers.is_empty()
-    }
-
-    /// Maps the source address of a datagram to the primary address of its server. Also returns the
-    /// index of the path, if that server has several.
-    pub(crate) fn origin(&self, from: SocketAddr) -> (SocketAddr, Option<usize>) {
-        match self.by_secondary_address.get(&from) {
-            Some((primary, index)) => (*primary, Some(*index)),
-            None => (from, self.servers.contains_key(&from).then_some(0)),
-        }
-    }
-
-    /// Adds the TCP path to a server from which no datagram comes by UDP. Returns its position.
-    pub(crate) fn open_stream(&mut self, server: SocketAddr, now: Time) -> usize {
-        let peer = self.servers.entry(server).or_insert_with(|| PeerPaths::new(&[server]));
-        if let Some(index) = peer.stream_index() {
-            return index;
-        }
-
-        peer.suspected_since.get_or_insert(now);
-        peer.reported_at = now;
-        peer.paths.push(NetworkPath::new(PathTarget { address: server, by_stream: true }));
-        peer.paths.len() - 1
-    }
-
-    /// Returns whether a server is reached on a secondary network, because the first one has
-    /// failed.
-    pub(crate) fn uses_secondary(&self, server: SocketAddr) -> bool {
-        self.servers.get(&server).is_some_and(|peer| peer.paths[peer.best].target.address != server)
-    }
-
-    /// Returns whether a server is reached by TCP too.
-    pub(crate) fn has_stream(&self, server: SocketAddr) -> bool {
-        self.servers.get(&server).is_some_and(|peer| peer.stream_index().is_some())
-    }
-
-    /// Returns the diagnosis if TCP has to take the place of UDP, in either direction; otherwise
-    /// none. If nothing ever arrived from the server, it may also be refusing this node.
-    pub(crate) fn blocked(&self, server: SocketAddr, now: Time) -> Option<Transport> {
-        let peer = self.servers.get(&server).filter(|peer| peer.stream_index().is_some())?;
-        let comes_by_udp = peer.paths.iter().any(|path| !path.target.by_stream && path.is_alive(now));
-        let needs_stream = peer.paths[peer.best].target.by_stream || !comes_by_udp;
-        if !needs_stream {
-            return None;
-        }
-
-        let was_heard = peer.paths.iter().any(|path| path.last_heard.is_some());
-        Some(if was_heard { Transport::Udp } else { Transport::UdpOrRefused })
-    }
-
-    /// Closes the TCP paths that are no longer needed, and forgets the servers with one path left.
-    pub(crate) fn close_streams(&mut self, now: Time) {
-        for peer in self.servers.values_mut() {
-            peer.close_unneeded_stream(now);
-        }
-        self.servers.retain(|_, peer| peer.paths.len() > 1);
-    }
-
     /// Returns where a datagram for a server goes now.
     pub(crate) fn route(&self, to: SocketAddr, now: Time) -> Vec<PathTarget> {
         let Some(peer) = self.servers.get(&to) else { return vec![PathTarget::by_udp(to)] };
@@ -201,13 +144,6 @@ impl PathTable {
         let in_use =
             if is_healthy && is_on_udp { &peer.paths[peer.best..=peer.best] } else { &peer.paths[..] };
         in_use.iter().map(|path| path.target).collect()
-    }
-
-    /// Marks a server as suspected.
-    pub(crate) fn suspect(&mut self, server: SocketAddr, now: Time) {
-        if let Some(peer) = self.servers.get_mut(&server) {
-            peer.suspected_since.get_or_insert(now);
-        }
     }
 
     /// Records that a datagram of a server arrived on a path. `is_duplicate` is true if it has come
@@ -228,7 +164,7 @@ impl PathTable {
 
         let suspected_since = peer.suspected_since.take();
         if let Some(since) = suspected_since {
-            peer.last_silence = Some((since, now));
+            peer.last_suspicion = Some(since..now);
             peer.await_report_until = now + 2 * PATH_REPORT_INTERVAL;
         }
 
@@ -244,67 +180,35 @@ impl PathTable {
         suspected_since.is_some()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.servers.is_empty()
+    }
+
+    /// Maps the source address of a datagram to the primary address of its server. Also returns the
+    /// index of the path, if that server has several.
+    pub(crate) fn origin(&self, from: SocketAddr) -> (SocketAddr, Option<usize>) {
+        match self.by_secondary_address.get(&from) {
+            Some((primary, index)) => (*primary, Some(*index)),
+            None => (from, self.servers.contains_key(&from).then_some(0)),
+        }
+    }
+
+    /// Returns whether a server is reached on a secondary network, because the first one has
+    /// failed.
+    pub(crate) fn uses_secondary(&self, server: SocketAddr) -> bool {
+        self.servers.get(&server).is_some_and(|peer| peer.paths[peer.best].target.address != server)
+    }
+
+    /// Marks a server as suspected.
+    pub(crate) fn suspect(&mut self, server: SocketAddr, now: Time) {
+        if let Some(peer) = self.servers.get_mut(&server) {
+            peer.suspected_since.get_or_insert(now);
+        }
+    }
+
     /// Returns the primary addresses of the servers.
     pub(crate) fn servers(&self) -> Vec<SocketAddr> {
         self.servers.keys().copied().collect()
-    }
-
-    /// Returns the path report for a server: a bit for each path on which it was recently received.
-    /// After a recent suspicion, only datagrams since its start count.
-    pub(crate) fn report(&self, server: SocketAddr, now: Time) -> u8 {
-        let Some(peer) = self.servers.get(&server) else { return 0 };
-        let recent_silence = peer.last_silence.filter(|(_, until)| now.since(*until) < PATH_IDLE_TIMEOUT);
-        let silent_since = peer.suspected_since.or(recent_silence.map(|(since, _)| since));
-
-        let mut mask = 0;
-        for (index, path) in peer.paths.iter().enumerate() {
-            let is_heard = match silent_since {
-                Some(since) => path.last_heard.is_some_and(|heard| heard > since),
-                None => path.is_alive(now),
-            };
-            if is_heard {
-                mask |= 1 << index;
-            }
-        }
-        mask
-    }
-
-    /// Returns the paths on which a report goes.
-    pub(crate) fn targets(&self, server: SocketAddr) -> impl Iterator<Item = PathTarget> {
-        self.servers.get(&server).into_iter().flat_map(|peer| peer.paths.iter().map(|path| path.target))
-    }
-
-    /// Handles a path report from a server.
-    pub(crate) fn on_report(&mut self, server: SocketAddr, mask: u8, now: Time) {
-        let Some(peer) = self.servers.get_mut(&server) else { return };
-        peer.reported_mask = Some(mask);
-        peer.await_report_until = Time::ZERO;
-        peer.reported_at = now;
-
-        // The server receives from this node only on another path.
-        if !peer.reaches_peer(peer.best)
-            && let Some(index) = (0..peer.paths.len()).find(|index| peer.reaches_peer(*index))
-        {
-            peer.best = index;
-        }
-    }
-
-    /// Returns the paths that carry nothing, to servers that another path reaches.
-    pub(crate) fn dead_paths(&self, now: Time) -> Vec<DeadPath> {
-        let mut dead = Vec::new();
-        // Where UDP is blocked, another hint reports that.
-        for (server, peer) in self.servers.iter().filter(|(_, peer)| peer.stream_index().is_none()) {
-            if !peer.paths.iter().any(|path| path.is_alive(now) && path.is_stable(now)) {
-                continue;
-            }
-            for (at, path) in peer.paths.iter().enumerate() {
-                let is_heard = path.is_alive(now);
-                if !is_heard || !peer.reaches_peer(at) {
-                    dead.push(DeadPath { server: *server, address: path.target.address, one_way: is_heard });
-                }
-            }
-        }
-        dead
     }
 }
 
@@ -318,38 +222,6 @@ impl PeerPaths {
     fn has_udp_addresses(&self, addresses: &[SocketAddr]) -> bool {
         let by_udp = self.paths.iter().filter(|path| !path.target.by_stream);
         by_udp.map(|path| path.target.address).eq(addresses.iter().copied())
-    }
-
-    /// Removes the TCP path if the server no longer uses it, or if UDP has worked for a minute. If
-    /// TCP was never the best path, it is enough that UDP works now: the TCP path may have been
-    /// opened only because the server was starting or overloaded.
-    fn close_unneeded_stream(&mut self, now: Time) {
-        // A server reports as long as it needs TCP. Its last report may be wrong by now.
-        let has_stopped_reporting = now.since(self.reported_at) >= PATH_IDLE_TIMEOUT;
-        if self.stream_index().is_some() && has_stopped_reporting {
-            self.reported_mask = None;
-            self.best = self.paths.iter().position(|path| path.is_alive(now)).unwrap_or(self.best);
-        }
-
-        let best = &self.paths[self.best];
-        if best.target.by_stream {
-            self.has_needed_stream = true;
-            return;
-        }
-
-        let is_stable = best.stable_since.is_some_and(|since| now.since(since) >= 4 * PATH_FAILBACK_DELAY);
-        let has_never_failed = !self.has_needed_stream && self.reported_mask.is_some();
-        let udp_works =
-            best.is_alive(now) && (is_stable || (has_never_failed && self.reaches_peer(self.best)));
-        if (udp_works || has_stopped_reporting) && self.suspected_since.is_none() {
-            self.paths.retain(|path| !path.target.by_stream);
-            debug_assert!(self.best < self.paths.len(), "the TCP path must have been the last one");
-        }
-    }
-
-    /// Returns the index of the TCP path.
-    fn stream_index(&self) -> Option<usize> {
-        self.paths.iter().position(|path| path.target.by_stream)
     }
 
     /// Returns whether a path reaches the server, according to its last report.
@@ -383,21 +255,22 @@ impl NetworkPath {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::event::Transport;
 
     #[test]
     fn udp_takes_over_again_after_the_peer_has_stopped_reporting() {
         let (mut paths, server) = (PathTable::default(), SocketAddr::from(([192, 0, 2, 1], 2200)));
-        let stream = paths.open_stream(server, Time::ZERO);
+        let stream = paths.add_tcp_path(server, Time::ZERO);
         paths.on_datagram(server, stream, false, Time::ZERO);
         paths.on_report(server, 0, Time::ZERO);
         for second in (0..=20).step_by(5) {
             let now = Time::from_millis(second * 1000);
-            assert_eq!(paths.blocked(server, now), Some(Transport::Udp));
+            assert_eq!(paths.udp_diagnosis(server, now), Some(Transport::Udp));
             paths.on_datagram(server, 0, false, now);
-            paths.close_streams(now);
+            paths.remove_unneeded_tcp_paths(now);
         }
         // At once: another datagram by TCP alone would make the peer add that path again.
-        assert_eq!(paths.blocked(server, Time::from_millis(20_000)), None);
+        assert_eq!(paths.udp_diagnosis(server, Time::from_millis(20_000)), None);
     }
 
     /// The server got each datagram by UDP first. In a large cluster, it seldom sends one itself.
@@ -405,11 +278,11 @@ mod tests {
     fn tcp_is_given_up_if_the_peer_never_needs_it() {
         let (mut paths, server) = (PathTable::default(), SocketAddr::from(([192, 0, 2, 1], 2200)));
         let opened = Time::from_millis(60_000);
-        paths.open_stream(server, opened);
+        paths.add_tcp_path(server, opened);
         paths.on_datagram(server, 0, false, opened);
-        paths.close_streams(opened + PATH_REPORT_INTERVAL);
-        assert!(paths.has_stream(server));
-        paths.close_streams(opened + PATH_IDLE_TIMEOUT);
+        paths.remove_unneeded_tcp_paths(opened + PATH_REPORT_INTERVAL);
+        assert!(paths.has_tcp_path(server));
+        paths.remove_unneeded_tcp_paths(opened + PATH_IDLE_TIMEOUT);
         assert!(paths.is_empty());
     }
 }

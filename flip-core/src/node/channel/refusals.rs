@@ -19,8 +19,8 @@ pub(crate) const UNDECRYPTABLE_HINT_THRESHOLD: u32 = 3;
 /// The refused datagrams: how many, and from which servers.
 #[derive(Debug, Default)]
 pub(crate) struct RefusedDatagrams {
-    /// By position in `Refusal::ALL`: the number of datagrams, and when the last one was reported.
-    counts: [(u64, Option<Time>); Refusal::ALL.len()],
+    /// By position in `Refusal::ALL`.
+    counts: [RefusalCount; Refusal::ALL.len()],
     /// Datagrams from the address of a server that did not open, by server.
     pub(crate) undecryptable: BTreeMap<usize, UndecryptableDatagrams>,
     /// Servers that sent from another address than the known one: the address, when, and whether
@@ -28,6 +28,14 @@ pub(crate) struct RefusedDatagrams {
     pub(crate) seen_at_other_address: BTreeMap<usize, (SocketAddr, Time, bool)>,
     /// When a second daemon was last reported.
     duplicate_reported_at: Option<Time>,
+}
+
+/// The datagrams that were refused for one reason.
+#[derive(Clone, Copy, Debug, Default)]
+struct RefusalCount {
+    count: u64,
+    /// When one of them was last reported as an event.
+    reported_at: Option<Time>,
 }
 
 /// Datagrams of one server that could not be decrypted.
@@ -39,10 +47,43 @@ pub(crate) struct UndecryptableDatagrams {
     pub(crate) last_at: Time,
 }
 
+impl Ctx {
+    /// Counts a refused datagram. Reports it unless another one was reported for the same reason a
+    /// moment ago.
+    pub(crate) fn refuse(&mut self, from: SocketAddr, why: Refusal) {
+        // The config may list another server at this server's address, as when this server is
+        // renamed. This node then receives its own datagrams to that server, and there is no second
+        // daemon.
+        if why == Refusal::OwnId && from == self.local_addr() {
+            return;
+        }
+
+        if matches!(why, Refusal::Version | Refusal::Cluster | Refusal::Seal) {
+            self.channel.refused.record_undecryptable(&self.config, from, why, self.now);
+        }
+        if why == Refusal::OwnId {
+            self.report_duplicate(self.config.me, from);
+        }
+
+        let is_reported = self.channel.refused.count_and_rate_limit(why, self.now);
+        if is_reported {
+            self.event(Event::Refused { from, why });
+        }
+    }
+
+    /// Reports that two daemons use the id of a server, unless that was done recently.
+    pub(crate) fn report_duplicate(&mut self, server: usize, from: SocketAddr) {
+        let reported_at = &mut self.channel.refused.duplicate_reported_at;
+        if pass_rate_limit(reported_at, limits::DUPLICATE_ID_WINDOW, self.now) {
+            self.event(Event::DuplicateId { server, from });
+        }
+    }
+}
+
 impl RefusedDatagrams {
     /// Returns the number of refused datagrams, by position in `Refusal::ALL`.
     pub(crate) fn by_reason(&self) -> [u64; Refusal::ALL.len()] {
-        self.counts.map(|(count, _)| count)
+        self.counts.map(|refusals| refusals.count)
     }
 
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
@@ -71,9 +112,9 @@ impl RefusedDatagrams {
     }
 
     /// Counts a refused datagram. Returns true if it is to be reported.
-    fn count(&mut self, why: Refusal, now: Time) -> bool {
+    fn count_and_rate_limit(&mut self, why: Refusal, now: Time) -> bool {
         let Some(at) = Refusal::ALL.iter().position(|each| *each == why) else { return false };
-        let (count, reported_at) = &mut self.counts[at];
+        let RefusalCount { count, reported_at } = &mut self.counts[at];
         *count += 1;
         pass_rate_limit(reported_at, limits::MIN_REFUSAL_EVENT_INTERVAL, now)
     }
@@ -98,37 +139,5 @@ impl RefusedDatagrams {
     pub(crate) fn exceeds_hint_threshold(&self, config: &Config, from: SocketAddr) -> bool {
         let entry = config.servers.speaking_from(from).and_then(|server| self.undecryptable.get(&server));
         entry.is_some_and(|entry| entry.count >= UNDECRYPTABLE_HINT_THRESHOLD)
-    }
-}
-
-impl Ctx {
-    /// Counts a refused datagram. Reports it unless another one was reported for the same reason a
-    /// moment ago.
-    pub(crate) fn refuse(&mut self, from: SocketAddr, why: Refusal) {
-        // The config may list another server at this server's address, as when this server is
-        // renamed. This node then receives its own datagrams to that server, and there is no second
-        // daemon.
-        if why == Refusal::OwnId && from == self.local_addr() {
-            return;
-        }
-
-        if matches!(why, Refusal::Version | Refusal::Cluster | Refusal::Seal) {
-            self.channel.refused.record_undecryptable(&self.config, from, why, self.now);
-        }
-        if why == Refusal::OwnId {
-            self.report_duplicate(self.config.me, from);
-        }
-
-        if self.channel.refused.count(why, self.now) {
-            self.event(Event::Refused { from, why });
-        }
-    }
-
-    /// Reports that two daemons use the id of a server, unless that was done recently.
-    pub(crate) fn report_duplicate(&mut self, server: usize, from: SocketAddr) {
-        let reported_at = &mut self.channel.refused.duplicate_reported_at;
-        if pass_rate_limit(reported_at, limits::DUPLICATE_ID_WINDOW, self.now) {
-            self.event(Event::DuplicateId { server, from });
-        }
     }
 }

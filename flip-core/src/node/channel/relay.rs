@@ -11,12 +11,12 @@ use crate::wire::message::UserMessage;
 impl Ctx {
     /// Passes on a message from a system of another server, unless it is too long or that server
     /// sends too many.
-    pub(crate) fn on_relayed(&mut self, server: usize, message: UserMessage) {
+    pub(crate) fn on_user_message(&mut self, server: usize, message: UserMessage) {
         let UserMessage { topic, data } = message;
         let allowed = if data.len() > limits::MAX_USER_MESSAGE_LEN {
             Err(Refusal::Malformed)
         } else {
-            self.channel.sessions.charge_user_message(server, self.now)
+            self.channel.sessions.take_user_message_token(server, self.now)
         };
         match allowed {
             Ok(()) => self.emit(Effect::Message { from: server, topic, data }),
@@ -128,7 +128,7 @@ mod tests {
         assert!(net.take()[1].is_empty());
         // A longer message from another sender is refused.
         let long = UserMessage { topic: 9, data: vec![7; limits::MAX_USER_MESSAGE_LEN + 1] };
-        net.nodes[1].parts.base.cx.on_relayed(0, long);
+        net.nodes[1].parts.base.cx.on_user_message(0, long);
         assert!(net.nodes[1].parts.base.cx.channel.refused.counts().contains_key("malformed"));
     }
 

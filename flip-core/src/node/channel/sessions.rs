@@ -18,9 +18,13 @@
 //! A *budget* is a token bucket for decryption. Each server has three, so that datagrams from
 //! elsewhere or from other sessions cannot use up the budget of its live session.
 
+mod challenge;
+mod other_address;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use self::challenge::SessionChallenge;
 use crate::base::event::Refusal;
 use crate::base::limits;
 use crate::base::time::Time;
@@ -46,9 +50,8 @@ struct PeerSessions {
     live: Option<ProvenSession>,
     /// The session that was live before; most servers have none.
     former: Option<Box<ProvenSession>>,
-    /// The session of a second daemon with this id, which is refused while the first one is alive,
-    /// and since when it is known.
-    duplicate: Option<(u64, Time)>,
+    /// A second daemon with this id, which is refused while the first one is alive.
+    duplicate: Option<SecondDaemon>,
     /// The address from which such a session last answered a challenge.
     duplicate_addr: Option<SocketAddr>,
     /// The challenge that a new session has to return.
@@ -59,9 +62,8 @@ struct PeerSessions {
     /// than the known one. An answer to this challenge makes no session live.
     other_address_challenge: SessionChallenge,
     other_address_challenged: Option<Time>,
-    /// True if the next sender at another address is challenged at the address in the config
-    /// instead.
-    challenge_configured_address: bool,
+    /// Where the next sender at another address is challenged.
+    next_challenge_target: ChallengeTarget,
     /// A session that was found at another address, and has yet to become the live one.
     relocation: Option<Box<Relocation>>,
     /// When two daemons with this id were last informed about each other.
@@ -82,46 +84,21 @@ struct PeerSessions {
     wire: Option<u8>,
 }
 
+/// A daemon that uses the id of a server, besides the one with the live session.
+#[derive(Clone, Copy, Debug)]
+struct SecondDaemon {
+    session: u64,
+    known_since: Time,
+}
+
 /// The address at which a session has answered a challenge, while no daemon was up at the known
 /// one.
 #[derive(Debug)]
-pub(super) struct Relocation {
+pub(crate) struct Relocation {
     session: u64,
     pub(super) addr: SocketAddr,
     /// True if the server had a live session at the known address.
     pub(super) was_live: bool,
-}
-
-/// A random number of this process, and since when it waits for its echo.
-#[derive(Debug, Default)]
-struct SessionChallenge(Option<(u64, Time)>);
-
-impl SessionChallenge {
-    /// Returns the challenge. It stays the same until it is answered or too old, so that nobody can
-    /// invalidate it by asking for another.
-    fn get(&mut self, random: u64, now: Time) -> [u8; 8] {
-        if let Some((challenge, since)) = self.0
-            && now.since(since) <= limits::CHALLENGE_TTL / 2
-        {
-            return challenge.to_be_bytes();
-        }
-
-        // In a hello, zero stands for no challenge.
-        let challenge = random.max(1);
-        self.0 = Some((challenge, now));
-        challenge.to_be_bytes()
-    }
-
-    /// Returns whether a hello answers the challenge in time. A challenge can be answered once.
-    fn verify(&mut self, hello: &Hello, now: Time) -> bool {
-        let Some((challenge, since)) = self.0 else { return false };
-        if challenge != u64::from_be_bytes(hello.proof) || now.since(since) > limits::CHALLENGE_TTL {
-            return false;
-        }
-
-        self.0 = None;
-        true
-    }
 }
 
 /// One process of another server.
@@ -134,6 +111,7 @@ pub(crate) struct ProvenSession {
     last_heard: Time,
     /// When the last ping or challenge was sent that it has answered.
     last_answered: Time,
+    /// The source address of its proof.
     from: Option<SocketAddr>,
 }
 
@@ -154,6 +132,16 @@ pub(crate) enum SessionStatus {
     Unproven,
     /// It belongs to the second of two daemons that are alive.
     Duplicate,
+}
+
+/// Where the challenge for a datagram from an unexpected address goes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ChallengeTarget {
+    /// The address from which the datagram came.
+    #[default]
+    SourceAddress,
+    /// The address at which this node knows the server.
+    KnownAddress,
 }
 
 /// The effect of a proof.
@@ -191,13 +179,18 @@ impl Sessions {
         self.peers.get(server)?.as_deref()
     }
 
-    /// Takes a token from the budget of a datagram's source. `expected` is true if it came from the
-    /// server's known address. An attacker cannot use up the budget of a live session: that would
-    /// take authentic headers with counters that were not seen before.
-    pub(crate) fn charge(&mut self, header: &PacketHeader, expected: bool, now: Time) -> Result<(), Refusal> {
+    /// Takes a token from the budget of a datagram's source. An attacker cannot use up the budget
+    /// of a live session: that would take authentic headers with counters that were not seen
+    /// before.
+    pub(crate) fn take_decrypt_token(
+        &mut self,
+        header: &PacketHeader,
+        is_from_known_address: bool,
+        now: Time,
+    ) -> Result<(), Refusal> {
         let peer = self.peer_mut(header.server);
         let is_live = peer.live.as_ref().is_some_and(|live| live.id == header.session);
-        let bucket = if !expected {
+        let bucket = if !is_from_known_address {
             &mut peer.other_address_bucket
         } else if is_live {
             &mut peer.live_bucket
@@ -208,7 +201,7 @@ impl Sessions {
     }
 
     /// Takes a token for a message from a system of another server.
-    pub(crate) fn charge_user_message(&mut self, server: usize, now: Time) -> Result<(), Refusal> {
+    pub(crate) fn take_user_message_token(&mut self, server: usize, now: Time) -> Result<(), Refusal> {
         let bucket = &mut self.peer_mut(server).user_message_bucket;
         bucket.take(limits::USER_MESSAGE_RATE, limits::USER_MESSAGE_BURST, now)
     }
@@ -252,20 +245,6 @@ impl Sessions {
         }
     }
 
-    /// Returns whether the session in `header` is the second of two that are alive. The live
-    /// session must have been heard recently, and must still have run when the second one became
-    /// known. Otherwise the server was merely restarted at another address.
-    pub(crate) fn is_duplicate_session(&self, header: &PacketHeader, now: Time) -> bool {
-        let Some(PeerSessions { live: Some(live), duplicate: Some((second, since)), .. }) =
-            self.get(header.server)
-        else {
-            return false;
-        };
-        *second == header.session
-            && live.was_running_at(*since)
-            && now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW
-    }
-
     /// Checks the proof in the hello of an opened datagram, and makes its session the live one if
     /// it is valid.
     pub(crate) fn verify_proof(
@@ -287,16 +266,8 @@ impl Sessions {
         }
 
         // The former session has proven itself again, so its process has not ended.
-        if let Some(mut first) = peer.former.take_if(|former| former.id == header.session) {
-            first.last_heard = now;
-            first.last_answered = now;
-            let second = peer.live.replace(*first);
-            peer.duplicate = second.as_ref().map(|second| (second.id, now));
-            // A second daemon that has long been silent has ended, or is reported when it returns.
-            return match second.filter(|second| now.since(second.last_heard) <= limits::DUPLICATE_ID_WINDOW) {
-                Some(second) => ProofOutcome::DuplicateDaemon { second: second.id, from: second.from },
-                None => ProofOutcome::NewSession,
-            };
+        if let Some(first) = peer.former.take_if(|former| former.id == header.session) {
+            return peer.restore_former_session(*first, now);
         }
 
         let window = ReplayWindow::after(header.counter);
@@ -322,92 +293,10 @@ impl Sessions {
         self.peer_mut(server).challenge.get(random, now)
     }
 
-    /// Returns the challenge for a sender at another address than the config's; none if the last
-    /// one was sent a moment ago.
-    pub(crate) fn challenge_address(&mut self, server: usize, random: u64, now: Time) -> Option<[u8; 8]> {
-        let peer = self.peer_mut(server);
-        if !pass_rate_limit(&mut peer.other_address_challenged, limits::MIN_CHALLENGE_INTERVAL, now) {
-            return None;
-        }
-        Some(peer.other_address_challenge.get(random, now))
-    }
-
-    /// Returns whether a hello proves that a daemon with a server's id runs at another address than
-    /// the config's. If the one at the config's address is heard after that, there are two.
-    pub(crate) fn verify_other_address(
-        &mut self,
-        header: &PacketHeader,
-        at: SocketAddr,
-        hello: Option<Hello>,
-        now: Time,
-    ) -> bool {
-        let peer = self.peer_mut(header.server);
-        let Some(hello) = hello else { return false };
-        if !peer.other_address_challenge.verify(&hello, now) {
-            return false;
-        }
-
-        let previous_addr = peer.duplicate_addr.replace(at);
-        let is_restart =
-            previous_addr == Some(at) && peer.duplicate.is_some_and(|(session, _)| session != header.session);
-
-        // Several such daemons all count as known since the first of them came. One that was
-        // restarted counts as new, because the daemon at the config's address may have been stopped
-        // meanwhile.
-        let known_since = match peer.duplicate {
-            Some((_, since)) if !is_restart && now.since(since) <= limits::DUPLICATE_ID_WINDOW => since,
-            _ => now,
-        };
-        peer.duplicate = Some((header.session, known_since));
-        true
-    }
-
-    /// Remembers the address of a session until it becomes the live one.
-    pub(super) fn begin_relocation(&mut self, header: &PacketHeader, addr: SocketAddr) {
-        let peer = self.peer_mut(header.server);
-        let relocation = Relocation { session: header.session, addr, was_live: peer.live.is_some() };
-        let replaced = peer.relocation.replace(Box::new(relocation));
-        if replaced.is_some_and(|replaced| replaced.session != header.session) {
-            // The replaced session may hold the open challenge. It must not become live with it,
-            // because its address is forgotten now.
-            peer.challenge = SessionChallenge::default();
-        }
-    }
-
-    /// Returns the new address of a server once, when the session that was found there is live.
-    pub(super) fn finish_relocation(&mut self, server: usize) -> Option<Box<Relocation>> {
-        let peer = self.peers.get_mut(server)?.as_mut()?;
-        let live = peer.live.as_ref()?.id;
-        peer.relocation.take_if(|relocation| relocation.session == live)
-    }
-
-    /// Returns true every other time: a sender at another address is then challenged at the address
-    /// in the config.
-    pub(crate) fn alternate_challenge_target(&mut self, server: usize) -> bool {
-        let peer = self.peer_mut(server);
-        let is_turn = peer.challenge_configured_address;
-        peer.challenge_configured_address = !is_turn;
-        is_turn
-    }
-
     /// Applies the rate limit for challenges to unproven sessions. Returns true if one may be sent
     /// now.
-    pub(crate) fn admit_challenge(&mut self, server: usize, now: Time) -> bool {
+    pub(crate) fn pass_challenge_rate_limit(&mut self, server: usize, now: Time) -> bool {
         pass_rate_limit(&mut self.peer_mut(server).last_challenged, limits::MIN_CHALLENGE_INTERVAL, now)
-    }
-
-    /// Applies the rate limit for duplicate notices. Returns true if one may be sent now.
-    pub(crate) fn admit_duplicate_notice(&mut self, server: usize, now: Time) -> bool {
-        let last = &mut self.peer_mut(server).duplicate_notified_at;
-        pass_rate_limit(last, limits::MIN_CHALLENGE_INTERVAL * 10, now)
-    }
-
-    /// Returns the live session of a server and for how long it is known, if it was heard recently
-    /// and is not the one in the header.
-    pub(crate) fn other_live_session(&self, header: &PacketHeader, now: Time) -> Option<(u64, Duration)> {
-        let live = self.get(header.server)?.live.as_ref()?;
-        let recent = now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW;
-        (recent && live.id != header.session).then(|| (live.id, now.since(live.since)))
     }
 
     /// Returns true if a session of this server has proven itself.
@@ -444,6 +333,23 @@ impl Sessions {
     pub(crate) fn take_resend_buffer(&mut self, server: usize, now: Time) -> Option<Vec<u8>> {
         let (body, sent) = self.peers.get_mut(server)?.as_mut()?.resend_buffer.take()?;
         (now.since(sent) <= limits::HANDSHAKE_RESEND_WINDOW).then_some(body)
+    }
+}
+
+impl PeerSessions {
+    /// Makes the former session `first` the live one again. The session that had replaced it
+    /// belongs to a second daemon.
+    fn restore_former_session(&mut self, mut first: ProvenSession, now: Time) -> ProofOutcome {
+        first.last_heard = now;
+        first.last_answered = now;
+        let second = self.live.replace(first);
+        self.duplicate = second.as_ref().map(|second| SecondDaemon { session: second.id, known_since: now });
+
+        // A second daemon that has long been silent has ended, or is reported when it returns.
+        match second.filter(|second| now.since(second.last_heard) <= limits::DUPLICATE_ID_WINDOW) {
+            Some(second) => ProofOutcome::DuplicateDaemon { second: second.id, from: second.from },
+            None => ProofOutcome::NewSession,
+        }
     }
 }
 
@@ -592,12 +498,14 @@ mod tests {
     fn budgets_are_kept_apart() {
         let mut sessions = Sessions::default();
         live(&mut sessions, 7, AT);
-        let opened = (0..10_000).filter(|_| sessions.charge(&header(9, 1), true, AT).is_ok()).count();
+        let opened =
+            (0..10_000).filter(|_| sessions.take_decrypt_token(&header(9, 1), true, AT).is_ok()).count();
         assert_eq!(opened, limits::DECRYPT_BURST as usize);
-        assert!(sessions.charge(&header(7, 1), true, AT).is_ok());
-        assert!(sessions.charge(&header(9, 1), false, AT).is_ok());
+        assert!(sessions.take_decrypt_token(&header(7, 1), true, AT).is_ok());
+        assert!(sessions.take_decrypt_token(&header(9, 1), false, AT).is_ok());
         let later = AT + Duration::from_secs(1);
-        let opened = (0..10_000).filter(|_| sessions.charge(&header(9, 1), true, later).is_ok()).count();
+        let opened =
+            (0..10_000).filter(|_| sessions.take_decrypt_token(&header(9, 1), true, later).is_ok()).count();
         assert_eq!(opened, limits::DECRYPT_RATE as usize);
     }
 }

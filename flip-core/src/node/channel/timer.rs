@@ -1,8 +1,9 @@
 //! The timers with which the parts of a node ask to be woken. A part sets one in `cx.timers`, and
 //! `NodeParts::on_timer` hands it back to that part when it is due.
 //!
-//! The glossary in `docs/internals/protocol.md` explains the terms, such as case, verdict and
-//! facts.
+//! A `usize` is the position of a server or a health check in the config. *Facts* are a server's
+//! report of its items, the *placement* computes which server gets which item, and the *catalog* is
+//! the replicated config. The glossary in `docs/internals/protocol.md` has the other terms.
 
 use crate::base::id::ItemRef;
 use crate::config::index_map::IndexMap;
@@ -15,23 +16,23 @@ pub(crate) enum NodeTimer {
     Case(usize),
     /// Check whether this server answered its routine ping.
     ProbeTimeout(usize),
-    /// Ping the witness again, while no other voter is in contact.
+    /// Ping the witness (an address outside the cluster) again, while no other voter answers.
     Witness,
     /// Ping this server, unless it pings first.
     ProbeTurn(usize),
-    /// Greet the servers that are not up.
+    /// Ping the servers that are not up.
     Greet,
-    /// Resolve the seeds again, and send beacons to those that are not up.
+    /// Resolve the addresses at which this server looks for its cluster, and contact them.
     Seeds,
-    /// Greet strangers, and take the next step towards another cluster or a new quorum.
+    /// Look for a second cluster to merge with, or take a step to recover a lost quorum.
     Discovery,
-    /// Ask the voters after a stall whether they are alive.
+    /// Ping the voters, because this node's event loop has stalled.
     StallProbe,
     /// Open cases about servers that were never seen.
     NeverSeen,
     /// Compute the placement, which has waited long enough for other cases.
     DeferredPlacement,
-    /// Repeat the verdict on this server to the voters that have not acknowledged it.
+    /// Tell the voters again that this server was voted down, until they acknowledge that.
     Verdict(usize),
     /// Repeat this node's facts.
     Facts,
@@ -39,7 +40,7 @@ pub(crate) enum NodeTimer {
     PublishFacts,
     /// Ask again for the facts of other servers that are missing.
     MissingFacts,
-    /// Compare digests with a random member.
+    /// Compare hashes of the shared state with a random member.
     Digest,
     /// Repeat or give up long messages.
     Fragments,
@@ -54,7 +55,7 @@ pub(crate) enum NodeTimer {
     Handover,
     /// Claim, renew and release leases, and refresh the lifetimes of addresses.
     Lease,
-    /// Repeat flags.
+    /// Repeat the flags that mark drained servers and items that could not be released.
     Flags,
     /// Repeat the facts of this node's scripts.
     ScriptFacts,
@@ -86,7 +87,7 @@ pub(crate) enum NodeTimer {
     Stay,
     /// Look for holders that have stopped renewing their leases.
     OverdueRenewals,
-    /// Even out the homes of programs' items.
+    /// Spread the items that programs have added evenly over the servers.
     Balance,
     /// Look whether a system still has to wait for another version of itself to release its items.
     Versions,

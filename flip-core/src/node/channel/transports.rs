@@ -17,11 +17,18 @@ pub(crate) const FULL_PACKET_LEN: usize = 1_500;
 /// The protocols between this node and one server.
 #[derive(Debug, Default)]
 pub(crate) struct TransportState {
-    /// The result of the last streams, and how many in a row had it.
-    pub(crate) tcp: Option<(StreamOutcome, u32)>,
+    pub(crate) tcp: Option<StreamResults>,
+    /// When a stream to the server was last tried.
     pub(crate) last_attempt: Option<Time>,
     /// The problem that was last reported to the operator.
     pub(crate) reported: Option<Transport>,
+}
+
+/// The result of the last streams, and how many in a row had it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StreamResults {
+    outcome: StreamOutcome,
+    count: u32,
 }
 
 /// The result of a stream.
@@ -36,15 +43,15 @@ pub(crate) enum StreamOutcome {
 }
 
 impl TransportState {
-    /// Records the result of a stream (one TCP exchange), and counts equal results in a row.
-    /// `fresh` is false if the stream may have failed because of an outage or a stall. The count
-    /// then starts again at 1.
-    pub(crate) fn record_result(&mut self, tcp: StreamOutcome, fresh: bool) {
+    /// Records the result of a stream (one TCP exchange), and counts equal results in a row. A
+    /// result is not conclusive if an outage or a stall may have caused it. The count then starts
+    /// again at 1.
+    pub(crate) fn record_result(&mut self, outcome: StreamOutcome, is_conclusive: bool) {
         let count = match self.tcp {
-            Some((last, count)) if last == tcp && fresh => count.saturating_add(1),
+            Some(last) if last.outcome == outcome && is_conclusive => last.count.saturating_add(1),
             _ => 1,
         };
-        self.tcp = Some((tcp, count));
+        self.tcp = Some(StreamResults { outcome, count });
     }
 
     /// Records that a stream passed. If the server's datagrams arrive too (`is_heard`), all is well
@@ -53,18 +60,24 @@ impl TransportState {
         if is_heard {
             self.tcp = None;
         } else {
-            self.record_result(StreamOutcome::Passes, true);
+            let is_conclusive = true;
+            self.record_result(StreamOutcome::Passes, is_conclusive);
         }
     }
 
     /// Returns whether the last stream failed or stalled.
     pub(crate) fn is_tcp_failing(&self) -> bool {
-        self.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes)
+        self.tcp.is_some_and(|results| results.outcome != StreamOutcome::Passes)
+    }
+
+    /// Returns whether the last stream connected, but did not finish.
+    pub(crate) fn is_tcp_stuck(&self) -> bool {
+        self.tcp.is_some_and(|results| results.outcome == StreamOutcome::Stuck)
     }
 
     /// Returns whether it is time for the next try.
     pub(crate) fn is_due(&self, now: Time) -> bool {
-        let is_confirmed = self.tcp.is_some_and(|(_, count)| count >= CONFIRMATION_COUNT);
+        let is_confirmed = self.tcp.is_some_and(|results| results.count >= CONFIRMATION_COUNT);
         let [first_pause, later_pause] = limits::PATH_RETRY_BACKOFF;
         let pause = if is_confirmed { later_pause } else { first_pause };
         self.last_attempt.is_none_or(|tried| now.since(tried) >= pause)
@@ -72,7 +85,7 @@ impl TransportState {
 
     /// Returns which protocol is blocked. `heard` is true if datagrams of the server arrive.
     pub(crate) fn blocked(&self, heard: bool) -> Option<Transport> {
-        let (outcome, count) = self.tcp?;
+        let StreamResults { outcome, count } = self.tcp?;
         if count < CONFIRMATION_COUNT {
             return None;
         }
@@ -89,7 +102,7 @@ impl TransportState {
 impl Ctx {
     /// Returns whether to try a stream for a long message, and records the attempt. While streams
     /// fail, they are retried with a backoff.
-    pub(crate) fn admit_stream(&mut self, server: usize) -> bool {
+    pub(crate) fn begin_stream_attempt(&mut self, server: usize) -> bool {
         let Some(state) = self.channel.transports.get_mut(&server) else { return true };
         if state.is_tcp_failing() && !state.is_due(self.now) {
             return false;

@@ -9,7 +9,8 @@
 //!
 //! After a change, the *former* set counts too, until the new one is *settled*: the leases of the
 //! former set are over. Without any set, a node is *unfounded* (it waits for the first set) or
-//! *legacy* (the config lists the voters, because a member runs an older release: rule R9).
+//! *legacy* (the config lists the voters, because a member runs an older release). The rules R9
+//! and V3 are in `docs/internals/guarantees.md` and `rules::voters`.
 
 use std::collections::BTreeMap;
 
@@ -29,17 +30,17 @@ pub(crate) struct ActiveVoters {
     pub(crate) source: VoterSource<VoterSet>,
     /// The servers that are asked for leases, each with the disk that has to answer.
     pub(crate) granters: BTreeMap<usize, DiskId>,
-    pub(crate) current: Seats,
+    pub(crate) current: VoterPositions,
     /// The voters of the former set, until the current one is settled.
-    pub(crate) former: Option<Seats>,
+    pub(crate) former: Option<VoterPositions>,
     /// True if this server has accepted a proposal in Paxos. Without a set, that is a proposal for
     /// the first set, which may have been chosen already.
-    pub(crate) is_founding: bool,
+    pub(crate) has_accepted_proposal: bool,
 }
 
 /// The voters of one set.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Seats {
+pub(crate) struct VoterPositions {
     /// The servers with the voters' names, ascending. They count for verdicts and edits.
     pub(crate) servers: Vec<usize>,
     /// Those that also have the voters' disks. Only they count for leases.
@@ -56,8 +57,8 @@ impl Default for ActiveVoters {
 impl ActiveVoters {
     /// Returns voters without positions. [`Self::apply_to`] finds them.
     pub(crate) fn new(disk: Option<DiskId>, source: VoterSource<VoterSet>) -> Self {
-        let current = Seats { majority: 1, ..Seats::default() };
-        Self { disk, source, granters: BTreeMap::new(), current, former: None, is_founding: false }
+        let current = VoterPositions { majority: 1, ..VoterPositions::default() };
+        Self { disk, source, granters: BTreeMap::new(), current, former: None, has_accepted_proposal: false }
     }
 
     /// Returns whether the config alone says who votes (rule R9).
@@ -69,9 +70,9 @@ impl ActiveVoters {
         matches!(self.source, VoterSource::Unfounded)
     }
 
-    /// Returns whether this server may consent to a change of the voters under rule R9.
+    /// Returns whether this server may consent to a change of the voters that the config lists.
     pub(crate) const fn may_consent(&self) -> bool {
-        self.is_legacy() && !self.is_founding
+        self.is_legacy() && !self.has_accepted_proposal
     }
 
     /// Returns the feature version that this node states.
@@ -79,7 +80,7 @@ impl ActiveVoters {
         if self.disk.is_some() { ITEM_MESSAGE_VERSION } else { FEATURE_VERSION }
     }
 
-    /// Returns the set that claims name, and the disk that has to answer for a server.
+    /// Returns the set and the disk that a *claim* (a request for leases) to a server has to name.
     pub(crate) fn claim_target(&self, server: usize) -> Option<(SetId, DiskId)> {
         Some((self.set()?.id(), *self.granters.get(&server)?))
     }
@@ -109,8 +110,8 @@ impl ActiveVoters {
         // disk for it.
         self.granters.retain(|server, disk| *server != config.me || Some(*disk) == self.disk);
 
-        self.current = Seats::new(&set.voters, config, &self.granters);
-        self.former = set.former.as_ref().map(|former| Seats::new(former, config, &self.granters));
+        self.current = VoterPositions::new(&set.voters, config, &self.granters);
+        self.former = set.former.as_ref().map(|former| VoterPositions::new(former, config, &self.granters));
         if config.voters != self.current.servers {
             // A `quorum` in the config is meant for the voters of the config.
             config.quorum = self.current.majority;
@@ -118,9 +119,9 @@ impl ActiveVoters {
         }
     }
 
-    /// Returns the hash by which ballots name their voters. `wanted` is the config before
-    /// `apply_to`. If it lists the voters of the set, this is its own hash. Otherwise the names of
-    /// the set's voters are mixed in.
+    /// Returns the hash by which *ballots* (votes that a server is down) name their voters.
+    /// `wanted` is the config before `apply_to`. If it lists the voters of the set, this is its own
+    /// hash. Otherwise the names of the set's voters are mixed in.
     pub(crate) fn voters_hash(&self, wanted: &Config) -> u32 {
         let set = match self.set() {
             Some(set) if wanted.voters != self.current.servers => set,
@@ -144,20 +145,20 @@ impl ActiveVoters {
     }
 }
 
-impl Seats {
+impl VoterPositions {
     fn new(voters: &[Voter], config: &Config, disks: &BTreeMap<usize, DiskId>) -> Self {
-        let mut seats = Vec::new();
+        let mut positions = Vec::new();
         for voter in voters {
             if let Some(server) = config.servers.with_id(&voter.name) {
-                seats.push((server, voter.disk));
+                positions.push((server, voter.disk));
             }
         }
-        seats.sort_unstable();
+        positions.sort_unstable();
 
         let granters =
-            seats.iter().filter(|(server, disk)| disk.is_some() && disks.get(server) == disk.as_ref());
+            positions.iter().filter(|(server, disk)| disk.is_some() && disks.get(server) == disk.as_ref());
         Self {
-            servers: seats.iter().map(|(server, _)| *server).collect(),
+            servers: positions.iter().map(|(server, _)| *server).collect(),
             granters: granters.map(|(server, _)| *server).collect(),
             majority: majority(voters.len()),
         }

@@ -24,10 +24,21 @@ use crate::node::membership::verdict_quorums::VerdictQuorum;
 use crate::rules::ballot::evidence;
 use crate::wire::message::{Ballot, Message, Verdict};
 
+/// Number of windows for which a Down ballot is valid.
+const DOWN_BALLOT_WINDOWS: u32 = 3;
+
+/// The statement of a ballot about its server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BallotValue {
+    Down,
+    /// The server answers this voter. This withdraws an earlier Down ballot.
+    Up,
+}
+
 impl Membership {
     /// Casts or repeats this node's Down ballot about a server.
     pub(super) fn cast_down_ballot(&mut self, cx: &mut Ctx, server: usize) {
-        let ballot = self.next_ballot(cx, server, true);
+        let ballot = self.next_ballot(cx, server, BallotValue::Down);
         self.publish_ballot(cx, server, ballot);
 
         let Some(case) = self.cases.get_mut(&server) else { return };
@@ -42,7 +53,7 @@ impl Membership {
 
     /// Withdraws this node's Down ballot about a server.
     pub(super) fn withdraw_ballot(&mut self, cx: &mut Ctx, server: usize) {
-        let ballot = self.next_ballot(cx, server, false);
+        let ballot = self.next_ballot(cx, server, BallotValue::Up);
         self.publish_ballot(cx, server, ballot);
     }
 
@@ -60,14 +71,14 @@ impl Membership {
     }
 
     /// Returns a ballot of this node with a new sequence number, without recording or sending it.
-    pub(super) fn next_ballot(&mut self, cx: &Ctx, server: usize, down: bool) -> Ballot {
+    pub(super) fn next_ballot(&mut self, cx: &Ctx, server: usize, value: BallotValue) -> Ballot {
         self.ballot_seq = self.ballot_seq.wrapping_add(1);
         Ballot {
             electorate: cx.voters_hash,
             voter_generation: cx.generation,
             about: self.member_id(cx, server),
             seq: self.ballot_seq,
-            down,
+            down: value == BallotValue::Down,
         }
     }
 
@@ -117,7 +128,8 @@ impl Membership {
     /// and their generations.
     pub(crate) fn down_ballots(&self, cx: &Ctx, server: usize, now: Time) -> Vec<(usize, u64)> {
         let generation = self.view.get(server).generation;
-        let ballots = self.ballots.standing(server, generation, now, cx.config.timing.window() * 3);
+        let ballots =
+            self.ballots.standing(server, generation, now, cx.config.timing.window() * DOWN_BALLOT_WINDOWS);
         ballots.filter(|(voter, _)| *voter != server).collect()
     }
 

@@ -19,24 +19,10 @@
 use std::collections::BTreeSet;
 
 use crate::base::event::Event;
-use crate::base::limits::CONFIG_SKEW_DELAY;
-use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, fold_config_digest};
 use crate::node::membership::Membership;
-use crate::node::membership::records::{PeerConfigState, ServerRecords};
-use crate::rules::loss::PingPurpose;
-use crate::wire::items::ITEM_MESSAGE_VERSION;
+use crate::node::membership::records::{ConfigHashes, PeerConfigState, ServerRecords};
 use crate::wire::message::Ping;
-
-impl ServerRecords {
-    /// Returns the servers whose digest differs from that of this node's config.
-    pub(super) fn with_other_config(&self, cx: &Ctx) -> BTreeSet<usize> {
-        let skewed = self
-            .iter()
-            .filter(|(_, record)| record.config.digest.is_some_and(|digest| !cx.is_config_digest(digest)));
-        skewed.map(|(server, _)| server).collect()
-    }
-}
 
 impl Membership {
     /// Records the digest of the config that a server runs.
@@ -96,73 +82,19 @@ impl Membership {
         self.skewed_servers.remove(&server);
     }
 
-    /// Prepares for a change of the config that all servers make. Returns true if only the servers
-    /// from `finish_shared_change` need to be told about the change, and false if all do.
-    ///
-    /// In a large cluster, a datagram from every server to every other one would cost too much. So
-    /// a server that ran this node's old config counts as "config unknown" instead of "config
-    /// differs", and `probe_config` asks that server when the answer matters.
-    pub(crate) fn expect_shared_change(&mut self, cx: &Ctx) -> bool {
-        if !cx.is_large_cluster() {
-            return false;
-        }
-
-        for server in cx.others() {
-            if !self.is_always_told(cx, server) && !self.has_other_config(server) {
-                self.records.get_mut(server).config.digest = None;
-            }
-        }
-        true
-    }
-
-    /// Returns the servers to tell that this node has made a shared change. Besides those that are
-    /// always told, these are the servers that made the change earlier: they may be waiting for
-    /// this node to catch up.
-    pub(crate) fn finish_shared_change(&mut self, cx: &Ctx) -> Vec<usize> {
-        // The digests of these servers are from before the change, which they have probably made
-        // too.
-        for server in self.skewed_servers.clone() {
-            if !self.is_always_told(cx, server) {
-                self.records.get_mut(server).config.digest = None;
-                self.skewed_servers.remove(&server);
-            }
-        }
-
-        let mut servers = self.up_others(cx);
-        servers.retain(|server| self.is_always_told(cx, *server) || self.is_config_known(*server));
-        servers
-    }
-
-    /// Returns whether a server is told about every change. Voters compare their configs with each
-    /// other, and older releases expect to hear of each change.
-    fn is_always_told(&self, cx: &Ctx, server: usize) -> bool {
-        let are_voters = cx.is_voter() && cx.config.voters.contains(&server);
-        are_voters || self.answers_below_version(server, ITEM_MESSAGE_VERSION)
-    }
-
-    /// Pings a server to learn its config, unless it has answered or was asked a moment ago.
-    pub(crate) fn probe_config(&mut self, cx: &mut Ctx, server: usize) {
-        let is_recent = |at: Option<Time>| at.is_some_and(|at| cx.now.since(at) < CONFIG_SKEW_DELAY);
-        let record = self.records.get_mut(server);
-        if !is_recent(record.last_proven_alive) && !is_recent(record.holder_pinged_at) {
-            record.holder_pinged_at = Some(cx.now);
-            self.ping(cx, server, PingPurpose::Probe);
-        }
-    }
-
-    /// Handles the hashes of a server's config. `changing` is true while a change of the config is
-    /// still being replicated between the two.
+    /// Handles the hashes of a server's config. `is_replicating` is true while a change of the
+    /// config is still on its way between the two.
     pub(crate) fn on_config_hashes(
         &mut self,
         cx: &mut Ctx,
         server: usize,
         voters_hash: u32,
         content: u64,
-        changing: bool,
+        is_replicating: bool,
     ) {
         self.note_config(cx, server, fold_config_digest(voters_hash, content));
 
-        let hashes = (voters_hash, content);
+        let hashes = ConfigHashes { voters: voters_hash, content };
         let config = &mut self.records.get_mut(server).config;
         config.hashes = Some(hashes);
         if voters_hash == cx.voters_hash && [cx.content_hash, cx.content_hash_of_a7e94e9].contains(&content) {
@@ -174,7 +106,7 @@ impl Membership {
         // While a config spreads, some servers run it before others. So a difference counts only if
         // it is advertised twice.
         let previous = config.suspected_skew.replace(hashes);
-        if previous == Some(hashes) && !changing {
+        if previous == Some(hashes) && !is_replicating {
             self.report_config_skew(cx, server);
         }
     }
@@ -196,6 +128,16 @@ impl Membership {
     /// Returns whether a server last advertised the same voters as this node; none if it has not
     /// advertised any.
     pub(crate) fn has_same_voter_set(&self, cx: &Ctx, server: usize) -> Option<bool> {
-        self.records.get(server).config.hashes.map(|(voters_hash, _)| voters_hash == cx.voters_hash)
+        self.records.get(server).config.hashes.map(|hashes| hashes.voters == cx.voters_hash)
+    }
+}
+
+impl ServerRecords {
+    /// Returns the servers whose digest differs from that of this node's config.
+    pub(super) fn with_other_config(&self, cx: &Ctx) -> BTreeSet<usize> {
+        let skewed = self
+            .iter()
+            .filter(|(_, record)| record.config.digest.is_some_and(|digest| !cx.is_config_digest(digest)));
+        skewed.map(|(server, _)| server).collect()
     }
 }

@@ -16,26 +16,91 @@ use crate::node::membership::Membership;
 use crate::rules::view::Liveness;
 
 impl Membership {
-    /// Records that a server was heard.
-    pub(crate) fn note_heard(&mut self, server: usize, now: Time) {
-        self.records.get_mut(server).last_heard = Some(now);
+    /// Updates whether this node sees a quorum, and reports a change.
+    pub(crate) fn update_quorum(&mut self, cx: &mut Ctx) {
+        let contacts = self.reachable_voter_count(cx);
+        // Reports of a second daemon with this id expire with time, so each input checks them.
+        self.evaluate_duplicate_reports(cx);
+        let is_connected = self.update_connectivity(cx, contacts);
+
+        // With `quorum: 1`, this node needs no other voter. But after a start it first waits for
+        // one, because that voter may hold the items, know that this server is drained, or know
+        // another daemon with this server's id.
+        let is_discovery_done =
+            contacts > 0 || cx.config.voters.len() < 2 || self.is_discovery_done(cx, cx.now);
+        // A voter counts itself towards the quorum.
+        let has_contact = if cx.is_voter() {
+            quorum::has_contact(contacts, cx.config.quorum)
+        } else {
+            contacts >= cx.config.quorum
+        };
+
+        // After a change of the voters, the former ones may still be a quorum elsewhere until their
+        // leases are over (rule V4 in `rules::voters`).
+        let former_missing =
+            cx.voting.former_missing(|server| server == cx.config.me || self.is_up_and_responsive(server));
+        let has_quorum = is_discovery_done && is_connected && has_contact && former_missing == 0;
+
+        // With `quorum: 1`, this node sees a quorum even when it is alone. So it also counts as
+        // isolated if it hears no other voter.
+        let hears_no_voter = contacts == 0 && cx.config.voters.len() > 1;
+        self.set_isolated(cx, !has_quorum || hears_no_voter);
+
+        if has_quorum != self.has_quorum {
+            self.on_quorum_changed(cx, has_quorum);
+        }
     }
 
-    /// Returns when a server was heard last.
-    pub(crate) fn last_heard(&self, server: usize) -> Option<Time> {
-        self.records.get(server).last_heard
+    /// Returns the number of other voters that are up and answer. It stops counting at a quorum.
+    pub(crate) fn reachable_voter_count(&self, cx: &Ctx) -> usize {
+        // If all servers probe each other, this node must have heard the voter itself.
+        let reachable = cx.other_voters().filter(|&voter| {
+            self.is_up_and_responsive(voter) && (!self.is_full_mesh(cx) || self.last_heard(voter).is_some())
+        });
+        reachable.take(cx.config.quorum).count()
     }
 
-    /// Forgets that a server was heard earlier, because others report that a new generation of it
-    /// is up.
-    pub(crate) fn clear_last_heard(&mut self, server: usize, now: Time) {
-        self.records.get_mut(server).last_heard.take_if(|at| *at < now);
+    /// Records and reports that this node has gained or lost its quorum.
+    fn on_quorum_changed(&mut self, cx: &mut Ctx, has_quorum: bool) {
+        self.has_quorum = has_quorum;
+        self.quorum_since = has_quorum.then_some(cx.now);
+        cx.changes.reachability_changed = true;
+
+        if has_quorum {
+            // Members that did not hear this node may have taken its items over, and neighbours may
+            // have learned their addresses.
+            cx.changes.reannounce_all |= self.ever_had_quorum;
+            self.ever_had_quorum = true;
+            self.first_quorum_at.get_or_insert(cx.now);
+            cx.changes.quorum_gained = true;
+            cx.event(Event::QuorumSeen);
+            self.isolated_since = None;
+        } else {
+            cx.event(Event::Isolated);
+            self.isolated_since = Some(cx.now);
+        }
+    }
+
+    /// Returns whether this node has seen a quorum since its start, or had enough time to find the
+    /// other servers. Time alone is not enough while the address of a server is unknown.
+    pub(crate) fn is_discovery_done(&self, cx: &Ctx, now: Time) -> bool {
+        self.ever_had_quorum || (now.since(cx.started) >= cx.startup_grace() && cx.knows_all_addresses())
     }
 
     /// Returns whether this node started so recently that it may not yet have heard all servers
     /// that are up.
     pub(crate) fn is_in_startup_grace(&self, cx: &Ctx) -> bool {
         cx.now.since(cx.started) < cx.startup_grace()
+    }
+
+    /// Returns the end of this node's startup; none if it is over. Until then, this node waits for
+    /// the others to report their items, before it announces the items that it found on its host.
+    pub(crate) fn startup_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
+        let until = match self.first_quorum_at {
+            Some(first_quorum_at) => first_quorum_at + cx.config.timing.window() / 2,
+            None => cx.started + cx.startup_grace(),
+        };
+        (until > now).then_some(until)
     }
 
     /// Returns the other voters that do not answer. Those that were never seen may still start, so
@@ -64,69 +129,6 @@ impl Membership {
             let session = cx.random_number();
             cx.channel.seals.begin(session);
         }
-    }
-
-    /// Updates whether this node sees a quorum, and reports a change.
-    pub(crate) fn update_quorum(&mut self, cx: &mut Ctx) {
-        let contacts = self.reachable_voter_count(cx);
-        self.evaluate_duplicate_reports(cx);
-        let is_connected = self.check_connectivity(cx, contacts);
-
-        // With `quorum: 1`, this node needs no other voter. But after a start it first waits for
-        // one, because that voter may hold the items, know that this server is drained, or know
-        // another daemon with this server's id.
-        let is_discovery_done =
-            contacts > 0 || cx.config.voters.len() < 2 || self.is_discovery_done(cx, cx.now);
-        // A voter counts itself towards the quorum.
-        let has_contact = if cx.is_voter() {
-            quorum::has_contact(contacts, cx.config.quorum)
-        } else {
-            contacts >= cx.config.quorum
-        };
-
-        // The former voters may be a quorum elsewhere until the new set is settled (V4).
-        let former_missing =
-            cx.voting.former_missing(|server| server == cx.config.me || self.is_up_and_responsive(server));
-        let has_quorum = is_discovery_done && is_connected && has_contact && former_missing == 0;
-
-        // With `quorum: 1`, this node sees a quorum even when it is alone. So it also counts as
-        // isolated if it hears no other voter.
-        let hears_no_voter = contacts == 0 && cx.config.voters.len() > 1;
-        self.note_isolation(cx, !has_quorum || hears_no_voter);
-
-        if has_quorum != self.has_quorum {
-            self.on_quorum_changed(cx, has_quorum);
-        }
-    }
-
-    /// Records and reports that this node has gained or lost its quorum.
-    fn on_quorum_changed(&mut self, cx: &mut Ctx, has_quorum: bool) {
-        self.has_quorum = has_quorum;
-        self.quorum_since = has_quorum.then_some(cx.now);
-        cx.changes.reachability_changed = true;
-
-        if has_quorum {
-            // Members that did not hear this node may have taken its items over, and neighbours may
-            // have learned their addresses.
-            cx.changes.reannounce_all |= self.ever_had_quorum;
-            self.ever_had_quorum = true;
-            self.first_quorum_at.get_or_insert(cx.now);
-            cx.changes.quorum_gained = true;
-            cx.event(Event::QuorumSeen);
-            self.isolated_since = None;
-        } else {
-            cx.event(Event::Isolated);
-            self.isolated_since = Some(cx.now);
-        }
-    }
-
-    /// Returns the number of other voters that are up and answer. It stops counting at a quorum.
-    pub(crate) fn reachable_voter_count(&self, cx: &Ctx) -> usize {
-        // If all servers probe each other, this node must have heard the voter itself.
-        let reachable = cx.other_voters().filter(|&voter| {
-            self.is_up_and_responsive(voter) && (!self.is_full_mesh(cx) || self.last_heard(voter).is_some())
-        });
-        reachable.take(cx.config.quorum).count()
     }
 
     /// Returns whether all servers probe each other. In larger clusters the SWIM layer probes them.

@@ -41,7 +41,8 @@ impl Membership {
         let other_is_older = !self.ever_had_quorum || other_age > cx.now.since(cx.started);
         if other_age.is_zero() {
             // This daemon stays. The entry makes `flip status` show a hint about the other one.
-            cx.channel.refused.seen_at_other_address.insert(cx.config.me, (other, cx.now, true));
+            let is_duplicate = true;
+            cx.channel.refused.seen_at_other_address.insert(cx.config.me, (other, cx.now, is_duplicate));
         } else if other_is_older {
             self.duplicate_reports.insert(reporter, DuplicateReport { other, received_at: cx.now });
             self.evaluate_duplicate_reports(cx);

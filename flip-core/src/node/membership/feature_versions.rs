@@ -43,9 +43,9 @@ impl Membership {
 
     /// Records the feature version of a server, and answers if the server asks for this node's.
     pub(crate) fn on_feature_version(&mut self, cx: &mut Ctx, server: usize, received: FeatureVersion) {
-        let was_steady = self.places_steadily(cx, server);
+        let was_steady = self.supports_steady_placement(cx, server);
         let previous = self.records.get_mut(server).feature_version.replace(received.level);
-        let stays_steady = was_steady && self.places_steadily(cx, server);
+        let stays_steady = was_steady && self.supports_steady_placement(cx, server);
         // The version decides which placement algorithm the cluster uses. Nothing changes if the
         // server was rightly assumed to support the steady one.
         cx.changes.needs_placement |= previous != Some(received.level) && !stays_steady;
@@ -61,10 +61,12 @@ impl Membership {
     /// Returns whether all members leave items with their holders ([`placement::place_steadily`]).
     /// A member that has just come up and has not sent its version yet is assumed to support it.
     pub(crate) fn uses_steady_placement(&self, cx: &Ctx) -> bool {
-        cx.others().filter(|server| self.view.is_up(*server)).all(|server| self.places_steadily(cx, server))
+        cx.others()
+            .filter(|server| self.view.is_up(*server))
+            .all(|server| self.supports_steady_placement(cx, server))
     }
 
-    fn places_steadily(&self, cx: &Ctx, server: usize) -> bool {
+    fn supports_steady_placement(&self, cx: &Ctx, server: usize) -> bool {
         match self.records.get(server).feature_version {
             Some(level) => level >= STEADY_PLACEMENT_VERSION,
             None => cx.now.since(self.view.get(server).since) < FEATURE_VERSION_TIMEOUT,

@@ -38,13 +38,16 @@ impl Membership {
         if !removal_restores_quorum {
             return Some(hint);
         }
+
+        // Without a quorum, each of these edits needs `--force`.
+        let force = true;
         if needs_vote {
             let change = Map::from_iter([("votes".to_owned(), true.into())]);
             let vote = Edit::ChangeServer { id: cx.config.my().id.clone(), change };
-            hint = hint.run(StepPrecondition::Gone(ids.clone()), Command::from_edits(vec![vote], true));
+            hint = hint.run(StepPrecondition::Gone(ids.clone()), Command::from_edits(vec![vote], force));
         }
 
-        let hint = hint.with_removal_step(&ids, true);
+        let hint = hint.with_removal_step(&ids, force);
         Some(OperatorHint {
             cost: Some("This discards changes that were saved only on the removed servers".into()),
             ..hint

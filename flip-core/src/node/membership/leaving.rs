@@ -35,7 +35,7 @@ pub(crate) struct LeaveState {
     /// True while the leave message has to wait: the edit that removes this server has no majority
     /// yet, or the others still need this server's vote. After the leave message, they would
     /// neither ask nor answer this server.
-    pub(crate) awaits_edit: bool,
+    pub(crate) holds_back_leave_message: bool,
     /// The address of another daemon with this id. If there is one, this node sends no leave
     /// message.
     pub(crate) duplicate_at: Option<SocketAddr>,
@@ -84,7 +84,7 @@ impl Membership {
                 leaving.done = true;
                 cx.emit(NodeOutput::Stopped(StopReason::Duplicate(other)));
             }
-        } else if leaving.unacknowledged.is_none() && !leaving.awaits_edit {
+        } else if leaving.unacknowledged.is_none() && !leaving.holds_back_leave_message {
             leaving.unacknowledged = Some(up);
             self.retransmit_leave(cx);
         }
@@ -119,7 +119,7 @@ impl Membership {
         // Every fourth attempt also goes by TCP, in the protocol for non-members: a server that
         // stays silent may have removed this one, and then refuses its datagrams.
         if attempts % 4 == 3 {
-            self.report_release(cx, &waiting);
+            self.report_release_by_stream(cx, &waiting);
         }
 
         let pause = Duration::from_millis(10) * attempts;

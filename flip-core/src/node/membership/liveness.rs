@@ -4,6 +4,9 @@
 //! `node::parts::dispatch` calls this with the evidence: a server's own message, or the gossip of
 //! the SWIM layer. The evidence always names a *generation*, SWIM's incarnation number. A
 //! generation that was declared down or has left never counts as alive again.
+//!
+//! A *case* is this node's series of pings to a suspected server, and a *verdict* is the vote of a
+//! quorum that the server is down.
 
 use crate::base::coverage::reached;
 use crate::base::event::{CaseCause, Event};
@@ -16,6 +19,59 @@ use crate::rules::view::{AliveOutcome, Liveness};
 use crate::wire::message::{MemberSnapshot, Message};
 
 impl Membership {
+    /// Records that a generation of a server is alive. If that generation is already down or has
+    /// left, the server is informed.
+    pub(crate) fn record_alive(&mut self, cx: &mut Ctx, server: usize, generation: u64) -> AliveOutcome {
+        let outcome = self.view.alive(server, generation, cx.now);
+        match outcome {
+            AliveOutcome::Known => {}
+            AliveOutcome::NewlyUp => self.swim.declare_up(self.peer(cx, server), cx.now),
+            AliveOutcome::Over => {
+                reached!("view: message from a generation that has ended");
+                // The server gets the verdict on itself, so that it starts a new generation.
+                self.send_verdict(cx, server, server);
+                self.send_later_generation(cx, server, generation);
+            }
+            AliveOutcome::Old => {
+                reached!("view: message from an outdated generation");
+                self.send_later_generation(cx, server, generation);
+            }
+        }
+        outcome
+    }
+
+    /// Handles gossip that a member is up. Returns the server if that is new.
+    pub(crate) fn on_gossiped_up(&mut self, cx: &Ctx, peer: Peer) -> Option<usize> {
+        let Some(server) = cx.config.server_index(peer.id) else {
+            self.swim.ignore(peer, cx.now);
+            return None;
+        };
+        if server == cx.config.me {
+            return None;
+        }
+        let outcome = self.view.alive(server, peer.generation, cx.now);
+        if outcome != AliveOutcome::NewlyUp {
+            return None;
+        }
+
+        reached!("swim: a member was discovered through gossip");
+        self.clear_last_heard(server, cx.now);
+        Some(server)
+    }
+
+    /// Reports that a server is up, and forgets what was known of its former generation.
+    pub(crate) fn reset_for_new_generation(&mut self, cx: &mut Ctx, server: usize) {
+        self.drop_case(cx, server);
+        self.forget_config(server);
+        self.records.get_mut(server).forget_feature_version();
+        self.reset_transports(cx, server);
+        self.on_contact_restored(cx, server);
+
+        let generation = self.view.get(server).generation;
+        cx.history.record_digest_comparison(cx.hash_of(server), false, cx.now);
+        cx.event(Event::MemberUp { server, generation });
+    }
+
     /// Returns whether a server may be able to send, but not to receive. That is so if it was
     /// declared down and now sends under a new generation, but has answered no challenge since the
     /// verdict. The caller then waits for a pong. Otherwise the server would count as up, be
@@ -40,44 +96,6 @@ impl Membership {
         }
     }
 
-    /// Returns true if a server is down or has left.
-    pub(crate) fn is_gone(&self, server: usize) -> bool {
-        matches!(self.view.get(server).life, Liveness::Down | Liveness::Left)
-    }
-
-    /// Records that a generation of a server is alive. If that generation is already down or has
-    /// left, the server is informed.
-    pub(crate) fn record_alive(&mut self, cx: &mut Ctx, server: usize, generation: u64) -> AliveOutcome {
-        let outcome = self.view.alive(server, generation, cx.now);
-        match outcome {
-            AliveOutcome::Known => {}
-            AliveOutcome::NewlyUp => self.swim.declare_up(self.peer(cx, server), cx.now),
-            AliveOutcome::Over => {
-                reached!("view: message from a generation that has ended");
-                self.send_verdict(cx, server, server);
-                self.send_later_generation(cx, server, generation);
-            }
-            AliveOutcome::Old => {
-                reached!("view: message from an outdated generation");
-                self.send_later_generation(cx, server, generation);
-            }
-        }
-        outcome
-    }
-
-    /// Reports that a server is up, and forgets what was known of its former generation.
-    pub(crate) fn note_up(&mut self, cx: &mut Ctx, server: usize) {
-        self.drop_case(cx, server);
-        self.forget_config(server);
-        self.records.get_mut(server).forget_feature_version();
-        self.reset_transports(cx, server);
-        self.on_contact_restored(cx, server);
-
-        let generation = self.view.get(server).generation;
-        cx.history.record_digest_comparison(cx.hash_of(server), false, cx.now);
-        cx.event(Event::MemberUp { server, generation });
-    }
-
     /// Sends a server the recent verdicts that declared it down, from which it computes how long it
     /// must stay without items (flap damping).
     pub(crate) fn send_flaps(&mut self, cx: &mut Ctx, server: usize) {
@@ -95,27 +113,8 @@ impl Membership {
         self.schedule_discovery(cx);
     }
 
-    /// Handles gossip that a member is up. Returns the server if that is new.
-    pub(crate) fn on_gossiped_up(&mut self, cx: &Ctx, peer: Peer) -> Option<usize> {
-        let Some(server) = cx.config.server_index(peer.id) else {
-            self.swim.ignore(peer, cx.now);
-            return None;
-        };
-        if server == cx.config.me {
-            return None;
-        }
-        let outcome = self.view.alive(server, peer.generation, cx.now);
-        if outcome != AliveOutcome::NewlyUp {
-            return None;
-        }
-
-        reached!("swim: a member was discovered through gossip");
-        self.clear_last_heard(server, cx.now);
-        Some(server)
-    }
-
     /// Returns everything that this node knows of a server, except for its items.
-    pub(crate) fn member_record(&self, cx: &Ctx, server: usize, now: Time) -> MemberSnapshot {
+    pub(crate) fn member_snapshot(&self, cx: &Ctx, server: usize, now: Time) -> MemberSnapshot {
         let record = self.view.get(server);
         let since = if server == cx.config.me { self.own_up_since(cx, now) } else { record.since };
         let age = u32::try_from(now.since(since).as_millis()).unwrap_or(u32::MAX);

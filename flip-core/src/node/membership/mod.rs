@@ -19,6 +19,7 @@
 //! - A *retired* server is no longer named by the config, but this node still talks to it.
 
 mod ballots;
+mod case_state;
 pub(crate) mod cases;
 pub(crate) mod config_skew;
 pub(crate) mod contact;
@@ -28,23 +29,29 @@ pub(crate) mod duplicate;
 pub(crate) mod feature_versions;
 mod frames;
 mod generations;
+mod greetings;
 mod hints;
 pub(crate) mod holders;
 pub(crate) mod leaving;
 pub(crate) mod liveness;
+mod overload;
 pub(crate) mod probe_schedule;
 pub(crate) mod probing;
+mod reachability;
 pub(crate) mod records;
 mod relay;
 mod relocation;
+mod removal_queries;
 pub(crate) mod removed;
 pub(crate) mod seeds;
+mod shared_config_change;
 mod short_ids;
 pub(crate) mod stall;
 #[cfg(any(test, feature = "sim"))]
 mod testing;
 mod transport_hints;
 pub(crate) mod transports;
+mod unseen;
 pub(crate) mod verdict_quorums;
 pub(crate) mod verdicts;
 pub(crate) mod witness;
@@ -63,9 +70,9 @@ use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::cases::Case;
 use crate::node::membership::duplicate::DuplicateReport;
+use crate::node::membership::greetings::INITIAL_DISCOVERY_INTERVAL;
 use crate::node::membership::leaving::LeaveState;
 use crate::node::membership::probe_schedule::ProbeSchedule;
-use crate::node::membership::probing::INITIAL_DISCOVERY_INTERVAL;
 use crate::node::membership::records::ServerRecords;
 use crate::node::membership::removed::RemovalDetector;
 use crate::node::membership::seeds::SeedDiscovery;
@@ -95,7 +102,7 @@ pub(crate) struct Membership {
     load_expected_until: Time,
     pub(crate) witness: WitnessPings,
     probe_schedule: ProbeSchedule,
-    /// The pause after the next round of discovery pings, which go to servers that are not up.
+    /// The pause after the next round of greetings, the pings to servers that are not up.
     discovery_interval: Duration,
     /// `schedule_discovery` brings the next round forward, but not before this time.
     earliest_discovery: Time,

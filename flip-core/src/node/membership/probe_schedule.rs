@@ -36,7 +36,7 @@ struct PeerProbeState {
     /// When the newest ping of the peer arrived.
     last_received: Option<Time>,
     /// When this node sent the oldest ping that still waits for its pong or its timeout.
-    oldest_unchecked: Option<Time>,
+    oldest_unanswered: Option<Time>,
 }
 
 /// The timing of the probes between this node and one peer.
@@ -49,6 +49,14 @@ pub(crate) struct ProbeTiming {
     /// True if this node comes before the peer in the list of servers. This breaks the tie if both
     /// ping at once: this node then sends the next ping.
     pub(crate) goes_first: bool,
+}
+
+/// The timers to set after this node has pinged a peer.
+pub(crate) struct ProbeTimers {
+    /// When this node pings again if the peer does not take its turn.
+    pub(crate) next_ping_at: Time,
+    /// False if the timeout of an earlier ping is still running.
+    pub(crate) needs_timeout: bool,
 }
 
 impl ProbeTiming {
@@ -67,44 +75,44 @@ impl ProbeSchedule {
         peer
     }
 
-    /// Records that this node pings a peer. Returns when it pings again if the peer does not take
-    /// its turn, and whether a timeout has to be set for the pong.
-    pub(crate) fn on_ping_sent(&mut self, server: usize, timing: ProbeTiming, now: Time) -> (Time, bool) {
+    /// Records that this node pings a peer.
+    pub(crate) fn on_ping_sent(&mut self, server: usize, timing: ProbeTiming, now: Time) -> ProbeTimers {
         let peer = self.record_ping(server, now);
-        let is_first = peer.oldest_unchecked.is_none();
-        peer.oldest_unchecked.get_or_insert(now);
+        let needs_timeout = peer.oldest_unanswered.is_none();
+        peer.oldest_unanswered.get_or_insert(now);
+
         let grace = if timing.goes_first { timing.margin() * 2 } else { timing.margin() };
-        (now + timing.interval + grace, is_first)
+        ProbeTimers { next_ping_at: now + timing.interval + grace, needs_timeout }
     }
 
     /// Takes the send time of the oldest ping that waits for its pong.
-    pub(crate) fn take_unchecked(&mut self, server: usize) -> Option<Time> {
-        self.peers.get_mut(&server)?.oldest_unchecked.take()
+    pub(crate) fn take_oldest_unanswered(&mut self, server: usize) -> Option<Time> {
+        self.peers.get_mut(&server)?.oldest_unanswered.take()
     }
 
     /// Records that a peer answered a ping that was sent at `sent`. Returns true if its timeout can
     /// be cancelled.
     pub(crate) fn on_pong(&mut self, server: usize, sent: Time) -> bool {
         let Some(peer) = self.peers.get_mut(&server) else { return false };
-        peer.oldest_unchecked.take_if(|asked| *asked <= sent).is_some()
+        peer.oldest_unanswered.take_if(|oldest| *oldest <= sent).is_some()
     }
 
-    /// Records that a peer pings this node. `proven` is the send time of the newest ping of this
-    /// node that the peer has answered. Returns when this node pings next; none if the peer has
-    /// never answered, which leaves the scheduled ping as it is.
+    /// Records that a peer pings this node. `answered_ping_at` is the send time of this node's
+    /// newest ping that the peer has answered. Returns when this node pings next; none if the peer
+    /// has never answered, which leaves the scheduled ping as it is.
     pub(crate) fn on_ping_received(
         &mut self,
         server: usize,
         timing: ProbeTiming,
-        proven: Option<Time>,
+        answered_ping_at: Option<Time>,
         now: Time,
     ) -> Option<Time> {
         let ProbeTiming { interval, goes_first, .. } = timing;
         let peer = self.record_ping(server, now);
         let previous_ping = peer.last_received.replace(now);
-        let proven = proven?;
+        let answered_ping_at = answered_ping_at?;
 
-        let awaits_pong = peer.oldest_unchecked.is_some();
+        let awaits_pong = peer.oldest_unanswered.is_some();
         let grace = if goes_first { Duration::ZERO } else { timing.margin() / 2 };
         let due = now + interval + grace - self.stagger_offset(server, interval, now);
         if awaits_pong {
@@ -116,34 +124,33 @@ impl ProbeSchedule {
         // A peer that pings twice within half an interval may not be getting the pongs. This node
         // checks that at once, unless the peer has answered within that time.
         let is_early = previous_ping.is_some_and(|previous| now.since(previous) < interval / 2);
-        if is_early && now.since(proven) > interval / 2 {
+        if is_early && now.since(answered_ping_at) > interval / 2 {
             return Some(now);
         }
         // A peer that pings but does not answer must still be pinged at least every two intervals.
-        Some(due.min(proven + interval * 2 + timing.margin() * 3).max(now))
+        Some(due.min(answered_ping_at + interval * 2 + timing.margin() * 3).max(now))
     }
 
     /// Returns how much earlier than an interval after this ping the next one is sent. This spreads
     /// the probes of all peers over the interval, so that the first ping that a dead peer misses is
     /// sent sooner.
     fn stagger_offset(&self, server: usize, interval: Duration, now: Time) -> Duration {
-        // The times since the last turns with the other peers, within an interval.
-        let mut nearest = interval;
-        let mut farthest = Duration::ZERO;
+        // The shortest and the longest time since a turn with another peer, within an interval.
+        let mut gap_before = interval;
+        let mut longest_ago = Duration::ZERO;
         for (other, peer) in &self.peers {
             let ago = now.since(peer.last_ping);
             if *other != server && ago < interval {
-                nearest = nearest.min(ago);
-                farthest = farthest.max(ago);
+                gap_before = gap_before.min(ago);
+                longest_ago = longest_ago.max(ago);
             }
         }
 
         // The peer whose turn was longest ago comes next.
-        let next = interval - farthest;
-        // `nearest` is the gap since the previous turn with any other peer, and `next` the gap
-        // until the following one. This turn moves earlier only if the first gap is more than twice
-        // the second, and only by a small step.
-        (nearest.saturating_sub(next * 2) / 4).min(interval / 16)
+        let gap_after = interval - longest_ago;
+        // This turn moves earlier only if the gap before it is more than twice the gap after it,
+        // and only by a small step.
+        (gap_before.saturating_sub(gap_after * 2) / 4).min(interval / 16)
     }
 
     /// Remaps positions after a config change.
@@ -152,11 +159,11 @@ impl ProbeSchedule {
     }
 
     /// Forgets all outstanding pings after a stall. Returns the peers that had one.
-    pub(crate) fn clear_unchecked(&mut self) -> Vec<usize> {
+    pub(crate) fn clear_unanswered(&mut self) -> Vec<usize> {
         let mut servers = Vec::new();
         for (server, peer) in &mut self.peers {
-            if peer.oldest_unchecked.is_some() {
-                peer.oldest_unchecked = None;
+            if peer.oldest_unanswered.is_some() {
+                peer.oldest_unanswered = None;
                 servers.push(*server);
             }
         }
@@ -189,7 +196,7 @@ mod tests {
     fn two_servers_need_one_ping_in_an_interval() {
         let mut both = [ProbeSchedule::default(), ProbeSchedule::default()];
         let mut due = [at(1000), at(1000)];
-        let mut proven = [at(900); 2];
+        let mut answered_ping_at = [at(900); 2];
         let mut pings = Vec::new();
         for now in (1000..3000).map(at) {
             for me in 0..2 {
@@ -197,12 +204,12 @@ mod tests {
                     continue;
                 }
                 pings.push(me);
-                due[me] = both[me].on_ping_sent(1 - me, timing(me == 0), now).0;
-                both[me].take_unchecked(1 - me);
-                proven[me] = now;
+                due[me] = both[me].on_ping_sent(1 - me, timing(me == 0), now).next_ping_at;
+                both[me].take_oldest_unanswered(1 - me);
+                answered_ping_at[me] = now;
                 let (other, arrived) = (1 - me, now + Duration::from_millis(1));
                 due[other] = both[other]
-                    .on_ping_received(me, timing(other == 0), Some(proven[other]), arrived)
+                    .on_ping_received(me, timing(other == 0), Some(answered_ping_at[other]), arrived)
                     .unwrap();
             }
         }
@@ -213,11 +220,11 @@ mod tests {
     #[test]
     fn a_peer_that_pings_twice_in_quick_succession_is_pinged_at_once() {
         let mut turns = ProbeSchedule::default();
-        let proven = Some(at(1000));
-        assert!(turns.on_ping_received(1, timing(true), proven, at(1200)) > Some(at(1350)));
-        assert_eq!(turns.on_ping_received(1, timing(true), proven, at(1250)), Some(at(1250)));
+        let answered_ping_at = Some(at(1000));
+        assert!(turns.on_ping_received(1, timing(true), answered_ping_at, at(1200)) > Some(at(1350)));
+        assert_eq!(turns.on_ping_received(1, timing(true), answered_ping_at, at(1250)), Some(at(1250)));
         turns.on_ping_sent(1, timing(true), at(1250));
-        let next = turns.on_ping_received(1, timing(true), proven, at(1260));
+        let next = turns.on_ping_received(1, timing(true), answered_ping_at, at(1260));
         assert!(next > Some(at(1400)), "once: the answer is still to come");
     }
 

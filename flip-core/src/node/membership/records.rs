@@ -53,13 +53,22 @@ pub(crate) struct VerdictBroadcast {
 pub(super) struct PeerConfigState {
     /// The digest that it advertised last.
     pub(super) digest: Option<u32>,
-    /// The `voters_hash` and the `content_hash` that it advertised last.
-    pub(super) hashes: Option<(u32, u64)>,
+    /// The hashes that it advertised last.
+    pub(super) hashes: Option<ConfigHashes>,
     /// A copy of `hashes` if they differed from this node's; cleared when this node changes its
     /// config. The server is reported when it advertises the same difference again.
-    pub(super) suspected_skew: Option<(u32, u64)>,
+    pub(super) suspected_skew: Option<ConfigHashes>,
     /// True if it was reported to the operator because of its config.
     pub(super) is_reported: bool,
+}
+
+/// The two hashes of a config.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ConfigHashes {
+    /// Covers the list of servers and voters.
+    pub(super) voters: u32,
+    /// Covers everything that must be equal on all servers.
+    pub(super) content: u64,
 }
 
 impl ServerRecords {

@@ -10,49 +10,35 @@ use crate::node::channel::ctx::Ctx;
 use crate::node::membership::Membership;
 use crate::rules::view::Liveness;
 
+/// Whether a daemon runs at the known address of a server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AddressState {
+    Vacant,
+    /// The server has fallen silent, or this node has not heard it yet. That will be clear soon.
+    Uncertain,
+    /// The server was heard recently, or is this node.
+    Occupied,
+}
+
 impl Membership {
-    /// Returns whether a daemon may be up at the known address of a server:
-    ///
-    /// - `None`: no, the address is vacant.
-    /// - `Some(true)`: perhaps, but that may change soon, so it is worth asking again. The server
-    ///   has fallen silent, or this node has not heard it yet.
-    /// - `Some(false)`: yes. The server was heard recently, or is this node.
-    pub(crate) fn may_be_up(&self, cx: &Ctx, server: usize) -> Option<bool> {
-        if server == cx.config.me {
-            return Some(false);
-        }
-
-        if self.view.is_up(server) {
-            let Some(heard) = self.last_heard(server) else { return Some(true) };
-            let silence = cx.now.since(heard);
-            // Without a quorum, nobody can declare the server down, and no other member hears it.
-            if !self.has_quorum && silence > cx.startup_grace() {
-                return None;
-            }
-            return Some(silence > cx.config.timing.window());
-        }
-
-        let is_unknown = self.view.get(server).life == Liveness::Unknown;
-        (is_unknown && self.is_in_startup_grace(cx)).then_some(true)
-    }
-
     /// Returns whether a daemon that has authenticated as `server` from the new address `at` is
     /// that server after a move, and not a duplicate. As a rule, the old address must be vacant.
     ///
     /// The original may still run on the other side of a partition. So if this node has no quorum,
     /// the original and the unheard voters together must be too few to form one. That check is left
-    /// out if `at` is an address at which the server is expected (`Ctx::may_be_at`).
+    /// out if `at` is an address at which the server is expected (`Ctx::is_plausible_address`).
     pub(crate) fn may_have_moved(&self, cx: &Ctx, server: usize, at: SocketAddr) -> bool {
         // Without any address for it, there is no other place where it could be.
         if cx.addr_of(server).ip().is_unspecified() {
             return true;
         }
 
-        let is_vacant = self.may_be_up(cx, server).is_none();
-        if cx.may_be_at(server, at) {
+        let is_vacant = self.known_address_state(cx, server) == AddressState::Vacant;
+        if cx.is_plausible_address(server, at) {
             let only_others_hear_it = self.view.is_up(server) && !self.is_responsive(server);
             return is_vacant || (only_others_hear_it && !self.is_in_startup_grace(cx));
         }
+        // The `+ 1` stands for the original daemon.
         is_vacant && (self.has_quorum || self.unheard_voters(cx, server) + 1 < cx.config.quorum)
     }
 
@@ -65,5 +51,39 @@ impl Membership {
                 && !cx.channel.refused.has_recent_from(voter, cx.now)
         });
         unheard.count()
+    }
+
+    /// Returns whether a daemon runs at the known address of a server.
+    fn known_address_state(&self, cx: &Ctx, server: usize) -> AddressState {
+        if server == cx.config.me {
+            return AddressState::Occupied;
+        }
+
+        if !self.view.is_up(server) {
+            let is_unknown = self.view.get(server).life == Liveness::Unknown;
+            let may_still_show_up = is_unknown && self.is_in_startup_grace(cx);
+            return if may_still_show_up { AddressState::Uncertain } else { AddressState::Vacant };
+        }
+
+        let Some(heard) = self.last_heard(server) else { return AddressState::Uncertain };
+        let silence = cx.now.since(heard);
+        if !self.has_quorum && silence > cx.startup_grace() {
+            // Without a quorum, nobody can declare the server down, so its silence has to do.
+            AddressState::Vacant
+        } else if silence > cx.config.timing.window() {
+            AddressState::Uncertain
+        } else {
+            AddressState::Occupied
+        }
+    }
+
+    /// Returns none if the known address of a server is vacant, so that another daemon may join
+    /// under its id. Otherwise returns whether it is worth asking again soon.
+    pub(crate) fn may_be_up(&self, cx: &Ctx, server: usize) -> Option<bool> {
+        match self.known_address_state(cx, server) {
+            AddressState::Vacant => None,
+            AddressState::Uncertain => Some(true),
+            AddressState::Occupied => Some(false),
+        }
     }
 }

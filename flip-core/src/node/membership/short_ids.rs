@@ -76,7 +76,7 @@ impl Membership {
     /// Returns whether `about` means this node, by a short id that this node has only in the other
     /// config of `sender`. This node cannot wait for the configs to agree: once it was declared
     /// down, it gets no config before it has accepted that verdict.
-    pub(super) fn is_meant_by(&self, cx: &Ctx, sender: usize, about: MemberId) -> bool {
+    pub(super) fn names_me_by_other_short_id(&self, cx: &Ctx, sender: usize, about: MemberId) -> bool {
         about.generation == cx.generation
             && !self.has_same_config(sender)
             && cx.config.servers.with_other_short(ShortId(about.id)).any(|server| server == cx.config.me)

@@ -1,14 +1,13 @@
 //! Detects stalls of this node's own event loop (a stopped process, a starved CPU). After a stall,
 //! expired timeouts prove nothing, and the node must hear from the others again before it acts.
 //!
-//! If many nodes on one host stall together, their pings must not keep the host busy. So the first
-//! stall triggers pings at once, and repeated stalls do so with exponential backoff. Other messages
-//! that arrive meanwhile still count as contact.
+//! 1. The node calls `detect_stall` before it handles an input. After a stall, that drops all
+//!    evidence against other servers, and sets a timer.
+//! 2. The timer calls `probe_voters_after_stall`. It is due at once after a first stall. After
+//!    repeated stalls it backs off, so that many nodes on one host do not keep that host busy.
 //!
-//! The node calls `detect_stall` before it handles an input. The other methods tell the rest of the
-//! node how cautious to be after a stall, and how much a large cluster (more than 16 servers) slows
-//! down under overload. A *window* is the time for which a suspected server is pinged before a
-//! voter casts its *ballot*, the vote that the server is down.
+//! A *window* is the time for which a suspected server is pinged before a voter casts its *ballot*,
+//! the vote that the server is down.
 
 use std::time::Duration;
 
@@ -22,30 +21,11 @@ use crate::rules::loss::PingPurpose;
 /// Shortest time between two rounds of pings.
 const MIN_STALL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How long a large change of the catalog takes to reach all members, if they share few processors.
-const LOAD_PERIOD: Duration = Duration::from_secs(4);
-
 /// When the others were last pinged after a stall, and how soon they may be pinged again.
 #[derive(Debug, Default)]
 pub(crate) struct StallBackoff {
-    last: Option<Time>,
-    delay: Duration,
-}
-
-impl StallBackoff {
-    /// Returns when to ping after a stall that was noticed at `now`.
-    fn due(&self, now: Time) -> Time {
-        self.last.map_or(now, |last| (last + self.delay).max(now))
-    }
-
-    /// Records that the others were pinged. The next pause is longer, unless there was no stall for
-    /// a while.
-    fn note_probed(&mut self, now: Time) {
-        let calm = self.last.is_none_or(|last| now.since(last) > 4 * limits::MAX_STALL_PROBE_BACKOFF);
-        self.delay =
-            if calm { MIN_STALL_BACKOFF } else { (2 * self.delay).min(limits::MAX_STALL_PROBE_BACKOFF) };
-        self.last = Some(now);
-    }
+    last_probe_at: Option<Time>,
+    pub(super) delay: Duration,
 }
 
 impl Membership {
@@ -64,12 +44,12 @@ impl Membership {
 
         self.pings.forget();
         self.ballots.clear();
-        for server in self.probe_schedule.clear_unchecked() {
+        for server in self.probe_schedule.clear_unanswered() {
             cx.timers.cancel(NodeTimer::ProbeTimeout(server));
         }
         self.discard_cases(cx);
 
-        cx.timers.set_earlier(NodeTimer::StallProbe, self.stall_backoff.due(cx.now));
+        cx.timers.set_earlier(NodeTimer::StallProbe, self.stall_backoff.next_probe_at(cx.now));
         true
     }
 
@@ -89,56 +69,6 @@ impl Membership {
         self.last_stall.is_some_and(|stall| now.since(stall) <= period)
     }
 
-    /// Returns the factor for the pauses between work that costs a datagram for each member. If the
-    /// nodes of a large cluster share too few processors, that work would keep them stalled.
-    pub(crate) fn overload_factor(&self, cx: &Ctx) -> u32 {
-        let is_overloaded = self.has_recent_stall(cx.now) || self.expects_load(cx.now);
-        if cx.is_large_cluster() && is_overloaded { 8 } else { 1 }
-    }
-
-    /// Records that all members are about to load thousands of entries, which may stall some of
-    /// them.
-    pub(crate) fn expect_load(&mut self, now: Time) {
-        self.load_expected_until = now + LOAD_PERIOD;
-    }
-
-    pub(crate) fn expects_load(&self, now: Time) -> bool {
-        now < self.load_expected_until
-    }
-
-    /// Returns whether overload explains that this node has just lost its quorum. To look for
-    /// another cause would add to the load of the voters.
-    pub(crate) fn is_only_starved(&self, cx: &Ctx) -> bool {
-        self.overload_factor(cx) > 1 && self.has_just_lost_quorum(cx)
-    }
-
-    /// Returns the shortest pause between two publications of this node's facts (which items it
-    /// holds). Each publication costs a datagram for each member.
-    pub(crate) fn broadcast_interval(&self, cx: &Ctx) -> Duration {
-        if !cx.is_large_cluster() {
-            return Duration::ZERO;
-        }
-        let per_server = if self.has_recent_stall(cx.now) {
-            limits::PER_SERVER_OVERLOAD_FACTS_INTERVAL
-        } else {
-            limits::PER_SERVER_FACTS_INTERVAL
-        };
-        (per_server * cx.config.servers.len() as u32).min(limits::MAX_FACTS_INTERVAL)
-    }
-
-    /// Returns how much longer a case waits for its subject. The more often this node has just
-    /// stalled, the more likely the subject is only starved too (local health awareness, as in
-    /// Lifeguard).
-    pub(crate) fn overload_patience(&self, cx: &Ctx) -> Duration {
-        if self.overload_factor(cx) == 1 {
-            Duration::ZERO
-        } else if self.expects_load(cx.now) {
-            limits::MAX_STALL_PROBE_BACKOFF
-        } else {
-            self.stall_backoff.delay
-        }
-    }
-
     /// Returns until when this node announces nothing after a stall. The others may have taken over
     /// its items meanwhile, and the messages that waited in its socket do not show that.
     pub(crate) fn announcements_suppressed_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
@@ -146,20 +76,10 @@ impl Membership {
         self.has_just_stalled(cx, now).then_some(until)
     }
 
-    /// Returns the end of this node's startup; none if it is over. Until then it waits for the
-    /// facts of the others before it announces items that it found on its host.
-    pub(crate) fn startup_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
-        let until = match self.first_quorum_at {
-            Some(heard) => heard + cx.config.timing.window() / 2,
-            None => cx.started + cx.startup_grace(),
-        };
-        (until > now).then_some(until)
-    }
-
     /// Pings the voters that were not heard since the stall, because an old pong proves nothing,
     /// and restarts the discovery of the servers that are not up.
     pub(crate) fn probe_voters_after_stall(&mut self, cx: &mut Ctx) {
-        self.stall_backoff.note_probed(cx.now);
+        self.stall_backoff.record_probe_round(cx.now);
         for voter in self.up_voters(cx, cx.config.me) {
             if !self.heard_since_stall(voter) {
                 self.ping(cx, voter, PingPurpose::Probe);
@@ -170,18 +90,29 @@ impl Membership {
         }
     }
 
-    pub(crate) fn heard_since_stall(&self, server: usize) -> bool {
-        self.last_stall.is_none_or(|stall| self.last_heard(server).is_some_and(|at| at >= stall))
-    }
-
-    /// Returns true if a server answers, as far as this node can tell.
-    pub(crate) fn is_responsive(&self, server: usize) -> bool {
-        self.heard_since_stall(server) && self.cases.get(&server).is_none_or(|case| !case.is_silent())
-    }
-
     /// Returns when the node has to be woken up if no input comes before.
     pub(crate) fn next_timeout(&self, cx: &Ctx) -> Option<Time> {
         [cx.timers.next(), self.swim.poll_timeout()].into_iter().flatten().min()
+    }
+}
+
+impl StallBackoff {
+    /// Returns when to ping after a stall that was noticed at `now`.
+    fn next_probe_at(&self, now: Time) -> Time {
+        self.last_probe_at.map_or(now, |last| (last + self.delay).max(now))
+    }
+
+    /// Records that the others were pinged. The next pause is longer, unless there was no stall for
+    /// a while.
+    fn record_probe_round(&mut self, now: Time) {
+        let is_first_stall =
+            self.last_probe_at.is_none_or(|last| now.since(last) > 4 * limits::MAX_STALL_PROBE_BACKOFF);
+        self.delay = if is_first_stall {
+            MIN_STALL_BACKOFF
+        } else {
+            (2 * self.delay).min(limits::MAX_STALL_PROBE_BACKOFF)
+        };
+        self.last_probe_at = Some(now);
     }
 }
 
@@ -257,20 +188,21 @@ mod tests {
         for millis in (0..60_000).step_by(10) {
             let now = Time::from_millis(millis);
             if millis % 200 == 0 {
-                waiting = Some(waiting.map_or(backoff.due(now), |at| at.min(backoff.due(now))));
+                waiting =
+                    Some(waiting.map_or(backoff.next_probe_at(now), |at| at.min(backoff.next_probe_at(now))));
             }
             if waiting.is_some_and(|at| at <= now) {
                 waiting = None;
-                backoff.note_probed(now);
+                backoff.record_probe_round(now);
                 probes.push(millis);
             }
         }
         assert_eq!(probes[..3], [0, 200, 400], "{probes:?}");
         assert!((30..40).contains(&probes.len()), "{probes:?}");
         let later = Time::from_millis(90_000);
-        assert_eq!(backoff.due(later), later, "after a calm time the first stall asks at once");
-        backoff.note_probed(later);
-        assert_eq!(backoff.due(later), later + MIN_STALL_BACKOFF);
+        assert_eq!(backoff.next_probe_at(later), later, "after a calm time the first stall asks at once");
+        backoff.record_probe_round(later);
+        assert_eq!(backoff.next_probe_at(later), later + MIN_STALL_BACKOFF);
     }
 
     #[test]
@@ -282,7 +214,7 @@ mod tests {
             for _ in 0..stalls {
                 let base = &mut cluster.nodes[0].parts.base;
                 base.members.last_stall = Some(cluster.now);
-                base.members.stall_backoff.note_probed(cluster.now);
+                base.members.stall_backoff.record_probe_round(cluster.now);
             }
             // Only this voter misses the subject, so no verdict ends its case.
             cluster.apart = Some([0, 1]);

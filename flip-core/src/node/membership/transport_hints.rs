@@ -19,9 +19,9 @@ impl Membership {
     /// Returns a hint for each server to which a protocol is blocked.
     pub(crate) fn transport_hints(&self, cx: &Ctx) -> impl Iterator<Item = String> {
         // Without state in either table nothing is blocked, so the servers need not be visited.
-        let is_well = cx.channel.transports.is_empty() && cx.channel.paths.is_empty();
-        let suspects = (!is_well).then(|| cx.others());
-        suspects.into_iter().flatten().filter_map(|server| self.describe_blocked_transport(cx, server))
+        let has_no_findings = cx.channel.transports.is_empty() && cx.channel.paths.is_empty();
+        let servers = (!has_no_findings).then(|| cx.others());
+        servers.into_iter().flatten().filter_map(|server| self.describe_blocked_transport(cx, server))
     }
 
     /// Returns a hint for each server on whose path many packets get lost.

@@ -2,8 +2,8 @@
 //! blocked. A firewall may let only one of them through, and a tunnel may lose full-size packets.
 //! Without a report, both look like other problems.
 //!
-//! A *stream* is one TCP exchange, and a server is *heard* if its datagrams arrive. Two streams in
-//! a row with the same result give the diagnosis:
+//! A *stream* is one TCP exchange, and a server is *heard* if its datagrams arrive. A *stall* is a
+//! time in which this node did not run. Two streams in a row with equal results give the diagnosis:
 //!
 //! | server is | streams | diagnosis |
 //! | --- | --- | --- |
@@ -34,10 +34,10 @@ use crate::wire::message::{FullState, Message};
 impl Membership {
     /// Records that a stream to a server has brought an answer of `bytes` bytes.
     pub(crate) fn on_stream_succeeded(&mut self, cx: &mut Ctx, server: usize, bytes: usize) {
-        let is_heard = self.counts_as_heard(cx, server);
+        let is_heard = self.are_datagrams_arriving(cx, server);
         let Some(state) = cx.channel.transports.get_mut(&server) else { return };
         // Short exchanges pass even if full-size packets do not, so only a long one clears `Stuck`.
-        if state.tcp.is_none_or(|(tcp, _)| tcp != StreamOutcome::Stuck) || bytes >= FULL_PACKET_LEN {
+        if !state.is_tcp_stuck() || bytes >= FULL_PACKET_LEN {
             state.record_success(is_heard);
             self.report_transports(cx, server);
         }
@@ -53,19 +53,19 @@ impl Membership {
         let may_predate_contact = restored_at.is_some_and(|at| cx.now.since(at) < limits::STREAM_TIMEOUT);
         let is_conclusive = !may_predate_contact && !self.has_recent_stall(cx.now);
 
-        let is_heard = self.counts_as_heard(cx, server);
+        let is_heard = self.are_datagrams_arriving(cx, server);
         let state = cx.channel.transports.entry(server).or_default();
         state.last_attempt.get_or_insert(cx.now);
         match fault {
             // `Closed` means that the server accepted the connection, so TCP passes. But such a
             // stream is short, and does not clear `Stuck`.
-            StreamFault::Closed if state.tcp.is_some_and(|(tcp, _)| tcp == StreamOutcome::Stuck) => {}
+            StreamFault::Closed if state.is_tcp_stuck() => {}
             StreamFault::Closed => state.record_success(is_heard),
             StreamFault::Stuck => state.record_result(StreamOutcome::Stuck, is_conclusive),
             StreamFault::Unreachable(_) => state.record_result(StreamOutcome::Fails, is_conclusive),
         }
 
-        cx.on_stream_unanswered(server, *fault == StreamFault::Closed);
+        cx.on_stream_unanswered(server, fault);
         self.report_transports(cx, server);
         cx.timers.set_earlier(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
     }
@@ -82,7 +82,7 @@ impl Membership {
     /// Forgets the results of streams to a server that has just come up or was declared down. The
     /// results are kept while TCP carries the server's datagrams.
     pub(crate) fn reset_transports(&mut self, cx: &mut Ctx, server: usize) {
-        if cx.channel.paths.has_stream(cx.addr_of(server)) {
+        if cx.channel.paths.has_tcp_path(cx.addr_of(server)) {
             return;
         }
         if let Some(state) = cx.channel.transports.get_mut(&server) {
@@ -100,9 +100,9 @@ impl Membership {
         let all_healthy = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.is_empty();
         // A large cluster skips the probes while servers start or this node is overloaded. A server
         // that hears nobody has never had a quorum, so it still tries TCP from its side.
-        let is_in_flux = cx.timers.has(&NodeTimer::NeverSeen) || self.has_recent_stall(cx.now);
-        let may_wait = cx.is_large_cluster() && self.ever_had_quorum && is_in_flux;
-        if all_healthy || may_wait || self.leaving.is_some() || self.is_removed() {
+        let is_busy = cx.timers.has(&NodeTimer::NeverSeen) || self.has_recent_stall(cx.now);
+        let skips_round = cx.is_large_cluster() && self.ever_had_quorum && is_busy;
+        if all_healthy || skips_round || self.leaving.is_some() || self.is_removed() {
             return None;
         }
 
@@ -121,7 +121,7 @@ impl Membership {
 
     /// Returns whether a server should be heard but is not, and is due for another try by TCP.
     fn needs_tcp_probe(&self, cx: &Ctx, server: usize) -> bool {
-        !self.counts_as_heard(cx, server)
+        !self.are_datagrams_arriving(cx, server)
             && !self.has_left(server)
             && !cx.config.servers[server].retired
             && cx.channel.transports.get(&server).is_none_or(|state| state.is_due(cx.now))
@@ -135,25 +135,20 @@ impl Membership {
         }
     }
 
-    /// Returns whether a server is up and answers datagrams.
-    pub(crate) fn is_up_and_responsive(&self, server: usize) -> bool {
-        self.view.is_up(server) && self.is_responsive(server)
-    }
-
     /// Returns whether nothing suggests that a server's datagrams get lost. Outside a full mesh,
     /// two servers seldom talk to each other, so silence alone does not.
-    fn counts_as_heard(&self, cx: &Ctx, server: usize) -> bool {
-        let is_unasked = !self.is_full_mesh(cx) && !self.cases.contains_key(&server);
-        self.view.is_up(server) && (is_unasked || self.is_responsive(server))
+    fn are_datagrams_arriving(&self, cx: &Ctx, server: usize) -> bool {
+        let is_not_probed = !self.is_full_mesh(cx) && !self.cases.contains_key(&server);
+        self.view.is_up(server) && (is_not_probed || self.is_responsive(server))
     }
 
     /// Returns which protocol is blocked between this node and a server.
     pub(crate) fn blocked_transport(&self, cx: &Ctx, server: usize) -> Option<Transport> {
-        if let Some(blocked) = cx.channel.paths.blocked(cx.addr_of(server), cx.now) {
+        if let Some(blocked) = cx.channel.paths.udp_diagnosis(cx.addr_of(server), cx.now) {
             return Some(blocked);
         }
 
-        let heard = self.counts_as_heard(cx, server);
+        let heard = self.are_datagrams_arriving(cx, server);
         // TCP uses the first network, whose failure has a hint of its own.
         if heard && cx.channel.paths.uses_secondary(cx.addr_of(server)) {
             return None;
@@ -178,10 +173,9 @@ impl Membership {
         if blocked.is_some() && self.has_recent_stall(cx.now) {
             if matches!(blocked, Some(Transport::Udp | Transport::UdpOrRefused))
                 && !cx.is_large_cluster()
-                && !cx.channel.paths.has_stream(cx.addr_of(server))
+                && !cx.channel.paths.has_tcp_path(cx.addr_of(server))
             {
-                cx.open_stream_path(server);
-                self.ping(cx, server, PingPurpose::Probe);
+                self.try_datagrams_by_tcp(cx, server);
             }
             return;
         }
@@ -198,11 +192,16 @@ impl Membership {
         if let Some(transport) = blocked {
             reached!("path: one protocol is blocked");
             if matches!(transport, Transport::Udp | Transport::UdpOrRefused) {
-                cx.open_stream_path(server);
-                self.ping(cx, server, PingPurpose::Probe);
+                self.try_datagrams_by_tcp(cx, server);
             }
             cx.event(Event::Transport { server, transport, blocked: true });
         }
+    }
+
+    /// Sends a server's datagrams by TCP too, and pings it to see whether it answers them.
+    fn try_datagrams_by_tcp(&mut self, cx: &mut Ctx, server: usize) {
+        cx.enable_tcp_path(server);
+        self.ping(cx, server, PingPurpose::Probe);
     }
 }
 

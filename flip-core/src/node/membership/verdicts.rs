@@ -33,13 +33,13 @@ impl Membership {
 
     /// Handles a verdict from another server.
     pub(crate) fn on_verdict(&mut self, cx: &mut Ctx, from: usize, verdict: Verdict) {
-        if self.is_meant_by(cx, from, verdict.about) {
+        if self.names_me_by_other_short_id(cx, from, verdict.about) {
             return self.accept_verdict(cx, cx.config.me, verdict);
         }
 
         let subject = cx.server_of(verdict.about);
         let is_trusted =
-            subject.is_some_and(|server| self.takes_verdict_on_trust(cx, from, server, &verdict));
+            subject.is_some_and(|server| self.accepts_unverifiable_verdict(cx, from, server, &verdict));
         if !is_trusted && !self.is_valid_verdict(cx, &verdict) {
             return self.on_invalid_verdict(cx, from, verdict);
         }
@@ -72,7 +72,7 @@ impl Membership {
     /// because it has never known those voters. A dead voter is replaced at once by a non-voter, so
     /// most verdicts that a newcomer hears of are of that kind, and the present voters do not
     /// repeat them.
-    pub(crate) fn takes_verdict_on_trust(
+    pub(crate) fn accepts_unverifiable_verdict(
         &self,
         cx: &Ctx,
         from: usize,

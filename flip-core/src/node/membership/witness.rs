@@ -5,15 +5,12 @@
 //!   the server down only if the witness has answered.
 //! - With `quorum: 1`, a node would see a quorum even when it is cut off. So while it hears no
 //!   other voter, it polls the witness, and has a quorum only as long as the witness answers.
-//!
-//! The last methods of this file say which servers this node can reach, with or without a witness.
 
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::interface::Effect;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
-use crate::node::membership::cases::Case;
 
 /// The state of the pings to the witness.
 #[derive(Debug, Default)]
@@ -21,7 +18,7 @@ pub(crate) struct WitnessPings {
     last_nonce: u16,
     /// The nonce and the send time of the newest pings.
     in_flight: std::collections::VecDeque<(u16, Time)>,
-    /// When the newest ping that it answered was sent.
+    /// The send time of the newest ping that the witness has answered.
     last_answered: Option<Time>,
     /// When another voter was last in contact.
     last_voter_contact: Option<Time>,
@@ -35,7 +32,7 @@ impl WitnessPings {
 
     /// Handles an answer of the witness.
     pub(crate) fn on_pong(&mut self, nonce: u16) {
-        if let Some((_, sent)) = self.in_flight.iter().find(|(asked, _)| *asked == nonce) {
+        if let Some((_, sent)) = self.in_flight.iter().find(|(sent_nonce, _)| *sent_nonce == nonce) {
             self.last_answered = self.last_answered.max(Some(*sent));
         }
     }
@@ -66,7 +63,7 @@ impl Membership {
     /// Returns whether this node's own network works, as far as it can tell: another voter is in
     /// contact, the witness answered recently, or no witness is needed. `contacts` is the number of
     /// other voters that answer. This also starts and stops the polling of the witness.
-    pub(crate) fn check_connectivity(&mut self, cx: &mut Ctx, contacts: usize) -> bool {
+    pub(crate) fn update_connectivity(&mut self, cx: &mut Ctx, contacts: usize) -> bool {
         if contacts > 0 {
             self.witness.last_voter_contact = Some(cx.now);
             self.witness.polling = false;
@@ -96,29 +93,6 @@ impl Membership {
             let pause = cx.config.timing.probe_interval.max(limits::MIN_WITNESS_PING_INTERVAL);
             cx.timers.set(NodeTimer::Witness, cx.now + pause);
         }
-    }
-
-    /// Returns whether this node has seen a quorum since its start, or had enough time to find the
-    /// other servers. Time alone is not enough while the address of a server is unknown.
-    pub(crate) fn is_discovery_done(&self, cx: &Ctx, now: Time) -> bool {
-        self.ever_had_quorum || (now.since(cx.started) >= cx.startup_grace() && cx.knows_all_addresses())
-    }
-
-    /// Returns for each server whether it may hold items. With `by_quorum`, only a verdict or a
-    /// leave message excludes a server. Without it, a server that does not answer this node is
-    /// excluded too.
-    pub(crate) fn usable_servers(&self, cx: &Ctx, by_quorum: bool) -> Vec<bool> {
-        let servers = 0..cx.config.servers.len();
-        if by_quorum {
-            servers.map(|server| self.view.is_live(server)).collect()
-        } else {
-            servers.map(|server| server == cx.config.me || !self.is_unreachable(server)).collect()
-        }
-    }
-
-    /// Returns whether a server is gone, or did not answer for a whole window of a case.
-    pub(crate) fn is_unreachable(&self, server: usize) -> bool {
-        self.is_gone(server) || self.cases.get(&server).is_some_and(Case::is_silent)
     }
 }
 

@@ -1,0 +1,123 @@
+//! Tracks a daemon that uses a server's id, but sends from another address than the known one. The
+//! [handshake](crate::node::channel::handshake) calls this.
+//!
+//! 1. The daemon gets a *challenge*, a random number, at its address (`challenge_address`).
+//! 2. Its echo proves that a daemon runs there (`verify_other_address`).
+//! 3. If the known daemon still runs after that, the new one is a duplicate
+//!    (`is_duplicate_session`).
+//! 4. Otherwise the server has moved. Its new address counts once its *session* (its process) has
+//!    become the *live* one, whose messages are accepted (`begin_relocation`, `finish_relocation`).
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::challenge::SessionChallenge;
+use super::{ChallengeTarget, PeerSessions, Relocation, SecondDaemon, Sessions};
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::node::channel::rate_limit::pass_rate_limit;
+use crate::wire::message::Hello;
+use crate::wire::seal::PacketHeader;
+
+impl Sessions {
+    /// Returns where to challenge a sender at another address. The two targets take turns.
+    pub(crate) fn alternate_challenge_target(&mut self, server: usize) -> ChallengeTarget {
+        let peer = self.peer_mut(server);
+        let target = peer.next_challenge_target;
+        peer.next_challenge_target = match target {
+            ChallengeTarget::SourceAddress => ChallengeTarget::KnownAddress,
+            ChallengeTarget::KnownAddress => ChallengeTarget::SourceAddress,
+        };
+        target
+    }
+
+    /// Returns the challenge for a sender at another address than the config's; none if the last
+    /// one was sent a moment ago.
+    pub(crate) fn challenge_address(&mut self, server: usize, random: u64, now: Time) -> Option<[u8; 8]> {
+        let peer = self.peer_mut(server);
+        if !pass_rate_limit(&mut peer.other_address_challenged, limits::MIN_CHALLENGE_INTERVAL, now) {
+            return None;
+        }
+        Some(peer.other_address_challenge.get(random, now))
+    }
+
+    /// Returns whether a hello proves that a daemon with a server's id runs at another address than
+    /// the config's. If the one at the config's address is heard after that, there are two.
+    pub(crate) fn verify_other_address(
+        &mut self,
+        header: &PacketHeader,
+        at: SocketAddr,
+        hello: Option<Hello>,
+        now: Time,
+    ) -> bool {
+        let peer = self.peer_mut(header.server);
+        let Some(hello) = hello else { return false };
+        if !peer.other_address_challenge.verify(&hello, now) {
+            return false;
+        }
+
+        let previous_addr = peer.duplicate_addr.replace(at);
+        let is_restart = previous_addr == Some(at)
+            && peer.duplicate.is_some_and(|second| second.session != header.session);
+
+        // Several such daemons all count as known since the first of them came. One that was
+        // restarted counts as new, because the daemon at the config's address may have been stopped
+        // meanwhile.
+        let known_since = match peer.duplicate {
+            Some(SecondDaemon { known_since, .. })
+                if !is_restart && now.since(known_since) <= limits::DUPLICATE_ID_WINDOW =>
+            {
+                known_since
+            }
+            _ => now,
+        };
+        peer.duplicate = Some(SecondDaemon { session: header.session, known_since });
+        true
+    }
+
+    /// Returns whether the session in `header` is the second of two that are alive. The live
+    /// session must have been heard recently, and must still have run when the second one became
+    /// known. Otherwise the server was merely restarted at another address.
+    pub(crate) fn is_duplicate_session(&self, header: &PacketHeader, now: Time) -> bool {
+        let Some(PeerSessions { live: Some(live), duplicate: Some(second), .. }) = self.get(header.server)
+        else {
+            return false;
+        };
+        second.session == header.session
+            && live.was_running_at(second.known_since)
+            && now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW
+    }
+
+    /// Returns the live session of a server and for how long it is known, if it was heard recently
+    /// and is not the one in the header.
+    pub(crate) fn other_live_session(&self, header: &PacketHeader, now: Time) -> Option<(u64, Duration)> {
+        let live = self.get(header.server)?.live.as_ref()?;
+        let recent = now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW;
+        (recent && live.id != header.session).then(|| (live.id, now.since(live.since)))
+    }
+
+    /// Applies the rate limit for duplicate notices. Returns true if one may be sent now.
+    pub(crate) fn pass_duplicate_notice_rate_limit(&mut self, server: usize, now: Time) -> bool {
+        let last = &mut self.peer_mut(server).duplicate_notified_at;
+        pass_rate_limit(last, limits::MIN_CHALLENGE_INTERVAL * 10, now)
+    }
+
+    /// Remembers the address of a session until it becomes the live one.
+    pub(crate) fn begin_relocation(&mut self, header: &PacketHeader, addr: SocketAddr) {
+        let peer = self.peer_mut(header.server);
+        let relocation = Relocation { session: header.session, addr, was_live: peer.live.is_some() };
+        let replaced = peer.relocation.replace(Box::new(relocation));
+        if replaced.is_some_and(|replaced| replaced.session != header.session) {
+            // The replaced session may hold the open challenge. It must not become live with it,
+            // because its address is forgotten now.
+            peer.challenge = SessionChallenge::default();
+        }
+    }
+
+    /// Returns the new address of a server once, when the session that was found there is live.
+    pub(crate) fn finish_relocation(&mut self, server: usize) -> Option<Box<Relocation>> {
+        let peer = self.peers.get_mut(server)?.as_mut()?;
+        let live = peer.live.as_ref()?.id;
+        peer.relocation.take_if(|relocation| relocation.session == live)
+    }
+}

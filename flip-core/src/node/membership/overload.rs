@@ -1,0 +1,71 @@
+//! Slows a large cluster (more than 16 servers) down while it is overloaded. If its nodes share too
+//! few processors, the usual pings and broadcasts would keep them all from running.
+//!
+//! A node counts as overloaded if its event loop has recently [stalled](super::stall), or if a
+//! large change of the *catalog* (the replicated config) is spreading. Other parts of the node
+//! stretch their pauses and timeouts by the values from this file.
+
+use std::time::Duration;
+
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::node::channel::ctx::Ctx;
+use crate::node::membership::Membership;
+
+/// How long a large change of the catalog takes to reach all members, if they share few processors.
+const LOAD_PERIOD: Duration = Duration::from_secs(4);
+
+/// How many times longer the pauses are under overload.
+const OVERLOAD_FACTOR: u32 = 8;
+
+impl Membership {
+    /// Returns the factor for the pauses between work that costs a datagram for each member. If the
+    /// nodes of a large cluster share too few processors, that work would keep them stalled.
+    pub(crate) fn overload_factor(&self, cx: &Ctx) -> u32 {
+        let is_overloaded = self.has_recent_stall(cx.now) || self.expects_load(cx.now);
+        if cx.is_large_cluster() && is_overloaded { OVERLOAD_FACTOR } else { 1 }
+    }
+
+    /// Records that all members are about to load thousands of entries, which may stall some of
+    /// them.
+    pub(crate) fn expect_load(&mut self, now: Time) {
+        self.load_expected_until = now + LOAD_PERIOD;
+    }
+
+    pub(crate) fn expects_load(&self, now: Time) -> bool {
+        now < self.load_expected_until
+    }
+
+    /// Returns whether overload explains that this node has just lost its quorum. To look for
+    /// another cause would add to the load of the voters.
+    pub(crate) fn is_only_starved(&self, cx: &Ctx) -> bool {
+        self.overload_factor(cx) > 1 && self.has_just_lost_quorum(cx)
+    }
+
+    /// Returns the shortest pause between two publications of this node's facts (which items it
+    /// holds). Each publication costs a datagram for each member.
+    pub(crate) fn broadcast_interval(&self, cx: &Ctx) -> Duration {
+        if !cx.is_large_cluster() {
+            return Duration::ZERO;
+        }
+        let per_server = if self.has_recent_stall(cx.now) {
+            limits::PER_SERVER_OVERLOAD_FACTS_INTERVAL
+        } else {
+            limits::PER_SERVER_FACTS_INTERVAL
+        };
+        (per_server * cx.config.servers.len() as u32).min(limits::MAX_FACTS_INTERVAL)
+    }
+
+    /// Returns how much longer this node pings a suspected server before it votes that server down.
+    /// The more often this node has just stalled, the more likely that server is only starved too
+    /// (local health awareness, as in Lifeguard).
+    pub(crate) fn extra_wait_under_overload(&self, cx: &Ctx) -> Duration {
+        if self.overload_factor(cx) == 1 {
+            Duration::ZERO
+        } else if self.expects_load(cx.now) {
+            limits::MAX_STALL_PROBE_BACKOFF
+        } else {
+            self.stall_backoff.delay
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Saves datagrams when all servers of a large cluster make the same change of the config.
+//!
+//! A node tells the others which config it runs by a *digest*, a hash of the config. In a large
+//! cluster, a digest from every server to every other one would cost too much. So a node switches
+//! its config in these steps:
+//!
+//! 1. `expect_shared_change` marks most servers as "config unknown" instead of "config differs".
+//! 2. The node switches to the new config.
+//! 3. `finish_shared_change` returns the few servers that get a digest.
+//!
+//! Later, `probe_config` asks a server for its digest when the answer matters.
+
+use crate::base::limits::CONFIG_SKEW_DELAY;
+use crate::base::time::Time;
+use crate::node::channel::ctx::Ctx;
+use crate::node::membership::Membership;
+use crate::rules::loss::PingPurpose;
+use crate::wire::items::ITEM_MESSAGE_VERSION;
+
+impl Membership {
+    /// Prepares for a change of the config that all servers make. Returns true if only the servers
+    /// from `finish_shared_change` need a digest afterwards, and false if all do.
+    pub(crate) fn expect_shared_change(&mut self, cx: &Ctx) -> bool {
+        if !cx.is_large_cluster() {
+            return false;
+        }
+
+        for server in cx.others() {
+            if !self.needs_digest_of_each_change(cx, server) && !self.has_other_config(server) {
+                self.records.get_mut(server).config.digest = None;
+            }
+        }
+        true
+    }
+
+    /// Returns the servers that get a digest after a shared change. Besides those that always need
+    /// one, these are the servers that made the change earlier: they may be waiting for this node
+    /// to catch up.
+    pub(crate) fn finish_shared_change(&mut self, cx: &Ctx) -> Vec<usize> {
+        // The digests of these servers are from before the change, which they have probably made
+        // too.
+        for server in self.skewed_servers.clone() {
+            if !self.needs_digest_of_each_change(cx, server) {
+                self.records.get_mut(server).config.digest = None;
+                self.skewed_servers.remove(&server);
+            }
+        }
+
+        let mut servers = self.up_others(cx);
+        servers
+            .retain(|server| self.needs_digest_of_each_change(cx, *server) || self.is_config_known(*server));
+        servers
+    }
+
+    /// Returns whether a server gets a digest after every change. Voters compare their configs with
+    /// each other, and older releases expect to hear of each change.
+    fn needs_digest_of_each_change(&self, cx: &Ctx, server: usize) -> bool {
+        let are_voters = cx.is_voter() && cx.config.voters.contains(&server);
+        are_voters || self.answers_below_version(server, ITEM_MESSAGE_VERSION)
+    }
+
+    /// Pings a server to learn its config, unless it has answered or was asked a moment ago.
+    pub(crate) fn probe_config(&mut self, cx: &mut Ctx, server: usize) {
+        let is_recent = |at: Option<Time>| at.is_some_and(|at| cx.now.since(at) < CONFIG_SKEW_DELAY);
+        let record = self.records.get_mut(server);
+        if !is_recent(record.last_proven_alive) && !is_recent(record.holder_pinged_at) {
+            record.holder_pinged_at = Some(cx.now);
+            self.ping(cx, server, PingPurpose::Probe);
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Finds out whether the servers that this node has never seen since its start are down. Routine
+//! probes go only to servers that are up, so nothing else would suspect them.
+//!
+//! `wait_for_unseen` sets a timer, which gives those servers the time to start. Then
+//! `open_never_seen_cases` opens a [*case*](super::cases) about each: a series of pings (a
+//! *window*), after which the voters may declare the server down in a *verdict*.
+
+use crate::base::event::CaseCause;
+use crate::base::limits;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::membership::Membership;
+use crate::node::membership::greetings::mass_join_delay;
+use crate::rules::view::Liveness;
+
+/// Number of cases about servers that were never seen that are opened at once. The others wait
+/// until these have had a window.
+const MAX_NEVER_SEEN_CASES: usize = 64;
+
+impl Membership {
+    /// Gives servers that were never seen some time before cases about them are opened.
+    pub(crate) fn wait_for_unseen(&mut self, cx: &mut Ctx) {
+        let extra = mass_join_delay(cx.config.servers.len());
+        cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.startup_grace() + extra);
+    }
+
+    /// Opens cases about servers that were never seen since this node started. The timer
+    /// `NodeTimer::NeverSeen` calls it once those servers have had the time to start.
+    pub(crate) fn open_never_seen_cases(&mut self, cx: &mut Ctx) {
+        // Items that this server may take without a quorum have waited for the others to start.
+        // That wait is over now.
+        cx.changes.step_all_items = true;
+
+        let mut unseen: Vec<_> =
+            cx.others().filter(|server| self.needs_never_seen_case(cx, *server)).collect();
+
+        // In a large cluster that starts, only voters examine the missing servers, a few at a time.
+        // The other servers receive the verdicts. They examine missing servers only while they see
+        // no quorum.
+        let left_to_voters =
+            cx.config.servers.len() > limits::MAX_ALL_VOTING_SERVERS && !cx.is_voter() && self.has_quorum;
+        let probing = self.cases.values().filter(|case| !case.is_silent()).count();
+        let room = if left_to_voters { 0 } else { MAX_NEVER_SEEN_CASES.saturating_sub(probing) };
+        let needs_another_round = unseen.len() > room || !cx.knows_all_addresses();
+        unseen.truncate(room);
+
+        for server in unseen {
+            self.open_case(cx, server, CaseCause::NeverSeen);
+        }
+        if needs_another_round {
+            cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.config.timing.window());
+        }
+    }
+
+    /// Returns whether a server was never seen, has no case yet, and is for this node to examine.
+    fn needs_never_seen_case(&self, cx: &Ctx, server: usize) -> bool {
+        if self.view.get(server).life != Liveness::Unknown || self.cases.contains_key(&server) {
+            return false;
+        }
+        // Alone, this node cannot judge a server whose address it does not know.
+        if !self.has_quorum && cx.addr_of(server).ip().is_unspecified() {
+            return false;
+        }
+        // In a large cluster, a node without a vote examines only the voters.
+        cx.is_voter() || !cx.is_large_cluster() || cx.config.voters.contains(&server)
+    }
+}

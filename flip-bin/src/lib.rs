@@ -20,8 +20,8 @@ use clap::{CommandFactory, FromArgMatches};
 
 use cli::{Cli, CliCommand, HookCommand, help, man};
 use commands::{
-    check, dc, demo, edit, evict, export, freeze, hook, inspect, key, operate, release, run, simulate,
-    status, top, trial,
+    check, dc, demo, drain, edit, evict, export, freeze, hook, inspect, key, move_item, operate, release,
+    run, simulate, status, top, trial,
 };
 use shared::outcome::{Failure, Outcome};
 
@@ -72,9 +72,9 @@ fn dispatch(cli: Cli) -> Outcome {
         Some(CliCommand::Server(command)) => edit::server(command),
         Some(CliCommand::Leave(args)) => edit::leave(&args),
         Some(CliCommand::System(command)) => edit::system(command),
-        Some(CliCommand::Move(args)) => edit::move_item(&args),
-        Some(CliCommand::Drain(args)) => operate::drain(args),
-        Some(CliCommand::Undrain(args)) => operate::undrain(args),
+        Some(CliCommand::Move(args)) => move_item::run(&args),
+        Some(CliCommand::Drain(args)) => drain::drain(args),
+        Some(CliCommand::Undrain(args)) => drain::undrain(args),
         Some(CliCommand::Freeze(args)) => freeze::freeze(&args),
         Some(CliCommand::Unfreeze(args)) => freeze::unfreeze(&args),
         Some(CliCommand::Trial(command)) => trial::run(command),

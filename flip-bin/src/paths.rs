@@ -149,7 +149,7 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
     }
 
     let dir = state_dir(args)?;
-    let found = find_socket_in(args, &dir, id);
+    let found = find_admin_socket(args, &dir, id);
     if rustix::process::geteuid().is_root() || found.as_ref().is_ok_and(|path| path.exists()) {
         return found;
     }
@@ -160,23 +160,58 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
         dirs.push(PathBuf::from(ROOT_STATE_DIR));
     }
     for dir in dirs {
-        let mut sockets = match std::fs::read_dir(dir.join(READ_ONLY_SOCKET_DIR)) {
-            Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
-            // Root's daemon may be an older release without a read-only socket, or the directory
-            // may be inaccessible.
-            Err(_) if dir == Path::new(ROOT_STATE_DIR) && dir.exists() => {
-                bail!("{}", not_allowed_message(&dir))
-            }
-            Err(_) => Vec::new(),
-        };
-
-        sockets.retain(|path| id.is_none_or(|id| *path == read_only_socket_path(&dir, id)));
-        sockets.retain(|path| UnixStream::connect(path).is_ok());
+        let sockets = live_read_only_sockets(&dir, id)?;
         if !sockets.is_empty() {
             return single_socket(sockets, &dir, |path| path.file_name());
         }
     }
     found
+}
+
+/// Finds the socket with full rights of a daemon with this state dir.
+fn find_admin_socket(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::Result<PathBuf> {
+    if let Some(id) = id {
+        return Ok(server_dir(dir, id).join(SOCKET_NAME));
+    }
+
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => bail!("{}", not_allowed_message(dir)),
+        read => read.with_context(|| no_daemon_message(args, dir))?,
+    };
+
+    let mut found: Vec<_> = entries.flatten().map(|entry| entry.path().join(SOCKET_NAME)).collect();
+    // Only the daemon's user can access its directory.
+    let is_access_denied = found
+        .iter()
+        .any(|path| path.try_exists().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied));
+    found.retain(|path| path.exists());
+    // A daemon that was killed leaves its socket behind, but does not answer there.
+    if found.len() > 1 {
+        found.retain(|path| UnixStream::connect(path).is_ok());
+    }
+
+    match found.as_slice() {
+        [] if is_access_denied => bail!("{}", not_allowed_message(dir)),
+        [] => bail!("{}", no_daemon_message(args, dir)),
+        _ => single_socket(found, dir, |path| path.parent()?.file_name()),
+    }
+}
+
+/// Returns the read-only sockets in a state dir at which a daemon answers; with `id`, only its own.
+fn live_read_only_sockets(dir: &Path, id: Option<&str>) -> anyhow::Result<Vec<PathBuf>> {
+    let mut sockets: Vec<PathBuf> = match std::fs::read_dir(dir.join(READ_ONLY_SOCKET_DIR)) {
+        Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
+        // Root's daemon may be an older release without a read-only socket, or the directory
+        // may be inaccessible.
+        Err(_) if dir == Path::new(ROOT_STATE_DIR) && dir.exists() => {
+            bail!("{}", not_allowed_message(dir))
+        }
+        Err(_) => Vec::new(),
+    };
+
+    sockets.retain(|path| id.is_none_or(|id| *path == read_only_socket_path(dir, id)));
+    sockets.retain(|path| UnixStream::connect(path).is_ok());
+    Ok(sockets)
 }
 
 /// Returns the only socket, or an error that lists the ids if there are several. `name` extracts
@@ -197,35 +232,6 @@ fn single_socket(
         dir.display(),
         names.join(", ")
     )
-}
-
-/// Finds the socket of a daemon with this state dir.
-fn find_socket_in(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::Result<PathBuf> {
-    if let Some(id) = id {
-        return Ok(server_dir(dir, id).join(SOCKET_NAME));
-    }
-
-    let entries = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => bail!("{}", not_allowed_message(dir)),
-        read => read.with_context(|| no_daemon_message(args, dir))?,
-    };
-
-    let mut found: Vec<_> = entries.flatten().map(|entry| entry.path().join(SOCKET_NAME)).collect();
-    // Only the daemon's user can access its directory.
-    let hidden = found
-        .iter()
-        .any(|path| path.try_exists().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied));
-    found.retain(|path| path.exists());
-    // A daemon that was killed leaves its socket behind, but does not answer there.
-    if found.len() > 1 {
-        found.retain(|path| UnixStream::connect(path).is_ok());
-    }
-
-    match found.as_slice() {
-        [] if hidden => bail!("{}", not_allowed_message(dir)),
-        [] => bail!("{}", no_daemon_message(args, dir)),
-        _ => single_socket(found, dir, |path| path.parent()?.file_name()),
-    }
 }
 
 fn not_allowed_message(dir: &Path) -> String {

@@ -30,6 +30,7 @@ use crate::commands::output::{exit_with, pluralize};
 use crate::config::{self, ConfigLoadError};
 use crate::paths::DaemonPaths;
 use crate::shared::outcome::Outcome;
+use names::NameReport;
 
 /// Runs `flip check`. Exit code: 0 valid, 1 warnings with `--strict`, 2 errors or a file that a
 /// reload would refuse.
@@ -40,8 +41,7 @@ pub fn run(args: &CheckArgs) -> Outcome {
         Err(ConfigLoadError(text)) => return exit_with(2, &text),
     };
 
-    let (resolved_lines, mut problems) =
-        names::resolve_hosts(&mut bundle.config, &bundle.members, bundle.elsewhere)?;
+    let NameReport { resolved_lines, mut problems } = names::resolve_hosts(&mut bundle)?;
     if !bundle.elsewhere {
         let config_dir = install_path.parent().unwrap_or(Path::new(""));
         problems.splice(..0, host::problems(&bundle.config, &bundle.scripts, config_dir));
@@ -112,10 +112,12 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
     if bundle.joining.is_some() {
         let id = &me.id;
         let addr = me.addr;
-        let or = if bundle.local.bootstrap().is_some() { ", or bootstrap one with its seeds," } else { "" };
+        let or_bootstrap =
+            if bundle.local.bootstrap().is_some() { ", or bootstrap one with its seeds," } else { "" };
         return writeln!(
             out,
-            "{file}: {verdict} for server {id}, which will join an existing cluster{or} and listen on {addr}"
+            "{file}: {verdict} for server {id}, which will join an existing cluster{or_bootstrap} and \
+             listen on {addr}"
         );
     }
 
@@ -136,11 +138,27 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
         writeln!(out, "{line}")?;
     }
 
+    print_advice(bundle)?;
+
+    if bundle.elsewhere {
+        let hint = "this host is not one of the configured servers, so its interfaces and programs were not \
+         checked; use --id to select a server";
+        writeln!(out, "{hint}")?;
+    }
+    Ok(())
+}
+
+/// Prints what is worth knowing about a valid config: its timing, its balance and its edition.
+fn print_advice(bundle: &ConfigBundle) -> io::Result<()> {
+    let ConfigBundle { config, files, .. } = bundle;
+    let mut out = io::stdout();
+
     let mut items = config.systems.iter().flat_map(|system| &system.items);
-    let takes_alone = items.any(|item| item.policy.isolated == IsolationPolicy::Take);
+    let moves_without_quorum = items.any(|item| item.policy.isolated == IsolationPolicy::Take);
     // If items can fail over at all, show what the timing settings gain and cost.
-    if config.servers.len() > 1 && (config.quorum < config.voters.len() || takes_alone) {
-        writeln!(out, "{}", config.trade())?;
+    if config.servers.len() > 1 && (config.quorum < config.voters.len() || moves_without_quorum) {
+        let timing_tradeoff = config.trade();
+        writeln!(out, "{timing_tradeoff}")?;
     }
 
     if let Some(server) = overloaded_server(config) {
@@ -159,11 +177,6 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
         )?;
     }
 
-    if bundle.elsewhere {
-        let hint = "this host is not one of the configured servers, so its interfaces and programs were not \
-         checked; use --id to select a server";
-        writeln!(out, "{hint}")?;
-    }
     Ok(())
 }
 

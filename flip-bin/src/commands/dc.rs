@@ -12,7 +12,8 @@ use crate::cli::{DcCommand, InspectArgs};
 use crate::client::ApiClient;
 use crate::commands::operate::send_command;
 use crate::commands::output::{print, print_line};
-use crate::commands::status::table::{YELLOW, colourize, use_colour, write_sites};
+use crate::commands::status::table::{SiteDetail, write_sites};
+use crate::commands::table::{YELLOW, colourize, use_colour};
 use crate::shared::outcome::Outcome;
 use crate::shared::percent_encode;
 
@@ -28,27 +29,28 @@ pub fn run(command: DcCommand) -> Outcome {
             let path = format!("/v1/sites/{}", percent_encode(&name));
             send_command(&daemon, Method::DELETE, &path, None, SITE_CHANGE_TIMEOUT)
         }
-        DcCommand::List(args) => show(&args, false),
-        DcCommand::Status(args) => show(&args, true),
+        DcCommand::List(args) => show(&args, SiteDetail::Brief),
+        DcCommand::Status(args) => show(&args, SiteDetail::WithItems),
     }
 }
 
-fn show(args: &InspectArgs, with_items: bool) -> Outcome {
+fn show(args: &InspectArgs, detail: SiteDetail) -> Outcome {
     let text = ApiClient::from_args(&args.daemon)?.get_text("/v1/sites")?;
     if args.json {
         return print_line(text.trim_end());
     }
-    print(&render(&serde_json::from_str(&text)?, with_items, use_colour()))
+    print(&render(&serde_json::from_str(&text)?, detail, use_colour()))
 }
 
-/// Formats the sites as a table; with `with_items` also what each of them holds.
-fn render(sites: &FederationStatus, with_items: bool, colour: bool) -> String {
+/// Formats the sites as a table. `WithItems` also adds the state of this site, and hints.
+fn render(sites: &FederationStatus, detail: SiteDetail, colour: bool) -> String {
     let mut out = String::new();
-    if with_items {
-        out.push_str(&format!("site {} is {}; its leader is {}\n\n", sites.site, sites.state, sites.voice));
+    if detail == SiteDetail::WithItems {
+        let leader = &sites.voice;
+        out.push_str(&format!("site {} is {}; its leader is {leader}\n\n", sites.site, sites.state));
     }
-    write_sites(&mut out, sites, with_items, colour);
-    if with_items && !sites.hints.is_empty() {
+    write_sites(&mut out, sites, detail, colour);
+    if detail == SiteDetail::WithItems && !sites.hints.is_empty() {
         for hint in &sites.hints {
             out.push_str(&format!("\n{}", colourize(hint, Some(YELLOW), colour)));
         }
@@ -80,13 +82,13 @@ mod tests {
             hints: vec!["add a third one".into()],
         };
         assert_eq!(
-            render(&sites, true, false),
+            render(&sites, SiteDetail::WithItems, false),
             "site a is member; its leader is web1\n\n\
              SITE  ADDRESS        STATE  GLOBAL ITEMS\n\
              a     10.0.0.1:9610  up     ip/10.0.0.9\n\
              b     10.0.0.1:9610  down\n\n\
              add a third one\n"
         );
-        assert!(render(&sites, false, false).ends_with("b     10.0.0.1:9610  down\n"));
+        assert!(render(&sites, SiteDetail::Brief, false).ends_with("b     10.0.0.1:9610  down\n"));
     }
 }

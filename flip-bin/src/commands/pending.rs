@@ -12,6 +12,9 @@ use crate::commands::inspect::explain_item;
 use crate::shared::explain;
 use crate::shared::outcome::Failure;
 
+/// Commands that take longer than this show their progress.
+pub const PROGRESS_DELAY: Duration = Duration::from_secs(1);
+
 /// Most moves take less time than this.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
 

@@ -21,7 +21,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::cli::{ConfigArgs, ReleaseArgs};
 use crate::commands::output::print_line;
-use crate::config::{self, ConfigLoadError};
+use crate::config;
 use crate::paths;
 use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::outcome::{Failure, Outcome};
@@ -38,84 +38,60 @@ const STARTUP_CRASH_WINDOW: Duration = Duration::from_secs(10);
 pub fn run(args: &ReleaseArgs) -> Outcome {
     let state_dir = paths::state_dir(&args.state)?;
 
-    // With a usable config, only that server's addresses and state dir are affected; otherwise all
-    // are. `siblings` selects the mark of the addresses: it is the number of servers on the same
-    // host that the config lists before this one.
-    let mut siblings = None;
-    let mut dirs = None;
-    if let Some(file) = &args.config {
-        match config::read_any(&ConfigArgs { config: file.clone(), id: args.id.clone() }) {
-            Ok(bundle) => {
-                let dir = paths::server_dir(&state_dir, &bundle.config.my().id);
-                if args.unless_restarted && keeps_addresses_on_exit(&bundle, &dir) {
-                    return print_line("keeping the addresses, as configured by `on_exit`");
-                }
-                siblings = Some(bundle.config.siblings());
-                dirs = Some(vec![dir]);
+    // With a usable config, only that server's addresses and folder are affected, else all are.
+    let bundle = read_config(args);
+    let dirs = match &bundle {
+        Some(bundle) => {
+            let dir = paths::server_dir(&state_dir, &bundle.config.my().id);
+            if args.unless_restarted && keeps_addresses_on_exit(bundle, &dir) {
+                return print_line("keeping the addresses, as configured by `on_exit`");
             }
-            // Continue without the config. The daemon is dead and another host may have taken its
-            // addresses, so removing them cannot wait until the config is corrected.
-            Err(ConfigLoadError(_)) => {
-                let file = file.display();
-                let text = format!(
-                    "warning: cannot use {file} (see `flip check`): removing the addresses of all flip \
-                     daemons on this host"
-                );
-                journal::log(SyslogPriority::Warning, &text);
-            }
+            vec![dir]
         }
-    }
+        None => all_server_dirs(&state_dir),
+    };
 
-    let dirs = dirs.unwrap_or_else(|| all_server_dirs(&state_dir));
     if args.unless_restarted && has_crashed() && dirs.iter().any(|dir| survived_startup(dir)) {
         return print_line("keeping the addresses: systemd will restart the daemon");
     }
 
     // These locks keep daemons from starting until this command exits.
-    let mut locks = Vec::new();
-    if !args.force {
-        for dir in &dirs {
-            if let Some(file) = lock(dir)? {
-                locks.push(file);
-            }
-        }
-        if let Some(socket) = args.state.socket.as_deref()
-            && UnixStream::connect(socket).is_ok()
-        {
-            return Err(daemon_running_error(&format!("a daemon is listening on {}", socket.display())));
-        }
-    }
+    let locks = if args.force { Vec::new() } else { lock_out_daemons(&dirs, args.state.socket.as_deref())? };
 
+    // Servers that share a host mark their addresses by their position among those servers.
+    let position_on_host = bundle.map(|bundle| bundle.config.siblings());
     // `release_items` spares the connections that are still draining after a graceful stop.
     let release = if args.unless_restarted { ip::release_items } else { ip::release };
-    let found = release(siblings).context("cannot list the addresses of this host")?;
+    let found = release(position_on_host).context("cannot list the addresses of this host")?;
 
-    let mut out = io::stdout().lock();
-    let mut failures = 0;
-    for removed in &found {
-        match &removed.error {
-            None => writeln!(out, "removed {}", removed.what)?,
-            Some(error) => {
-                failures += 1;
-                writeln!(io::stderr(), "error: cannot remove {}: {}", removed.what, describe_error(error))?;
-            }
-        }
-    }
-
-    if found.is_empty() {
-        writeln!(out, "no flip addresses found on this host")?;
-    }
+    let failures = print_results(&found)?;
     drop(locks);
     Ok(ExitCode::from(if failures > 0 { EXIT_INCOMPLETE } else { 0 }))
 }
 
+/// Reads the config of `--config`, and only warns if it is invalid. The daemon is dead and another
+/// host may have taken its addresses, so removing them cannot wait until the config is corrected.
+fn read_config(args: &ReleaseArgs) -> Option<ConfigBundle> {
+    let file = args.config.as_ref()?;
+    let bundle = config::read_for_this_server(&ConfigArgs { config: file.clone(), id: args.id.clone() }).ok();
+    if bundle.is_none() {
+        let file = file.display();
+        let text = format!(
+            "warning: cannot use {file} (see `flip check`): removing the addresses of all flip daemons on \
+             this host"
+        );
+        journal::log(SyslogPriority::Warning, &text);
+    }
+    bundle
+}
+
 /// Returns whether the daemon leaves all addresses up when it exits. A command may have changed
 /// `on_exit`, so this also reads the catalog (the stored config of the cluster) in `dir`.
-fn keeps_addresses_on_exit(read: &ConfigBundle, dir: &Path) -> bool {
+fn keeps_addresses_on_exit(bundle: &ConfigBundle, dir: &Path) -> bool {
     let stored = config::stored_catalog(dir);
     let startup =
-        stored.and_then(|stored| catalog::load_at_start(&read.file, &read.local, Some(stored)).ok());
-    let config = startup.as_ref().map_or(&read.config, |startup| &startup.config);
+        stored.and_then(|stored| catalog::load_at_start(&bundle.file, &bundle.local, Some(stored)).ok());
+    let config = startup.as_ref().map_or(&bundle.config, |startup| &startup.config);
 
     let mut ip_systems = config
         .my()
@@ -143,18 +119,6 @@ fn survived_startup(dir: &Path) -> bool {
     started.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > STARTUP_CRASH_WINDOW))
 }
 
-fn describe_error(error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::PermissionDenied => "CAP_NET_ADMIN is missing: run this as root".to_owned(),
-        _ => error.to_string(),
-    }
-}
-
-fn daemon_running_error(what: &str) -> Failure {
-    let help = "stop the daemon (this releases all items), or use --force";
-    Failure { code: EXIT_DAEMON_RUNNING, error: anyhow!("{what}: {help}") }
-}
-
 /// Returns the folders of all servers whose daemons ever used this state dir.
 fn all_server_dirs(state_dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(state_dir).into_iter().flatten().flatten();
@@ -162,6 +126,21 @@ fn all_server_dirs(state_dir: &Path) -> Vec<PathBuf> {
         entries.map(|entry| entry.path()).filter(|dir| dir.join("lock").exists()).collect();
     dirs.sort();
     dirs
+}
+
+/// Locks the folders of the servers. Fails if a daemon runs in one, or listens on `socket`.
+fn lock_out_daemons(dirs: &[PathBuf], socket: Option<&Path>) -> Result<Vec<File>, Failure> {
+    let mut locks = Vec::new();
+    for dir in dirs {
+        locks.extend(lock(dir)?);
+    }
+
+    if let Some(socket) = socket
+        && UnixStream::connect(socket).is_ok()
+    {
+        return Err(daemon_running_error(&format!("a daemon is listening on {}", socket.display())));
+    }
+    Ok(locks)
 }
 
 /// Takes the lock of a server's folder. A daemon holds it for as long as it runs, even if it is
@@ -184,5 +163,37 @@ fn lock(dir: &Path) -> Result<Option<File>, Failure> {
             Err(daemon_running_error(&format!("a daemon (process {pid}) is using the state dir {dir}")))
         }
         Err(error) => Err(anyhow!(error).context(format!("cannot lock {}", path.display())).into()),
+    }
+}
+
+fn daemon_running_error(what: &str) -> Failure {
+    let help = "stop the daemon (this releases all items), or use --force";
+    Failure { code: EXIT_DAEMON_RUNNING, error: anyhow!("{what}: {help}") }
+}
+
+/// Prints a line for each removal, and returns the number of those that failed.
+fn print_results(found: &[ip::RemovalResult]) -> io::Result<usize> {
+    let mut out = io::stdout().lock();
+    let mut failures = 0;
+    for removed in found {
+        match &removed.error {
+            None => writeln!(out, "removed {}", removed.what)?,
+            Some(error) => {
+                failures += 1;
+                writeln!(io::stderr(), "error: cannot remove {}: {}", removed.what, describe_error(error))?;
+            }
+        }
+    }
+
+    if found.is_empty() {
+        writeln!(out, "no flip addresses found on this host")?;
+    }
+    Ok(failures)
+}
+
+fn describe_error(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => "CAP_NET_ADMIN is missing: run this as root".to_owned(),
+        _ => error.to_string(),
     }
 }

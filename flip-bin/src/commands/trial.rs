@@ -1,14 +1,10 @@
 //! `flip trial end` and `flip trial begin`: hand the addresses over between another tool, such as
-//! keepalived, and flip without an outage. The key `trial` of a system says who has them:
+//! keepalived, and flip without an outage. They change the [`TrialStage`] of the systems:
 //!
-//! | `trial` | addresses |
-//! | --- | --- |
-//! | `true` | the other tool holds them, and flip only observes |
-//! | `"both"` | flip keeps an unannounced copy of each, beside that of the other tool |
-//! | absent (`null` in an edit) | flip holds them |
-//!
-//! `end` goes down this table, and `begin` goes up. At `"both"`, each waits for the operator to
-//! stop or start the other tool.
+//! ```text
+//! end:    OtherTool -> Both -> (the operator stops the other tool)  -> Flip
+//! begin:  Flip      -> Both -> (the operator starts the other tool) -> OtherTool
+//! ```
 //!
 //! A `TrialSwitchover` evaluates a status for some items. Its `against_` methods list objections:
 //! `against_servers` the servers that are not ready, `against_other` the items that the other tool
@@ -39,6 +35,27 @@ const STABILITY_WINDOW: Duration = Duration::from_secs(5);
 /// Tools that can hold addresses, by the names of their program and their service.
 const TOOLS: [&str; 5] = ["keepalived", "vippy", "wackamole", "ucarp", "yaim"];
 
+/// The tool that has the addresses of a system.
+#[derive(Clone, Copy)]
+enum TrialStage {
+    /// The other tool holds the addresses, and flip only observes. An item's status has `trial`.
+    OtherTool,
+    /// flip keeps an unannounced copy of each address too. An item's status has `both`.
+    Both,
+    Flip,
+}
+
+impl TrialStage {
+    /// Returns the value of the system's key `trial`. In an edit, `null` removes the key.
+    fn value(self) -> Value {
+        match self {
+            Self::OtherTool => json!(true),
+            Self::Both => json!("both"),
+            Self::Flip => Value::Null,
+        }
+    }
+}
+
 pub fn run(command: TrialCommand) -> Outcome {
     match command {
         TrialCommand::End(args) => end(&args),
@@ -56,22 +73,23 @@ fn end(args: &TrialArgs) -> Outcome {
     if !in_trial.is_empty() {
         ensure_no_objections([in_trial.against_servers(), in_trial.against_other()].concat())?;
         // `stays` pins each item to the server on which the other tool has it.
-        let edits = [in_trial.edits(&json!("both")), in_trial.stays()].concat();
+        let edits = [in_trial.edits(&TrialStage::Both.value()), in_trial.stays()].concat();
         send_edits_quietly(&client, &edits, EDIT_TIMEOUT)?;
     } else if TrialSwitchover::new(&status, |item| item.both && is_selected(args, item)).is_empty() {
         return Err(anyhow!("no trial is in progress: flip already holds the addresses").into());
     }
 
-    let both = |item: &ItemStatus| item.both && is_selected(args, item);
+    let is_in_both = |item: &ItemStatus| item.both && is_selected(args, item);
     let status = wait_for_status(
         &args.daemon,
         Some(TAKEOVER_TIMEOUT),
-        |status| has_all_copies(&TrialSwitchover::new(status, both)),
+        |status| has_all_copies(&TrialSwitchover::new(status, is_in_both)),
         |_| None,
     )?;
-    let switchover = TrialSwitchover::new(&status, both);
+    let switchover = TrialSwitchover::new(&status, is_in_both);
 
-    if !switchover.others().is_empty() {
+    let other_tool_has_addresses = !switchover.others().is_empty();
+    if other_tool_has_addresses {
         ask_to_stop_tool(&status, &switchover.without_copy());
     }
 
@@ -79,11 +97,12 @@ fn end(args: &TrialArgs) -> Outcome {
     // address from a host on which it was stopped.
     let status = wait_until_stable(
         &args.daemon,
-        |status| is_flip_alone(&TrialSwitchover::new(status, both)),
-        |status| describe_other_holders(&TrialSwitchover::new(status, both)),
+        |status| is_flip_alone(&TrialSwitchover::new(status, is_in_both)),
+        |status| describe_other_holders(&TrialSwitchover::new(status, is_in_both)),
     )?;
 
-    send_edits_quietly(&client, &TrialSwitchover::new(&status, both).edits(&Value::Null), EDIT_TIMEOUT)?;
+    let edits = TrialSwitchover::new(&status, is_in_both).edits(&TrialStage::Flip.value());
+    send_edits_quietly(&client, &edits, EDIT_TIMEOUT)?;
     print_line("the trial is over: flip now manages all addresses");
     Ok(ExitCode::SUCCESS)
 }
@@ -127,21 +146,49 @@ fn ask_to_stop_tool(status: &Status, without_copy: &[&str]) {
 fn begin(args: &TrialArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
     let status: Status = client.get("/v1/status")?;
-    let held = TrialSwitchover::new(&status, |item| !item.trial && is_selected(args, item));
-    if held.is_empty() {
+    let held_by_flip = TrialSwitchover::new(&status, |item| !item.trial && is_selected(args, item));
+    if held_by_flip.is_empty() {
         return Err(anyhow!("flip holds no addresses to hand over: see `flip status`").into());
     }
     // An item that flip does not hold is an objection, unless the other tool has all items already.
-    let missing = if held.against_other().is_empty() { Vec::new() } else { held.against_flip() };
-    ensure_no_objections([held.against_servers(), missing].concat())?;
+    let missing =
+        if held_by_flip.against_other().is_empty() { Vec::new() } else { held_by_flip.against_flip() };
+    ensure_no_objections([held_by_flip.against_servers(), missing].concat())?;
 
-    let systems = held.systems();
-    let ours = |item: &ItemStatus| systems.contains(&item.system);
-    send_edits_quietly(&client, &held.edits(&json!("both")), EDIT_TIMEOUT)?;
+    let systems = held_by_flip.systems();
+    let is_in_handover = |item: &ItemStatus| systems.contains(&item.system);
+    send_edits_quietly(&client, &held_by_flip.edits(&TrialStage::Both.value()), EDIT_TIMEOUT)?;
 
+    wait_for_other_tool(&args.daemon, is_in_handover)?;
+
+    // Remove flip's copies, and take the addresses back unless the other tool then has them all.
+    send_edits_quietly(&client, &held_by_flip.edits(&TrialStage::OtherTool.value()), EDIT_TIMEOUT)?;
+    let has_other_tool_taken_over = |status: &Status| {
+        let in_trial = TrialSwitchover::new(status, |item| item.trial && is_in_handover(item));
+        !in_trial.is_empty() && in_trial.against_other().is_empty()
+    };
+    let status = wait_for_status(&args.daemon, Some(TAKEOVER_TIMEOUT), has_other_tool_taken_over, |_| None)?;
+    if !has_other_tool_taken_over(&status) {
+        let missing = TrialSwitchover::new(&status, is_in_handover).against_other().join("; ");
+        send_edits_quietly(&client, &held_by_flip.edits(&TrialStage::Flip.value()), EDIT_TIMEOUT)?;
+        let error = anyhow!("{missing}: flip has reacquired the addresses; start the original failover tool");
+        return Err(error.into());
+    }
+    print_line(
+        "the trial has started: your existing failover tool holds all addresses, and flip only monitors them",
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Tells the operator to start the other tool, and waits until it holds the selected items.
+fn wait_for_other_tool(
+    daemon: &ClientArgs,
+    is_in_handover: impl Fn(&ItemStatus) -> bool,
+) -> Result<(), Failure> {
     // Only IPv4 addresses can be checked. An interface can have an IPv6 address only once, so the
     // other tool's is invisible while flip has its copy.
-    let has_ipv4 = |item: &ItemStatus| ours(item) && item.addresses.iter().any(|ip| !ip.contains(':'));
+    let has_ipv4 =
+        |item: &ItemStatus| is_in_handover(item) && item.addresses.iter().any(|ip| !ip.contains(':'));
     let other_tool_has_all =
         |status: &Status| TrialSwitchover::new(status, has_ipv4).against_other().is_empty();
 
@@ -164,7 +211,7 @@ fn begin(args: &TrialArgs) -> Outcome {
 
     // Hosts that start together may take an address from each other. If flip removed its copy then,
     // clients could be left with a host that has just lost the address.
-    let status = wait_until_stable(&args.daemon, other_tool_has_all, prompt)?;
+    let status = wait_until_stable(daemon, other_tool_has_all, prompt)?;
     if TrialSwitchover::new(&status, has_ipv4).is_empty() && io::stdin().is_terminal() {
         print_line(&format!(
             "Start {name} on {}:{start}\nPress Enter once it is running on all servers (flip cannot detect \
@@ -173,24 +220,7 @@ fn begin(args: &TrialArgs) -> Outcome {
         ));
         io::stdin().read_line(&mut String::new()).context("cannot read from standard input")?;
     }
-
-    // Remove flip's copies, and take the addresses back unless the other tool then has them all.
-    send_edits_quietly(&client, &held.edits(&json!(true)), EDIT_TIMEOUT)?;
-    let is_given = |status: &Status| {
-        let given = TrialSwitchover::new(status, |item| item.trial && ours(item));
-        !given.is_empty() && given.against_other().is_empty()
-    };
-    let status = wait_for_status(&args.daemon, Some(TAKEOVER_TIMEOUT), is_given, |_| None)?;
-    if !is_given(&status) {
-        let missing = TrialSwitchover::new(&status, ours).against_other().join("; ");
-        send_edits_quietly(&client, &held.edits(&Value::Null), EDIT_TIMEOUT)?;
-        let error = anyhow!("{missing}: flip has reacquired the addresses; start the original failover tool");
-        return Err(error.into());
-    }
-    print_line(
-        "the trial has started: your existing failover tool holds all addresses, and flip only monitors them",
-    );
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn is_selected(args: &TrialArgs, item: &ItemStatus) -> bool {

@@ -31,6 +31,7 @@ pub async fn watch(node: Handle) {
             tokio::select! {
                 event = events.recv() => match event {
                     Ok(received) if matches!(received.event, Event::ConfigChanged { .. }) => break,
+                    // One of the missed events may have been a change of the config.
                     Err(RecvError::Lagged(_)) => break,
                     Err(RecvError::Closed) => return,
                     Ok(_) => {}
@@ -70,7 +71,8 @@ pub fn hint(frozen: &ClusterFreeze, checks_pause: bool, now_ms: u64) -> Operator
     let left = frozen.until_ms.map(|until| until.saturating_sub(now_ms));
     let checks = if checks_pause { ", and health checks are paused" } else { "" };
     let text = format!("frozen by {} {since} ago: items move only if their server fails{checks}", frozen.by);
-    let unfreeze = Command::from_edits(vec![Edit::Unfreeze { since_ms: None }], false);
+    let force = false;
+    let unfreeze = Command::from_edits(vec![Edit::Unfreeze { since_ms: None }], force);
     OperatorHint { ends: left.map(Duration::from_millis), ..OperatorHint::new(text) }
         .run(StepPrecondition::Wish("to end it now".into()), unfreeze)
 }

@@ -63,7 +63,7 @@ pub struct DaemonHooks {
     pub new_id: Arc<OnceLock<String>>,
     /// Gets the status after each change.
     pub status_updates: watch::Sender<Option<Arc<StatusSnapshot>>>,
-    pub turns: TurnState,
+    pub state: TurnState,
 }
 
 /// A config file that was ignored at startup, because the cluster runs a later version.
@@ -90,7 +90,116 @@ pub struct TurnState {
     shutdown_progress: ShutdownProgress,
 }
 
+impl Program for DaemonHooks {
+    fn record(&mut self, event: &Event, record: &Record, now: Time) {
+        if let Some(plugins) = &self.plugins
+            && let Some(event) = plugin_event(event, record)
+        {
+            lock(plugins).notify(&event);
+        }
+
+        self.state.config_changed |= matches!(event, Event::ConfigChanged { .. });
+        self.recorder.handle_event(record);
+        self.state.log.record(record, now);
+    }
+
+    fn told(&mut self, record: &Record, now: Time) {
+        self.state.log.record(record, now);
+    }
+
+    fn asked(&mut self, request: ProgramRequest) {
+        self.recorder.handle_request(request);
+    }
+
+    fn due(&self) -> Option<Time> {
+        let deadlines = [
+            self.service.as_ref().map(ServiceNotifier::next_deadline),
+            self.state.throttle.next_deadline(),
+            self.state.log.next_deadline(),
+            self.state.shutdown_progress.report_at,
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Adds what only the daemon knows to a status. The hints about failing pools are left to the
+    /// API, which redacts them according to the client's rights.
+    fn picture(&self, status: &mut Status) {
+        status.privileges = Some(self.privileges.status.clone());
+        if let Some(id) = &*lock(&self.config_key_id) {
+            for key in &mut status.keys {
+                key.in_config = key.id == *id;
+            }
+        }
+
+        let hints = self.daemon_hints(status);
+        if let Some(frozen) = &status.frozen {
+            let hint = freeze_expiry::hint(frozen, self.state.checks_paused, clock::wall_millis());
+            status.add_hint(&hint);
+        }
+        for hint in hints {
+            status.add_hint(&OperatorHint::new(hint));
+        }
+
+        status.federation = self.federation.as_ref().and_then(FederationHandle::sites);
+    }
+
+    /// Does the periodic work after each turn of the event loop, and publishes a changed status.
+    fn turn(&mut self, node: &Node, now: Time) {
+        if let Some(id) = renamed_to(node) {
+            self.new_id.get_or_init(|| id.to_owned());
+        }
+
+        if let Some(service) = &mut self.service {
+            service.tick(node, now);
+        }
+
+        self.state.log.report_suppressed(now);
+        if node.is_leaving() {
+            self.state.shutdown_progress.tick(node, now);
+        }
+
+        if std::mem::take(&mut self.state.config_changed) {
+            self.check_privileges(node);
+        }
+
+        self.state.checks_paused = node.config().checks_pause;
+
+        self.update_watchers(node, now);
+    }
+
+    fn left(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        let limit = self.plugin_stop_timeout;
+        Box::pin(async move {
+            if let Some(plugins) = &self.plugins {
+                if let Some(service) = &mut self.service {
+                    service.extend_timeout(limit + EXIT_MARGIN);
+                }
+                let stopped = lock(plugins).stop();
+                // Plugins that take longer are stopped when the process exits.
+                let _ = tokio::time::timeout(limit, stopped).await;
+            }
+        })
+    }
+}
+
 impl DaemonHooks {
+    /// Publishes the status if somebody watches it, and if the throttle allows that.
+    fn update_watchers(&mut self, node: &Node, now: Time) {
+        // The API itself keeps one receiver, so a count of 1 means that nobody watches. Then skip
+        // the costly status, and forget the last one, so that the next watcher misses no change.
+        if self.status_updates.receiver_count() <= 1 {
+            self.state.last_published = None;
+            self.state.throttle = StatusThrottle::default();
+            return;
+        }
+
+        let began = clock::now();
+        if self.state.throttle.try_acquire(began) {
+            self.publish_status(node, now);
+            self.state.throttle.record_cost(began, clock::now());
+        }
+    }
+
     /// Sends the status to watchers if more than ages and counters has changed.
     fn publish_status(&mut self, node: &Node, now: Time) {
         let mut status = node.status(now);
@@ -98,11 +207,28 @@ impl DaemonHooks {
         let pool_hints = self.pool_problems.hints();
         let stable = (without_volatile_fields(status.clone()), pool_hints.clone());
 
-        if self.turns.last_published.as_ref() == Some(&stable) {
+        if self.state.last_published.as_ref() == Some(&stable) {
             return;
         }
-        self.turns.last_published = Some(stable);
+        self.state.last_published = Some(stable);
         self.status_updates.send_replace(Some(StatusSnapshot::new(Arc::new(status), pool_hints)));
+    }
+
+    /// Returns the hints (advice for the operator) about what the node cannot see.
+    fn daemon_hints(&self, status: &Status) -> Vec<String> {
+        let mut hints = Vec::new();
+        if let Some(missing) = &self.state.missing_privileges_hint {
+            hints.push(missing.clone());
+        }
+        if let Some(outdated) = self.outdated_config_hint(status) {
+            hints.push(outdated);
+        }
+        hints.extend(self.storage_problems.hints());
+        hints.extend(self.host_monitor.hints());
+        if let Some(federation) = &self.federation {
+            hints.extend(federation.hints());
+        }
+        hints
     }
 
     /// Returns a hint if the config file on this host is older than the config that the cluster
@@ -125,12 +251,12 @@ impl DaemonHooks {
     /// Updates the hint about privileges that a new config needs, and logs it if it has changed.
     fn check_privileges(&mut self, node: &Node) {
         let missing = self.privileges.missing_for(node.config());
-        if missing != self.turns.missing_privileges_hint
+        if missing != self.state.missing_privileges_hint
             && let Some(missing) = &missing
         {
             tracing::warn!("{missing}");
         }
-        self.turns.missing_privileges_hint = missing;
+        self.state.missing_privileges_hint = missing;
     }
 }
 
@@ -145,122 +271,6 @@ fn renamed_to(node: &Node) -> Option<&str> {
 
     let successor = config.servers.iter().find(|server| !server.retired && server.place() == me.place())?;
     Some(&successor.id)
-}
-
-impl Program for DaemonHooks {
-    fn record(&mut self, event: &Event, record: &Record, now: Time) {
-        if let Some(plugins) = &self.plugins
-            && let Some(event) = plugin_event(event, record)
-        {
-            lock(plugins).notify(&event);
-        }
-
-        self.turns.config_changed |= matches!(event, Event::ConfigChanged { .. });
-        self.recorder.handle_event(record);
-        self.turns.log.record(record, now);
-    }
-
-    fn told(&mut self, record: &Record, now: Time) {
-        self.turns.log.record(record, now);
-    }
-
-    fn asked(&mut self, request: ProgramRequest) {
-        self.recorder.handle_request(request);
-    }
-
-    fn due(&self) -> Option<Time> {
-        let deadlines = [
-            self.service.as_ref().map(ServiceNotifier::next_deadline),
-            self.turns.throttle.next_deadline(),
-            self.turns.log.next_deadline(),
-            self.turns.shutdown_progress.report_at,
-        ];
-        deadlines.into_iter().flatten().min()
-    }
-
-    /// Adds what only the daemon knows to a status. The hints about failing pools are left to the
-    /// API, which redacts them according to the client's rights.
-    fn picture(&self, status: &mut Status) {
-        status.privileges = Some(self.privileges.status.clone());
-        if let Some(id) = &*lock(&self.config_key_id) {
-            for key in &mut status.keys {
-                key.in_config = key.id == *id;
-            }
-        }
-
-        let mut hints = Vec::new();
-        if let Some(missing) = &self.turns.missing_privileges_hint {
-            hints.push(missing.clone());
-        }
-        if let Some(outdated) = self.outdated_config_hint(status) {
-            hints.push(outdated);
-        }
-        hints.extend(self.storage_problems.hints());
-        hints.extend(self.host_monitor.hints());
-        if let Some(federation) = &self.federation {
-            hints.extend(federation.hints());
-        }
-
-        if let Some(frozen) = &status.frozen {
-            let hint = freeze_expiry::hint(frozen, self.turns.checks_paused, clock::wall_millis());
-            status.add_hint(&hint);
-        }
-        for hint in hints {
-            status.add_hint(&OperatorHint::new(hint));
-        }
-
-        status.federation = self.federation.as_ref().and_then(FederationHandle::sites);
-    }
-
-    /// Does the periodic work after each turn of the event loop, and publishes a changed status.
-    fn turn(&mut self, node: &Node, now: Time) {
-        if let Some(id) = renamed_to(node) {
-            self.new_id.get_or_init(|| id.to_owned());
-        }
-
-        if let Some(service) = &mut self.service {
-            service.tick(node, now);
-        }
-
-        self.turns.log.report_suppressed(now);
-        if node.is_leaving() {
-            self.turns.shutdown_progress.tick(node, now);
-        }
-
-        if std::mem::take(&mut self.turns.config_changed) {
-            self.check_privileges(node);
-        }
-
-        self.turns.checks_paused = node.config().checks_pause;
-
-        // The API itself keeps one receiver, so a count of 1 means that nobody watches. Then skip
-        // the costly status, and forget the last one, so that the next watcher misses no change.
-        if self.status_updates.receiver_count() <= 1 {
-            self.turns.last_published = None;
-            self.turns.throttle = StatusThrottle::default();
-            return;
-        }
-
-        let began = clock::now();
-        if self.turns.throttle.try_acquire(began) {
-            self.publish_status(node, now);
-            self.turns.throttle.record_cost(began, clock::now());
-        }
-    }
-
-    fn left(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        let limit = self.plugin_stop_timeout;
-        Box::pin(async move {
-            if let Some(plugins) = &self.plugins {
-                if let Some(service) = &mut self.service {
-                    service.extend_timeout(limit + EXIT_MARGIN);
-                }
-                let stopped = lock(plugins).stop();
-                // Plugins that take longer are stopped when the process exits.
-                let _ = tokio::time::timeout(limit, stopped).await;
-            }
-        })
-    }
 }
 
 /// Clears the parts of a status that change all the time: ages, counters and estimates.

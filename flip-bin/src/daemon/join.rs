@@ -24,7 +24,7 @@ use flip_systems::internal::host;
 use flip_systems::internal::udp::is_local_address;
 
 use super::privileges;
-use super::startup_wait::{self, WaitReporter};
+use super::startup_wait::{self, WaitOutcome, WaitReporter};
 use crate::cli::DaemonArgs;
 use crate::paths::DaemonPaths;
 use crate::shared::journal::{self, SyslogPriority};
@@ -58,9 +58,11 @@ pub fn enter_cluster(
 
     // True if the server joins in this run, and not if it has joined in an earlier one.
     let is_joining = bundle.joining.is_some() && server.server().needs_catalog();
-    // Most starts resume at once. They skip `wait` with its runtime, signal handlers and temporary
-    // API.
-    if !server.server().can_resume(&is_local) && !wait(&mut server, bundle, args, paths)? {
+    // Most starts resume at once. They skip the wait with its runtime, signal handlers and
+    // temporary API.
+    if !server.server().can_resume(&is_local)
+        && wait_until_startable(&mut server, bundle, args, paths)? == WaitOutcome::StoppedBySignal
+    {
         return Ok(None);
     }
 
@@ -98,13 +100,13 @@ fn server_file(bundle: &ConfigBundle, args: &DaemonArgs) -> anyhow::Result<Serve
     })
 }
 
-/// Waits until the node can start. Returns false if a signal came first.
-fn wait(
+/// Joins the cluster, or waits until this host has the address of the server.
+fn wait_until_startable(
     server: &mut StartingServer,
     bundle: &ConfigBundle,
     args: &DaemonArgs,
     paths: &DaemonPaths,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<WaitOutcome> {
     let join_timeout = args.join_timeout.map(Duration::from_secs);
     let result = startup_wait::serve_while_waiting(&bundle.config, &paths.socket, async |reporter| {
         let mut host = DaemonHost { bundle, reporter, sockets: None };
@@ -112,8 +114,8 @@ fn wait(
     })?;
 
     match result {
-        None => Ok(false),
-        Some(Ok(())) => Ok(true),
+        None => Ok(WaitOutcome::StoppedBySignal),
+        Some(Ok(())) => Ok(WaitOutcome::Ready),
         Some(Err(EnterError::Io(error))) => Err(error.into()),
         Some(Err(EnterError::Join(JoinError::Failed(why)))) => bail!("cannot join: {why}"),
         Some(Err(EnterError::Join(JoinError::NoSeeds))) => bail!(
@@ -196,13 +198,14 @@ fn adopt_cluster_config(bundle: &mut ConfigBundle, catalog: &Catalog) -> anyhow:
     let startup = catalog::load_at_start(&bundle.file, &bundle.local, Some(catalog.clone()));
     let config = startup.context("cannot use the cluster config on this server")?.config;
 
-    let own = bundle.config.my().addr;
-    let known = config.my().addr;
+    let in_file = bundle.config.my().addr;
+    let in_cluster = config.my().addr;
     let id = &config.my().id;
     // The address in the cluster's config wins over that in the file, so warn about the file.
-    if own != known && config.my().host.is_none() && is_local_address(known.ip()) {
-        let registered = format!("{known} is registered in the cluster for {id}");
-        let message = format!("this file specifies the address {own}, but {registered}; using {known}");
+    if in_file != in_cluster && config.my().host.is_none() && is_local_address(in_cluster.ip()) {
+        let registered = format!("{in_cluster} is registered in the cluster for {id}");
+        let message =
+            format!("this file specifies the address {in_file}, but {registered}; using {in_cluster}");
         let help = format!("update this file, or run `flip server set {id} ip=... port=...`");
         let file = bundle.files.file();
         let source = bundle.files.source(&file);

@@ -3,7 +3,7 @@
 //!
 //! `run` takes these steps:
 //!
-//! 1. Read the config file. If the file is a yaim.yml, first generate a config with etcd's help.
+//! 1. Read the config file. The file of yaim, an older tool, is converted first (`etcd_discovery`).
 //! 2. Lock the state dir, and join the cluster if this server is not a member yet (`join`).
 //! 3. Merge the file with the stored catalog, which is this server's copy of the cluster's config,
 //!    and drop privileges.
@@ -47,6 +47,7 @@ use flip_core::config::{Config, LogLevel, Severity};
 use flip_core::wire::ring::key_id;
 use flip_runtime::environment::Host;
 use flip_runtime::internal::{StartingServer, StateStore};
+use flip_systems::Handle;
 use flip_systems::flip::files::ConfigBundle;
 use flip_systems::flip::{Error, Flip, NodeExit};
 use flip_systems::internal::{children, clock};
@@ -67,6 +68,7 @@ use hooks::{DaemonHooks, OutdatedConfig, TurnState};
 use outages::OutageRecorder;
 use privileges::RetainedPrivileges;
 use reload::ConfigReloader;
+use startup_wait::WaitOutcome;
 
 /// The exit code if the config cannot be used.
 const EXIT_INVALID_CONFIG: u8 = 2;
@@ -104,7 +106,8 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
     let log = daemon.start_log(&args);
     let Daemon { startup, bundle, paths, .. } = &mut daemon;
     let known_addresses = [Some(file_address), last_address];
-    if !own_name::resolve_listen_address(startup, &bundle.local, known_addresses, &paths.socket)? {
+    let waited = own_name::resolve_listen_address(startup, &bundle.local, known_addresses, &paths.socket)?;
+    if waited == WaitOutcome::StoppedBySignal {
         return Ok(ExitCode::SUCCESS);
     }
 
@@ -122,7 +125,7 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
 fn read_config(args: &ConfigArgs) -> Option<ConfigBundle> {
     let mut is_waiting = false;
     loop {
-        let ConfigLoadError(errors) = match config::read_any(args) {
+        let ConfigLoadError(errors) = match config::read_for_this_server(args) {
             Ok(bundle) => return Some(bundle),
             Err(error) => error,
         };
@@ -241,11 +244,7 @@ impl Daemon {
         let config = Arc::clone(&restored.setup.config);
         let storage_problems = restored.store.as_ref().map(StateStore::problems).unwrap_or_default();
         if restored.setup.keys.as_ref().is_some_and(|keys| !keys.has(&config.key)) {
-            let id = to_hex(&[key_id(&config.key)]);
-            tracing::warn!(
-                "the config has a new key: distributing it to all servers; the current key stays in use \
-                 until you run `flip key use {id}`"
-            );
+            warn_about_new_key(&config);
         }
 
         // Sockets and scripts.
@@ -281,13 +280,13 @@ impl Daemon {
         let site = config.federation.clone().zip(federation_key);
         let federation = site.map(|(settings, key)| FederationHandle::new(settings, key, node.clone()));
         let recorder = OutageRecorder::open(&paths.server_dir, node.clone());
-        let (status_updates, updates) = watch::channel(None);
-        let pools = pool::PoolProblems::default();
+        let (status_sender, status_receiver) = watch::channel(None);
+        let pool_problems = pool::PoolProblems::default();
         let new_id = Arc::new(OnceLock::new());
         let hooks = DaemonHooks {
             storage_problems,
             host_monitor: host::HostMonitor::default(),
-            pool_problems: pools.clone(),
+            pool_problems: pool_problems.clone(),
             federation: federation.clone(),
             plugins,
             plugin_stop_timeout: config.timing.hook_timeout,
@@ -297,11 +296,11 @@ impl Daemon {
             recorder: recorder.clone(),
             outdated_config,
             new_id: Arc::clone(&new_id),
-            status_updates,
-            turns: TurnState::default(),
+            status_updates: status_sender,
+            state: TurnState::default(),
         };
         tokio::spawn(hooks.host_monitor.clone().watch(node.clone()));
-        tokio::spawn(pool::watch(node.clone(), engine, pools.clone(), paths.server_dir));
+        tokio::spawn(pool::watch(node.clone(), engine, pool_problems.clone(), paths.server_dir));
         tokio::spawn(recorder.clone().run(watched_items));
         let flip = builder.program(hooks).start().await?;
         // Install the signal handlers before the API answers, because a client may send a signal as
@@ -310,20 +309,22 @@ impl Daemon {
 
         // The tasks that need a started node.
         tokio::spawn(freeze_expiry::watch(node.clone()));
-        tokio::spawn(problems::watch(node.clone(), pools.clone()));
+        tokio::spawn(problems::watch(node.clone(), pool_problems.clone()));
         if let Some(federation) = &federation {
             tokio::spawn(federation.clone().run());
         }
-        let api =
-            ApiContext::new(node.clone(), Some(reloader), federation, Some(recorder.clone()), pools, updates);
+        let api = ApiContext::new(
+            node.clone(),
+            Some(reloader),
+            federation,
+            Some(recorder.clone()),
+            pool_problems,
+            status_receiver,
+        );
         let router = api.clone().router();
         tokio::spawn(socket.serve(router.clone()));
         api::serve_readers(&mut read_only_socket, tcp, router).context("cannot start the API thread")?;
-        tokio::spawn(async {
-            // As PID 1 of a container, the daemon inherits the orphans of checks and hooks.
-            let Err(error) = children::reap().await;
-            tracing::warn!(%error, "cannot reap orphaned processes of checks and hooks");
-        });
+        tokio::spawn(reap_orphans());
 
         // Startup is over, so give the memory that it has freed back to the system.
         flip_systems::internal::return_memory();
@@ -337,15 +338,7 @@ impl Daemon {
             Ok(NodeExit::Left | NodeExit::Aborted) => {
                 recorder.record_shutdown();
                 api.wait_for_in_flight_changes().await;
-                // A renamed or forgotten server should run again. So exit with an error, which
-                // makes a service manager restart the daemon.
-                if let Some(id) = new_id.get() {
-                    return Err(anyhow!("this server was renamed to {id}; restart it").into());
-                }
-                if node.was_forgotten() {
-                    return Err(anyhow!("this server was removed by `forget_after`; restart it").into());
-                }
-                Ok(ExitCode::SUCCESS)
+                stop_outcome(&node, new_id.get())
             }
             Err(error @ Error::Refused { .. }) => {
                 Err(Failure { code: EXIT_DUPLICATE_DAEMON, error: error.into() })
@@ -375,4 +368,31 @@ fn raise_priority() {
             "cannot raise the scheduling priority without CAP_SYS_NICE; high load may delay failover"
         );
     }
+}
+
+fn warn_about_new_key(config: &Config) {
+    let id = to_hex(&[key_id(&config.key)]);
+    tracing::warn!(
+        "the config has a new key: distributing it to all servers; the current key stays in use \
+         until you run `flip key use {id}`"
+    );
+}
+
+async fn reap_orphans() {
+    // As PID 1 of a container, the daemon inherits the orphans of checks and hooks.
+    let Err(error) = children::reap().await;
+    tracing::warn!(%error, "cannot reap orphaned processes of checks and hooks");
+}
+
+/// Returns the outcome for a node that has stopped normally. A server that was renamed (`new_id`)
+/// or removed for being away too long should run again. So it exits with an error, which makes a
+/// service manager restart the daemon.
+fn stop_outcome(node: &Handle, new_id: Option<&String>) -> Outcome {
+    if let Some(id) = new_id {
+        return Err(anyhow!("this server was renamed to {id}; restart it").into());
+    }
+    if node.was_forgotten() {
+        return Err(anyhow!("this server was removed by `forget_after`; restart it").into());
+    }
+    Ok(ExitCode::SUCCESS)
 }

@@ -21,7 +21,7 @@ use flip_systems::internal::lookup::resolve_host;
 use flip_systems::internal::udp::is_local_address;
 use tokio::time::{sleep, timeout};
 
-use super::startup_wait;
+use super::startup_wait::{self, WaitOutcome};
 use crate::import::{sole_local_address, source_address};
 
 /// How long startup waits for one lookup.
@@ -31,31 +31,32 @@ const CACHED_RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sets this server's address in `startup`, if its config has a host name for it. `previous` are
-/// addresses that it had before. Returns false if a signal stopped the wait for an address.
+/// addresses that it had before.
 pub fn resolve_listen_address(
     startup: &mut StartupState,
     local: &LocalSettings,
     previous: [Option<SocketAddr>; 2],
     socket: &Path,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<WaitOutcome> {
     let config = &startup.config;
-    let Some(host) = config.my().host.clone() else { return Ok(true) };
+    let Some(host) = config.my().host.clone() else { return Ok(WaitOutcome::Ready) };
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let address = match runtime.block_on(own_address(&host, config, previous)) {
+    let address = match runtime.block_on(choose_listen_address(&host, config, previous)) {
         Some(address) => Some(address),
         None => startup_wait::serve_while_waiting(config, socket, async |reporter| {
-            wait_for_own_address(&host, config, previous, reporter).await
+            wait_for_listen_address(&host, config, previous, reporter).await
         })?,
     };
-    let Some(address) = address else { return Ok(false) };
+    let Some(address) = address else { return Ok(WaitOutcome::StoppedBySignal) };
 
-    local.answers().clone().at(address).apply(&mut startup.config);
-    Ok(true)
+    let resolved_hosts = local.answers().clone();
+    resolved_hosts.at(address).apply(&mut startup.config);
+    Ok(WaitOutcome::Ready)
 }
 
-/// Retries [`own_address`] until it succeeds.
-async fn wait_for_own_address(
+/// Retries [`choose_listen_address`] until it succeeds.
+async fn wait_for_listen_address(
     host: &HostName,
     config: &Config,
     previous: [Option<SocketAddr>; 2],
@@ -70,29 +71,28 @@ async fn wait_for_own_address(
             host.name
         ));
         sleep(RESOLVE_RETRY_INTERVAL).await;
-        if let Some(address) = own_address(host, config, previous).await {
+        if let Some(address) = choose_listen_address(host, config, previous).await {
             return address;
         }
     }
 }
 
 /// Returns the address at which the others reach this host.
-async fn own_address(host: &HostName, config: &Config, previous: [Option<SocketAddr>; 2]) -> Option<IpAddr> {
+async fn choose_listen_address(
+    host: &HostName,
+    config: &Config,
+    previous: [Option<SocketAddr>; 2],
+) -> Option<IpAddr> {
     let previous =
         previous.iter().flatten().map(SocketAddr::ip).find(|ip| is_routable(ip) && is_local_address(*ip));
     let limit = if previous.is_some() { CACHED_RESOLVE_TIMEOUT } else { RESOLVE_TIMEOUT };
     let lookup = timeout(limit, resolve_host(&host.name)).await;
     let lookup = lookup.unwrap_or_else(|_| Err("the resolver does not answer".to_owned()));
 
-    if let Ok(ips) = &lookup {
-        // Apply the local addresses to a copy of the config, to see whether the config accepts one.
-        let mut own = config.clone();
-        let mut resolved = ResolvedHosts::default();
-        resolved.set(&host.name, ips.iter().copied().filter(|ip| is_local_address(*ip)).collect());
-        resolved.apply(&mut own);
-        if own.my().is_resolved() {
-            return Some(own.my().addr.ip());
-        }
+    if let Ok(ips) = &lookup
+        && let Some(address) = usable_local_address(host, ips, config)
+    {
+        return Some(address);
     }
 
     let address = match previous {
@@ -100,7 +100,24 @@ async fn own_address(host: &HostName, config: &Config, previous: [Option<SocketA
         None => source_address_to_peers(host, config).await.or_else(|| sole_local_address(AUTO))?,
     };
 
-    let why = match &lookup {
+    log_fallback(host, &lookup, config, address);
+    Some(address)
+}
+
+/// Returns the address among `ips` that this host has and that the config accepts for the server.
+fn usable_local_address(host: &HostName, ips: &[IpAddr], config: &Config) -> Option<IpAddr> {
+    let mut resolved = ResolvedHosts::default();
+    resolved.set(&host.name, ips.iter().copied().filter(|ip| is_local_address(*ip)).collect());
+
+    let mut copy = config.clone();
+    resolved.apply(&mut copy);
+    let me = copy.my();
+    me.is_resolved().then(|| me.addr.ip())
+}
+
+/// Logs why the server listens on `address`, although its name does not resolve to that.
+fn log_fallback(host: &HostName, lookup: &Result<Vec<IpAddr>, String>, config: &Config, address: IpAddr) {
+    let why = match lookup {
         Ok(ips) => {
             let ips: Vec<_> = ips.iter().map(ToString::to_string).collect();
             let name = &host.name;
@@ -112,12 +129,11 @@ async fn own_address(host: &HostName, config: &Config, previous: [Option<SocketA
 
     let message = format!("{why}; server {} listens on {address}", config.my().id);
     // Debian maps a host's own name to a loopback address, so that is normal.
-    if lookup.is_ok_and(|ips| ips.iter().all(IpAddr::is_loopback)) {
+    if lookup.as_ref().is_ok_and(|ips| ips.iter().all(IpAddr::is_loopback)) {
         tracing::info!("{message}");
     } else {
         tracing::warn!("{message}");
     }
-    Some(address)
 }
 
 /// Returns the address from which this host reaches another server.

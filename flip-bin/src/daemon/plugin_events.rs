@@ -12,6 +12,9 @@ use flip_systems::lua::reason;
 /// Converts an event for plugins, with the names from its record; `None` if plugins do not receive
 /// its kind.
 pub fn plugin_event(event: &Event, record: &Record) -> Option<PluginEvent> {
+    const ARRIVES: bool = true;
+    const LEAVES: bool = false;
+
     let item_event = |up, phase, why: Reason, error| {
         let system = record.system.clone()?;
         let item = record.item.clone()?;
@@ -20,10 +23,10 @@ pub fn plugin_event(event: &Event, record: &Record) -> Option<PluginEvent> {
 
     match event {
         Event::Item { from, to, reason, .. } => match (from, to) {
-            (_, ItemState::Acquiring) => item_event(true, HookPhase::Will, *reason, None),
-            (_, ItemState::Releasing) => item_event(false, HookPhase::Will, *reason, None),
-            (ItemState::Acquiring, ItemState::Active) => item_event(true, HookPhase::Did, *reason, None),
-            (ItemState::Releasing, ItemState::Standby) => item_event(false, HookPhase::Did, *reason, None),
+            (_, ItemState::Acquiring) => item_event(ARRIVES, HookPhase::Will, *reason, None),
+            (_, ItemState::Releasing) => item_event(LEAVES, HookPhase::Will, *reason, None),
+            (ItemState::Acquiring, ItemState::Active) => item_event(ARRIVES, HookPhase::Did, *reason, None),
+            (ItemState::Releasing, ItemState::Standby) => item_event(LEAVES, HookPhase::Did, *reason, None),
             _ => None,
         },
         Event::HookFailed { action, error, .. } => {

@@ -135,34 +135,35 @@ impl ConfigReloader {
         // Reading and compiling would hold up the loop.
         let read = tokio::task::spawn_blocking(move || files.again());
         let read = read.await.map_err(|error| CommandError::Refused(format!("internal error: {error}")))?;
-        let ConfigReload { text, file, scripts, known, other_key, key_id } =
+        let ConfigReload { text, file, scripts, known: known_scripts, other_key: has_key_changed, key_id } =
             read.map_err(|problems| refused(&problems.join("; ")))?;
 
         self.reload_access().await.map_err(|why| refused(&why))?;
         let restarted = self.reload_plugins(&scripts).await.map_err(|why| refused(&why))?;
 
-        let before = self.engine.scripts();
+        let previous_scripts = self.engine.scripts();
         // Keep the old version of scripts that were deleted: they may still have to take down their
         // items.
         self.engine.replace(scripts.clone().or(&applied.scripts));
         let script_changes = describe_script_changes(&applied.scripts, &scripts, &restarted);
 
-        let command = Command::File { text: text.clone(), scripts: known.clone() };
+        let command = Command::File { text: text.clone(), scripts: known_scripts.clone() };
         let command = if options.force { Command::ByForce(Box::new(command)) } else { command };
         let result = match (options.scope, ReloadMode::of_text(&text)) {
             (MergeScope::Everything, _) => self.node.replace_config(command).await,
             (MergeScope::Changes, ReloadMode::Merge) => self.node.command(command).await,
             (MergeScope::Changes, ReloadMode::Replace) => {
-                let is_same = text == applied.text && known == applied.known_scripts;
-                self.replace_file(file, command, is_same, applied).await
+                let is_unchanged = text == applied.text && known_scripts == applied.known_scripts;
+                self.replace_file(file, command, is_unchanged, applied).await
             }
         };
 
-        let is_late = matches!(result, Err(CommandError::Late(_)));
+        // After `Late`, the file is in effect, although no majority has stored it yet.
+        let is_unacknowledged = matches!(result, Err(CommandError::Late(_)));
         let done = match result {
             Ok(done) | Err(CommandError::Late(done)) => done,
             Err(why) => {
-                self.engine.replace(before);
+                self.engine.replace(previous_scripts);
                 if let Err(why) = self.reload_plugins(&applied.scripts).await {
                     tracing::error!("cannot restart some of the previous plugins: {why}");
                 }
@@ -172,33 +173,40 @@ impl ConfigReloader {
             }
         };
 
-        *applied = AppliedFiles { text, known_scripts: known, scripts };
+        *applied = AppliedFiles { text, known_scripts, scripts };
 
         let mut answer = format!("{script_changes}{done}");
-        // A new encryption key in the file does not take effect by a reload, so say what is left to
-        // do.
         if let Some(id) = key_id {
-            let id = to_hex(&[id]);
-            if other_key && !self.cluster_has_key(&id).await {
-                answer += "; the config has a new key: all servers receive it after the next restart, but the \
-                           current key stays in use until you run `flip key use`";
-            }
-            *lock(&self.config_key_id) = Some(id);
+            answer += self.record_config_key(id, has_key_changed).await;
         }
-        if is_late { Err(CommandError::Late(answer)) } else { Ok(answer) }
+        if is_unacknowledged { Err(CommandError::Late(answer)) } else { Ok(answer) }
+    }
+
+    /// Records the id of the encryption key in the file. A reload does not activate a new key, so
+    /// this returns a note on what is left to do; it is empty if the cluster has the key.
+    async fn record_config_key(&self, id: u8, has_key_changed: bool) -> &'static str {
+        let id = to_hex(&[id]);
+        let is_new = has_key_changed && !self.cluster_has_key(&id).await;
+        *lock(&self.config_key_id) = Some(id);
+        if !is_new {
+            return "";
+        }
+
+        "; the config has a new key: all servers receive it after the next restart, but the current key \
+         stays in use until you run `flip key use`"
     }
 
     async fn cluster_has_key(&self, id: &str) -> bool {
         self.node.status().await.is_some_and(|status| status.keys.iter().any(|key| key.id == id))
     }
 
-    /// Passes a file with `"reload": "replace"` to the node. If the file `is_same` as the one in
-    /// use, this only explains why the running config may differ from it.
+    /// Passes a file with `"reload": "replace"` to the node. If the file `is_unchanged` since
+    /// the last reload, this only explains why the running config may differ from it.
     async fn replace_file(
         &self,
         file: FileLayer,
         command: Command,
-        is_same: bool,
+        is_unchanged: bool,
         applied: &AppliedFiles,
     ) -> Result<String, CommandError> {
         let change = self.compare(file).await?;
@@ -206,13 +214,14 @@ impl ConfigReloader {
         // Pass an unchanged file on as well if the node has rejected it before: it may fit by now.
         let running = self.node.status().await.and_then(|status| status.catalog.clone());
         let is_rejected = running.is_some_and(|catalog| catalog.invalid.is_some());
-        if !is_same || is_rejected {
+        if !is_unchanged || is_rejected {
             return Ok(self.node.command(command).await? + &change.after());
         }
 
         let restart_note = self.restart_note(applied).await?;
 
-        let hint = if change.here == EntryChanges::default() {
+        let matches_running_config = change.here == EntryChanges::default();
+        let hint = if matches_running_config {
             String::new()
         } else if change.version < change.running {
             format!("; warning: this file is ignored, because the cluster runs version {}", change.running)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use flip_core::{Node, Time};
 
 use crate::shared::explain;
-use crate::shared::remaining::RemainingItems;
+use crate::shared::status_queries::RemainingItems;
 
 /// Most handovers take less than this.
 const REPORT_DELAY: Duration = Duration::from_secs(2);

@@ -29,6 +29,13 @@ const READY_NOTIFY_TIMEOUT: Duration = Duration::from_secs(45);
 /// The time between two messages to the service manager.
 const STATUS_NOTIFY_INTERVAL: Duration = Duration::from_secs(3);
 
+/// The way in which a wait at startup has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WaitOutcome {
+    Ready,
+    StoppedBySignal,
+}
+
 /// Publishes what the server waits for.
 pub struct WaitReporter(watch::Sender<String>);
 
@@ -77,7 +84,8 @@ async fn notify_service_manager(wait_reason: watch::Receiver<String>) {
     let began = clock::now();
     loop {
         let line = wait_reason.borrow().clone();
-        service.notify_waiting(&line, clock::now().since(began) >= READY_NOTIFY_TIMEOUT);
+        let report_ready = clock::now().since(began) >= READY_NOTIFY_TIMEOUT;
+        service.notify_waiting(&line, report_ready);
         tokio::time::sleep(STATUS_NOTIFY_INTERVAL).await;
     }
 }

@@ -30,6 +30,12 @@ pub struct LintWarning {
     pub help: &'static str,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ServiceAction {
+    Stop,
+    Start,
+}
+
 /// Returns all warnings about a program in the config. `is_check` is true for a health check.
 pub fn check_program(program: &Executable, is_check: bool) -> Vec<LintWarning> {
     let mut warnings = Vec::new();
@@ -47,17 +53,17 @@ pub fn check_program(program: &Executable, is_check: bool) -> Vec<LintWarning> {
 /// command line, the program itself, and the scripts that its arguments name.
 pub fn replaced_tool_warnings(program: &Executable, is_check: bool) -> Vec<LintWarning> {
     let line = format!("{} {}", program.path, program.args.join(" "));
-    let own = [("its command line".to_owned(), line)];
+    let command_line = [("its command line".to_owned(), line)];
     let mut found = Vec::new();
-    for (place, text) in own.into_iter().chain(scripts(program)) {
+    for (place, text) in command_line.into_iter().chain(read_scripts(program)) {
         let lines: Vec<_> = text.lines().collect();
         for (at, line) in lines.iter().enumerate() {
-            let Some((command, stops)) = find_service_control(line) else { continue };
-            let help = if !stops {
+            let Some((command, action)) = find_service_control(line) else { continue };
+            let help = if action == ServiceAction::Start {
                 "remove the command"
             } else if !is_check {
                 "remove the command; use `flip drain` to move all items off this server"
-            } else if fails_after(&lines[at..]) {
+            } else if exits_with_error(&lines[at..]) {
                 // The check fails anyway, so another server takes over.
                 continue;
             } else {
@@ -72,16 +78,15 @@ pub fn replaced_tool_warnings(program: &Executable, is_check: bool) -> Vec<LintW
     found
 }
 
-/// Finds a command in `line` that stops or starts a replaced tool. The flag is true if it stops it.
-fn find_service_control(line: &str) -> Option<(&str, bool)> {
+/// Finds a command in `line` that stops or starts a replaced tool.
+fn find_service_control(line: &str) -> Option<(&str, ServiceAction)> {
     let commands = line.split([';', '&']).flat_map(|part| part.split("||")).map(str::trim);
     commands
         .filter(|command| !command.starts_with('#'))
-        .find_map(|command| Some((command, stops_or_starts_tool(command)?)))
+        .find_map(|command| Some((command, action_on_replaced_tool(command)?)))
 }
 
-/// Returns true if a command stops a replaced tool, false if it starts one, and otherwise `None`.
-fn stops_or_starts_tool(command: &str) -> Option<bool> {
+fn action_on_replaced_tool(command: &str) -> Option<ServiceAction> {
     let words = command.split(|c: char| c.is_whitespace() || "'\"`()".contains(c));
     let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
     let has_word = |list: &[&str]| words.iter().any(|word| list.contains(&base_name(word)));
@@ -93,10 +98,11 @@ fn stops_or_starts_tool(command: &str) -> Option<bool> {
 
     let uses_service_manager =
         has_word(&["systemctl", "service", "rc-service", "invoke-rc.d"]) || command.contains("init.d/");
+    // `kill -0` only tests whether a process exists.
     let kills = has_word(&["kill", "killall", "pkill"]) && !words.contains(&"-0");
     let stops = kills || (uses_service_manager && has_word(&["stop"]));
     let starts = uses_service_manager && has_word(&["start", "restart"]);
-    (stops || starts).then_some(stops)
+    if stops { Some(ServiceAction::Stop) } else { starts.then_some(ServiceAction::Start) }
 }
 
 /// Returns whether a word names a replaced tool, also as a path or with an extension.
@@ -109,7 +115,7 @@ fn base_name(path: &str) -> &str {
 }
 
 /// Returns whether a nonzero `exit` follows before the current shell block ends.
-fn fails_after(lines: &[&str]) -> bool {
+fn exits_with_error(lines: &[&str]) -> bool {
     let words = lines.iter().flat_map(|line| line.split(|c: char| c.is_whitespace() || c == ';'));
     let words = words.filter(|word| !word.is_empty());
     let block: Vec<_> =
@@ -123,7 +129,8 @@ fn find_read_only_write(program: &Executable) -> Option<String> {
     let mut writable = WRITABLE_DIRS.to_vec();
     writable.extend(configured.iter().map(String::as_str));
 
-    let mut texts = std::iter::once(program.args.join("\n")).chain(scripts(program).map(|(_, text)| text));
+    let mut texts =
+        std::iter::once(program.args.join("\n")).chain(read_scripts(program).map(|(_, text)| text));
     texts.find_map(|text| {
         written_paths(&text).find(|path| !writable.iter().any(|dir| Path::new(path).starts_with(dir)))
     })
@@ -131,7 +138,7 @@ fn find_read_only_write(program: &Executable) -> Option<String> {
 
 /// Returns the path and text of a program, and of all files that its arguments name, if they are
 /// scripts.
-fn scripts(program: &Executable) -> impl Iterator<Item = (String, String)> {
+fn read_scripts(program: &Executable) -> impl Iterator<Item = (String, String)> {
     let words = program.args.iter().flat_map(|arg| arg.split(is_shell_separator));
     let named = words.filter(|word| word.starts_with('/')).chain([program.path.as_str()]);
     named.filter_map(|path| Some((path.to_owned(), read_script(Path::new(path))?)))
@@ -221,14 +228,14 @@ mod tests {
     #[test]
     fn commands_that_control_a_replaced_tool_are_found() {
         for (line, expected) in [
-            ("service keepalived stop", Some(true)),
-            ("  sudo systemctl stop keepalived.service || true", Some(true)),
-            ("if ! pidof nginx; then /etc/init.d/keepalived stop; fi", Some(true)),
-            ("[ $n -eq 0 ] && /usr/bin/killall keepalived", Some(true)),
-            ("kill -9 `cat /var/run/keepalived.pid`", Some(true)),
-            ("ps -C keepalived -o pid= | xargs kill", Some(true)),
-            ("pkill keepalived", Some(true)),
-            ("systemctl restart keepalived", Some(false)),
+            ("service keepalived stop", Some(ServiceAction::Stop)),
+            ("  sudo systemctl stop keepalived.service || true", Some(ServiceAction::Stop)),
+            ("if ! pidof nginx; then /etc/init.d/keepalived stop; fi", Some(ServiceAction::Stop)),
+            ("[ $n -eq 0 ] && /usr/bin/killall keepalived", Some(ServiceAction::Stop)),
+            ("kill -9 `cat /var/run/keepalived.pid`", Some(ServiceAction::Stop)),
+            ("ps -C keepalived -o pid= | xargs kill", Some(ServiceAction::Stop)),
+            ("pkill keepalived", Some(ServiceAction::Stop)),
+            ("systemctl restart keepalived", Some(ServiceAction::Start)),
             ("killall -0 keepalived", None),
             ("systemctl is-active keepalived", None),
             ("systemctl restart nginx", None),

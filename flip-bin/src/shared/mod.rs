@@ -9,8 +9,8 @@ pub mod keys;
 pub(crate) mod lint;
 pub mod outcome;
 pub mod programs;
-pub mod remaining;
 pub mod service;
+pub mod status_queries;
 
 pub(crate) use flip_runtime::os::lock;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};

@@ -32,7 +32,7 @@ pub(super) fn problems(config: &Config, scripts: &Scripts, config_dir: &Path) ->
         problems.push(HostProblem::warning(vec!["user".into()], error.to_string(), help));
     }
 
-    check_host_items(config, &mut problems);
+    check_unmanaged_addresses(config, &mut problems);
     check_fencing(config, &mut problems);
     check_prefixes_on_lo(config, &mut problems);
 
@@ -48,11 +48,6 @@ pub(super) fn problems(config: &Config, scripts: &Scripts, config_dir: &Path) ->
         }
     }
     problems
-}
-
-/// Returns the path of a key in the config of a system.
-fn system_key(system: &str, keys: &[&str]) -> Vec<String> {
-    ["cluster", "system", system].iter().chain(keys).map(ToString::to_string).collect()
 }
 
 /// Checks the tokens and certificates of the API.
@@ -79,49 +74,6 @@ fn check_admin_files(config: &Config, config_dir: &Path, problems: &mut Vec<Host
     }
 }
 
-/// Checks the scripts and programs that a system runs as hooks.
-fn check_hooks(system: &System, scripts: &Scripts, problems: &mut Vec<HostProblem>) {
-    for (key, name) in [("alive", &system.alive), ("down", &system.down)] {
-        if let Some(message) = scripts.get(name).and_then(|script| script.problem()) {
-            let path = system_key(&system.name, &[key]);
-            let help = "the item will fail on this server until this is fixed";
-            problems.push(HostProblem::warning(path, message, help));
-        }
-    }
-
-    for (key, program, consequence) in programs(system) {
-        let path = || system_key(&system.name, &[key]);
-        if let Err(why) = check_executable(Path::new(&program.path)) {
-            let message = format!("{} {why}", program.path);
-            problems.push(HostProblem::warning(path(), message, consequence));
-            continue;
-        }
-        for warning in lint::check_program(program, false) {
-            problems.push(HostProblem::warning(path(), warning.message, warning.help));
-        }
-    }
-}
-
-/// Checks the programs of health checks. `owner` is the key path of their system or item.
-fn check_commands(checks: &[Check], owner: &[String], problems: &mut Vec<HostProblem>) {
-    for (at, check) in checks.iter().enumerate() {
-        let CheckKind::Exec { command, args } = &check.kind else { continue };
-        let path = [owner, &["checks".into(), at.to_string(), "command".into()]].concat();
-
-        if let Err(why) = check_executable(Path::new(command)) {
-            let message = format!("check command {command} {why}");
-            let help = "the check will fail until the command can be executed";
-            problems.push(HostProblem::warning(path, message, help));
-            continue;
-        }
-
-        let program = Executable { path: command.clone(), args: args.clone() };
-        for warning in lint::check_program(&program, true) {
-            problems.push(HostProblem::warning(path.clone(), warning.message, warning.help));
-        }
-    }
-}
-
 /// Returns why a client would refuse the certificate of the API, even if the client trusts that
 /// certificate or the authority that signed it. Returns `None` if the certificate is good for one
 /// of the names that clients may use. `check_admin_files` reports files that cannot be read.
@@ -132,25 +84,25 @@ fn certificate_problem(
     own_address: IpAddr,
 ) -> Option<String> {
     let certificates = read_certificates(&config_dir.join(&admin.tls.as_ref()?.cert)).ok()?;
-    let own = certificates.first()?;
-    let verifier = tls::verifier(vec![own.clone()]).ok()?;
+    let leaf = certificates.first()?;
+    let verifier = tls::verifier(vec![leaf.clone()]).ok()?;
 
     let address = if admin.listen.ip().is_unspecified() { own_address } else { admin.listen.ip() };
     let names = admin.hosts.iter().cloned().chain([address.to_string(), id.to_owned(), host_name()]);
     let names = names.chain(["localhost".to_owned()]);
 
-    let mut first = None;
+    let mut first_error = None;
     for name in names.filter_map(|name| ServerName::try_from(name).ok()) {
-        match verifier.verify_server_cert(own, &certificates[1..], &name, &[], UnixTime::now()) {
+        match verifier.verify_server_cert(leaf, &certificates[1..], &name, &[], UnixTime::now()) {
             Ok(_) => return None,
-            Err(error) => first = first.or(Some(error)),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    first.map(|error| tls::explain(&io::Error::other(error)))
+    first_error.map(|error| tls::explain(&io::Error::other(error)))
 }
 
 /// Finds items whose addresses are set up on this host outside of flip.
-fn check_host_items(config: &Config, problems: &mut Vec<HostProblem>) {
+fn check_unmanaged_addresses(config: &Config, problems: &mut Vec<HostProblem>) {
     // Without the kernel's list there is nothing to compare.
     for HostItem { system, item, found } in ip::host_items(config).unwrap_or_default() {
         let spec = &config.systems[system];
@@ -193,7 +145,9 @@ fn check_fencing(config: &Config, problems: &mut Vec<HostProblem>) {
 /// local.
 fn check_prefixes_on_lo(config: &Config, problems: &mut Vec<HostProblem>) {
     for system in config.my().systems.iter().map(|system| &config.systems[*system]) {
-        for (at, item) in system.items.iter().enumerate().filter(|(_, item)| !item.has_neighbours()) {
+        // An item has no neighbours if all its addresses are on `lo`.
+        let items_on_lo = system.items.iter().enumerate().filter(|(_, item)| !item.has_neighbours());
+        for (at, item) in items_on_lo {
             let with_route = item
                 .ip
                 .iter()
@@ -209,6 +163,56 @@ fn check_prefixes_on_lo(config: &Config, problems: &mut Vec<HostProblem>) {
             problems.push(HostProblem::warning(path, message, "remove the prefix"));
         }
     }
+}
+
+/// Checks the scripts and programs that a system runs as hooks.
+fn check_hooks(system: &System, scripts: &Scripts, problems: &mut Vec<HostProblem>) {
+    for (key, name) in [("alive", &system.alive), ("down", &system.down)] {
+        if let Some(message) = scripts.get(name).and_then(|script| script.problem()) {
+            let path = system_key(&system.name, &[key]);
+            let help = "the item will fail on this server until this is fixed";
+            problems.push(HostProblem::warning(path, message, help));
+        }
+    }
+
+    for (key, program, consequence) in programs(system) {
+        let path = || system_key(&system.name, &[key]);
+        if let Err(why) = check_executable(Path::new(&program.path)) {
+            let message = format!("{} {why}", program.path);
+            problems.push(HostProblem::warning(path(), message, consequence));
+            continue;
+        }
+        let is_check = false;
+        for warning in lint::check_program(program, is_check) {
+            problems.push(HostProblem::warning(path(), warning.message, warning.help));
+        }
+    }
+}
+
+/// Checks the programs of health checks. `owner` is the key path of their system or item.
+fn check_commands(checks: &[Check], owner: &[String], problems: &mut Vec<HostProblem>) {
+    for (at, check) in checks.iter().enumerate() {
+        let CheckKind::Exec { command, args } = &check.kind else { continue };
+        let path = [owner, &["checks".into(), at.to_string(), "command".into()]].concat();
+
+        if let Err(why) = check_executable(Path::new(command)) {
+            let message = format!("check command {command} {why}");
+            let help = "the check will fail until the command can be executed";
+            problems.push(HostProblem::warning(path, message, help));
+            continue;
+        }
+
+        let program = Executable { path: command.clone(), args: args.clone() };
+        let is_check = true;
+        for warning in lint::check_program(&program, is_check) {
+            problems.push(HostProblem::warning(path.clone(), warning.message, warning.help));
+        }
+    }
+}
+
+/// Returns the path of a key in the config of a system.
+fn system_key(system: &str, keys: &[&str]) -> Vec<String> {
+    ["cluster", "system", system].iter().chain(keys).map(ToString::to_string).collect()
 }
 
 #[cfg(test)]

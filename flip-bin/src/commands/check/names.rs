@@ -1,11 +1,12 @@
-//! Resolves the host names of a config, as the daemon will, and reports the results.
+//! Resolves the host names of a config for `flip check`, as the daemon will.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flip_core::config::{Config, HostName, ResolvedHosts, SeedAddress, Server, is_routable};
+use flip_core::config::{Config, HostName, ResolvedHosts, Server, is_routable};
 use flip_core::hint::join_names;
+use flip_systems::flip::files::ConfigBundle;
 use flip_systems::internal::lookup::resolve_host;
 use flip_systems::internal::udp::is_local_address;
 use tokio::time::{Instant, timeout_at};
@@ -15,85 +16,104 @@ use super::HostProblem;
 /// How long all lookups may take together.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sets the addresses of servers with host names. Returns a line for each name that resolves, and
-/// the problems of the other names and of the seed `members` of a joining server. `elsewhere` is
-/// true if this host is not one of the servers.
-pub(super) fn resolve_hosts(
-    config: &mut Config,
-    members: &[SeedAddress],
-    elsewhere: bool,
-) -> std::io::Result<(Vec<String>, Vec<HostProblem>)> {
-    let named = members.iter().filter(|member| member.host.parse::<IpAddr>().is_err());
-    let members: Vec<_> = named.map(|member| member.host.clone()).collect();
-    let names: Vec<_> = config.hosts().map(|(_, host)| host.name.to_string()).collect();
-    if names.is_empty() && members.is_empty() {
-        return Ok(Default::default());
+#[derive(Default)]
+pub(super) struct NameReport {
+    /// One line for each server whose name resolves.
+    pub resolved_lines: Vec<String>,
+    pub problems: Vec<HostProblem>,
+}
+
+/// Resolves the names of servers and of seeds (the members through which a new server joins), and
+/// sets the addresses of the servers in the config.
+pub(super) fn resolve_hosts(bundle: &mut ConfigBundle) -> std::io::Result<NameReport> {
+    let is_server = !bundle.elsewhere;
+    let config = &mut bundle.config;
+    let named_seeds = bundle.members.iter().filter(|seed| seed.host.parse::<IpAddr>().is_err());
+    let seed_names: Vec<_> = named_seeds.map(|seed| seed.host.clone()).collect();
+    let server_names: Vec<_> = config.hosts().map(|(_, host)| host.name.to_string()).collect();
+    let mut report = NameReport::default();
+    if server_names.is_empty() && seed_names.is_empty() {
+        return Ok(report);
     }
 
-    let Lookups { mut answers, errors } = resolve_all(names.iter().chain(&members))?;
-
-    let mut problems = Vec::new();
-    // This server's own name should lead to an address of this host, by preference one of IPv4.
-    if !elsewhere && let Some(own) = &config.my().host {
-        let found = answers.of(&own.name);
-        let local = found.iter().copied().filter(|ip| is_routable(ip) && is_local_address(*ip));
-        if let Some(address) = local.min_by_key(IpAddr::is_ipv6) {
-            answers = answers.at(address);
-        } else if found.iter().any(is_routable) {
-            let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-            let message = format!("{} resolves to {}, which is not this host", own.name, join_names(&found));
-            let help =
-                format!("correct {} in DNS or in /etc/hosts, or add the address to this host", own.name);
-            problems.push(HostProblem::warning(server_ip_key_path(config, config.me), message, help));
-        }
+    let Lookups { mut resolved, errors } = resolve_all(server_names.iter().chain(&seed_names))?;
+    if is_server && let Some(address) = check_own_name(config, &resolved, &mut report) {
+        // `at` sets the address on which this server listens.
+        resolved = resolved.at(address);
     }
+    resolved.apply(config);
 
-    answers.apply(config);
-
-    let mut resolved_lines = Vec::new();
-    for (server, host) in config.hosts() {
-        let spec = &config.servers[server];
+    for (index, host) in config.hosts() {
+        let server = &config.servers[index];
         let name = &host.name;
-        let mut report = |message, help: String| {
-            problems.push(HostProblem::warning(server_ip_key_path(config, server), message, help))
+        let problem = if let Some(why) = errors.get(&**name) {
+            Some((format!("cannot resolve {name}: {why}"), unresolved_help(name)))
+        } else if server.is_resolved() {
+            report.resolved_lines.push(describe_resolved(server, host));
+            address_family_problem(config, server, name)
+        } else if is_server && index == config.me {
+            // Many hosts resolve their own name to a loopback address, which is no problem.
+            None
+        } else {
+            // The name resolves, but to no usable address.
+            resolved.problem(config, index)
         };
-        if let Some(why) = errors.get(&**name) {
-            report(format!("cannot resolve {name}: {why}"), unresolved_help(name));
-        } else if spec.is_resolved() {
-            resolved_lines.push(describe_resolved(spec, host));
-            if let Some(first) = config.servers.iter().find(|first| first.is_resolved())
-                && first.addr.is_ipv4() != spec.addr.is_ipv4()
-            {
-                let message = format!(
-                    "{name} resolves to {}, from which server {} at {} is unreachable",
-                    spec.addr.ip(),
-                    first.id,
-                    first.addr.ip()
-                );
-                report(message, "all servers must use the same address family, IPv4 or IPv6".to_owned());
-            }
-        } else if elsewhere || server != config.me {
-            // The name resolves, but to no usable address. This server's own name is exempt,
-            // because many hosts resolve their name to a loopback address.
-            if let Some((message, help)) = answers.problem(config, server) {
-                report(message, help);
-            }
+
+        if let Some((message, help)) = problem {
+            report.problems.push(HostProblem::warning(server_ip_key_path(config, index), message, help));
         }
     }
 
-    for name in members {
+    for name in seed_names {
         if let Some(why) = errors.get(&name) {
             let message = format!("cannot resolve {name}: {why}");
-            problems.push(HostProblem::warning(vec!["join".to_owned()], message, unresolved_help(&name)));
+            report.problems.push(HostProblem::warning(
+                vec!["join".to_owned()],
+                message,
+                unresolved_help(&name),
+            ));
         }
     }
-    Ok((resolved_lines, problems))
+    Ok(report)
+}
+
+/// Returns the address of this host to which this server's name resolves, by preference one of
+/// IPv4. Reports a problem if the name resolves only to other hosts.
+fn check_own_name(config: &Config, resolved: &ResolvedHosts, report: &mut NameReport) -> Option<IpAddr> {
+    let name = &config.my().host.as_ref()?.name;
+    let found = resolved.of(name);
+    let local = found.iter().copied().filter(|ip| is_routable(ip) && is_local_address(*ip));
+    let address = local.min_by_key(IpAddr::is_ipv6);
+
+    if address.is_none() && found.iter().any(is_routable) {
+        let found: Vec<_> = found.iter().map(ToString::to_string).collect();
+        let message = format!("{name} resolves to {}, which is not this host", join_names(&found));
+        let help = format!("correct {name} in DNS or in /etc/hosts, or add the address to this host");
+        report.problems.push(HostProblem::warning(server_ip_key_path(config, config.me), message, help));
+    }
+    address
+}
+
+/// Returns a message and its help if `server` uses another IP version than the first server.
+fn address_family_problem(config: &Config, server: &Server, name: &str) -> Option<(String, String)> {
+    let first = config.servers.iter().find(|first| first.is_resolved())?;
+    if first.addr.is_ipv4() == server.addr.is_ipv4() {
+        return None;
+    }
+
+    let message = format!(
+        "{name} resolves to {}, from which server {} at {} is unreachable",
+        server.addr.ip(),
+        first.id,
+        first.addr.ip()
+    );
+    Some((message, "all servers must use the same address family, IPv4 or IPv6".to_owned()))
 }
 
 /// The results of looking up host names.
 #[derive(Default)]
 struct Lookups {
-    answers: ResolvedHosts,
+    resolved: ResolvedHosts,
     /// The error for each name that does not resolve.
     errors: BTreeMap<String, String>,
 }
@@ -108,7 +128,7 @@ fn resolve_all<'a>(names: impl Iterator<Item = &'a String>) -> std::io::Result<L
             let result = timeout_at(deadline, resolve_host(name)).await;
             match result.unwrap_or_else(|_| Err("the DNS lookup timed out".to_owned())) {
                 Ok(found) => {
-                    lookups.answers.set(name, found);
+                    lookups.resolved.set(name, found);
                 }
                 Err(why) => {
                     lookups.errors.insert(name.clone(), why);

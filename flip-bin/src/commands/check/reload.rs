@@ -37,15 +37,15 @@ pub(super) fn effect(
 
     let summary = match stored.filter(|stored| !stored.file().is_empty()) {
         Some(stored) if bundle.local.merges_file() => {
-            Some(format!("`flip reload` {}", preview(bundle, stored)?))
+            Some(format!("`flip reload` {}", preview_merge(bundle, stored)?))
         }
         // A merge can be previewed only from the state dir. The listing just shows that a daemon
         // runs.
-        None if bundle.local.merges_file() => listing(bundle, state).map(|_| {
+        None if bundle.local.merges_file() => fetch_listing(bundle, state).map(|_| {
             "to see what `flip reload` would change, run this as the user of the daemon, or as root"
                 .to_owned()
         }),
-        _ => listing(bundle, state).map(|list| format!("`flip reload` {}", list.compare(&bundle.file))),
+        _ => fetch_listing(bundle, state).map(|list| format!("`flip reload` {}", list.compare(&bundle.file))),
     };
 
     let warnings = match stored {
@@ -55,7 +55,7 @@ pub(super) fn effect(
     Ok(ReloadEffect { summary, warnings })
 }
 
-fn preview(bundle: &ConfigBundle, stored: &Catalog) -> Result<MergePreview, String> {
+fn preview_merge(bundle: &ConfigBundle, stored: &Catalog) -> Result<MergePreview, String> {
     MergePreview::new(&bundle.file, &bundle.local, stored, MergeScope::Changes).map_err(|refusal| {
         match refusal {
             FileRefusal::Conflict(why) => conflict_message(bundle, &why),
@@ -83,6 +83,6 @@ fn conflict_message(bundle: &ConfigBundle, why: &str) -> String {
 }
 
 /// Returns the running config, if the daemon of this server runs and this user may query it.
-fn listing(bundle: &ConfigBundle, state: &StateArgs) -> Option<Listing> {
+fn fetch_listing(bundle: &ConfigBundle, state: &StateArgs) -> Option<Listing> {
     ApiClient::from_state_dir(state, Some(&bundle.config.my().id)).ok()?.get(CATALOG_PATH).ok()
 }

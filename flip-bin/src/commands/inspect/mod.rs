@@ -19,11 +19,12 @@ use serde_json::{Value, json};
 use crate::cli::{ClientArgs, EventsArgs, HoldsArgs, InspectArgs, OutagesArgs, PlanArgs, WhyArgs};
 use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response};
 use crate::commands::output::{daemon_lost, print, print_line};
-use crate::commands::status::table::{TableCell, items_table, members_table, use_colour, write_table};
+use crate::commands::status::table::{items_table, members_table};
+use crate::commands::table::{TableCell, use_colour, write_table};
 use crate::shared::explain;
 use crate::shared::outcome::Outcome;
 use crate::shared::percent_encode;
-use crate::shared::remaining::active_servers;
+use crate::shared::status_queries::active_servers;
 
 /// The exit code if this server does not hold the item.
 const EXIT_NOT_HELD: u8 = 1;

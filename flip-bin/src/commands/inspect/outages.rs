@@ -12,7 +12,7 @@ use std::fmt::Write;
 use flip_core::internal::outages::{EvidenceGap, FullOutageReport, OutageDurations};
 
 use super::events::format_utc;
-use crate::commands::status::table::{TableCell, header_row, plain_row, write_table};
+use crate::commands::table::{TableCell, header_row, plain_row, write_table};
 
 /// Formats the report. Ends with a line feed.
 pub fn render(full: &FullOutageReport, colour: bool) -> String {
@@ -26,7 +26,7 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
     for missing in &report.missing {
         let _ = writeln!(out, "no record of {missing}");
     }
-    if let Some(line) = describe_unknown_time(&full.unknown) {
+    if let Some(line) = describe_gaps(&full.unknown) {
         out.push_str(&line);
     }
     out.push('\n');
@@ -40,18 +40,18 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
         return out;
     }
 
-    let trial = report.outages.iter().any(|outage| outage.flip.is_some());
-    write_table(&mut out, &totals_table(full, trial), colour);
+    let is_trial = report.outages.iter().any(|outage| outage.flip.is_some());
+    write_table(&mut out, &totals_table(full, is_trial), colour);
     out.push('\n');
-    write_table(&mut out, &outages_table(full, trial), colour);
+    write_table(&mut out, &outages_table(full, is_trial), colour);
     out
 }
 
 /// Returns the table of the total times.
-fn totals_table(full: &FullOutageReport, trial: bool) -> Vec<Vec<TableCell>> {
+fn totals_table(full: &FullOutageReport, is_trial: bool) -> Vec<Vec<TableCell>> {
     let outages = &full.report.outages;
     let [nobody, two, partly] = format_totals(outages.iter().map(|outage| outage.had));
-    if !trial {
+    if !is_trial {
         return vec![
             header_row(&["", "TIME"]),
             plain_row(&["nobody reached an address", &nobody]),
@@ -80,15 +80,15 @@ fn format_totals(durations: impl Iterator<Item = OutageDurations>) -> [String; 3
 }
 
 /// Returns the table with a row for each outage.
-fn outages_table(full: &FullOutageReport, trial: bool) -> Vec<Vec<TableCell>> {
+fn outages_table(full: &FullOutageReport, is_trial: bool) -> Vec<Vec<TableCell>> {
     let report = &full.report;
     let titles: &[&str] =
-        if trial { &["TIME", "ITEM", "NOW", "FLIP", "SEEN"] } else { &["TIME", "ITEM", "OUTAGE", "SEEN"] };
+        if is_trial { &["TIME", "ITEM", "NOW", "FLIP", "SEEN"] } else { &["TIME", "ITEM", "OUTAGE", "SEEN"] };
 
     let mut rows = vec![header_row(titles)];
     for outage in &report.outages {
         let mut row = plain_row(&[&format_time(outage.from_ms), &outage.item, &describe_times(outage.had)]);
-        if trial {
+        if is_trial {
             row.push(TableCell::plain(outage.flip.map_or_else(|| "-".to_owned(), describe_times)));
         }
 
@@ -111,11 +111,11 @@ fn format_time(ms: u64) -> String {
 }
 
 /// Returns a line about the periods without records, which names the most affected items.
-fn describe_unknown_time(times: &[EvidenceGap]) -> Option<String> {
+fn describe_gaps(gaps: &[EvidenceGap]) -> Option<String> {
     const MAX_NAMED_ITEMS: usize = 3;
     let mut by_item: BTreeMap<&str, u64> = BTreeMap::new();
-    for time in times {
-        *by_item.entry(&time.item).or_default() += time.to_ms.saturating_sub(time.from_ms);
+    for gap in gaps {
+        *by_item.entry(&gap.item).or_default() += gap.to_ms.saturating_sub(gap.from_ms);
     }
     let mut items: Vec<_> = by_item.into_iter().collect();
     items.sort_by_key(|(_, ms)| std::cmp::Reverse(*ms));

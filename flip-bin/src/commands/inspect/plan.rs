@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use flip_core::plan::Plan;
 
-use crate::commands::status::table::{self, BOLD, RED, TableCell, YELLOW, colourize, header_row, plain_row};
+use crate::commands::table::{BOLD, RED, TableCell, YELLOW, colourize, header_row, plain_row, write_table};
 
 /// Lists the moves, the items that no server would hold, and the loads.
 pub fn render(plan: &Plan, colour: bool) -> String {
@@ -18,10 +18,10 @@ pub fn render(plan: &Plan, colour: bool) -> String {
         let mut rows = vec![header_row(&["SYSTEM", "ITEM", "FROM", "TO"])];
         for change in &plan.moves {
             let mut row = plain_row(&[&change.item.system, &change.item.item, &list(&change.from)]);
-            row.push(TableCell(list(&change.to), change.to.is_empty().then_some(RED)));
+            row.push(TableCell::new(list(&change.to), change.to.is_empty().then_some(RED)));
             rows.push(row);
         }
-        table::write_table(&mut out, &rows, colour);
+        write_table(&mut out, &rows, colour);
     }
 
     if !plan.unheld.is_empty() {
@@ -34,10 +34,10 @@ pub fn render(plan: &Plan, colour: bool) -> String {
     let mut rows = vec![header_row(&["SERVER", "ITEMS NOW", "AFTER"])];
     for load in &plan.loads {
         let mut row = plain_row(&[&load.server, &load.before.to_string()]);
-        row.push(TableCell(load.after.to_string(), (load.before != load.after).then_some(BOLD)));
+        row.push(TableCell::new(load.after.to_string(), (load.before != load.after).then_some(BOLD)));
         rows.push(row);
     }
-    table::write_table(&mut out, &rows, colour);
+    write_table(&mut out, &rows, colour);
 
     for note in &plan.notes {
         let _ = writeln!(out, "\n{} {note}", colourize("note:", Some(YELLOW), colour));

@@ -1,5 +1,5 @@
 //! `flip run`: runs a command only while this server holds an item. This is a separate process,
-//! which learns the item's state from the local daemon (`connection`).
+//! which learns the item's state from the local daemon (`daemon_link`).
 //!
 //! 1. It waits until the daemon reports that the item is `here`, and starts the command.
 //! 2. It lets the command run until the command exits, the item is `leaving`, or the item's lease
@@ -7,25 +7,16 @@
 //! 3. It sends SIGTERM, later SIGKILL, and exits when all processes of the command have exited.
 //!
 //! A lease is the permission of a majority of the voters to hold the item until a deadline. Only
-//! items with `"isolated": "drop"` have one. Each renewal moves the deadline, and with it these
-//! times of `KillSchedule`:
-//!
-//! | name | time | effect |
-//! | --- | --- | --- |
-//! | `begin` | half a lease before the deadline | no command starts after this |
-//! | `ask` | a third of a lease before the deadline | SIGTERM |
-//! | `kill` | shortly before the deadline | SIGKILL |
-//! | `burn` | just after `kill` | the kernel's [`KillTimer`] kills this process and the command |
-//!
-//! So the command ends in time even if this process hangs. At the deadline, an `EgressFence` also
-//! blocks the command's outgoing traffic. The command gets the lease's fencing token, a number that
-//! grows with each new holder.
+//! items with `"isolated": "drop"` have one, and `deadlines` enforces it. The command gets the
+//! lease's fencing token, a number that grows with each new holder.
 //!
 //! There are two variants. Without a command, `flip run` runs the item's prerequisites: the
 //! commands under its key `first`, which must succeed before its address is added. With
 //! `--no-wait`, it exits if another server holds the item (`remote_holder`).
 
 mod connection;
+mod daemon_link;
+mod deadlines;
 mod prerequisites;
 mod remote_holder;
 
@@ -36,7 +27,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use flip_core::Time;
-use flip_core::internal::lease::{Deadline, KillSchedule, LeaseStatus};
+use flip_core::internal::lease::{Deadline, LeaseStatus};
 use flip_systems::internal::{clock, privileges};
 use flip_systems::run::egress_fence::EgressFence;
 use flip_systems::run::supervisor::{
@@ -45,11 +36,11 @@ use flip_systems::run::supervisor::{
 
 use crate::cli::{RunArgs, StateArgs};
 use crate::client::ApiClient;
-use crate::paths;
-use crate::shared::api::RunQuery;
 use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::service::ServiceNotifier;
-use connection::{RunConnection, RunEvent};
+use connection::RunConnection;
+use daemon_link::LeaseUpdate;
+use deadlines::may_start;
 use prerequisites::Prerequisites;
 use remote_holder::{RemoteHolderCheck, RemoteHolderStatus};
 
@@ -57,18 +48,9 @@ use remote_holder::{RemoteHolderCheck, RemoteHolderStatus};
 const EXIT_ITEM_LOST: u8 = 124;
 /// The exit code if `flip run` itself cannot work.
 const EXIT_INTERNAL_ERROR: u8 = 125;
-/// The pause between two attempts to reach the daemon.
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
-/// How long to wait for an answer if the caller does not want to wait for the item.
-const DAEMON_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a command without a lease keeps running while a restarted daemon does not hold its item
-/// yet.
-const DAEMON_RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A command that fails within this time has failed to start.
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
-/// How long the prerequisites wait for their address to leave, after this process was told to stop.
-const ADDRESS_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs `flip run`. The exit code is that of the command, or one of the two above.
 pub fn run(args: &RunArgs) -> Outcome {
@@ -103,7 +85,7 @@ fn supervise(args: &RunArgs) -> Result<ExitCode> {
         connection: None,
         last_connect_attempt: None,
         started_at: clock::now(),
-        wait_logged: false,
+        has_logged_wait: false,
         job: None,
         remote_holder: None,
         prerequisites: runs_prerequisites.then(Prerequisites::default),
@@ -131,7 +113,7 @@ struct RunningJob {
     signalled_at: Option<Time>,
     /// When this process began to stop the command.
     stopping_since: Option<Time>,
-    killed: bool,
+    is_killed: bool,
     /// Since when the daemon has reported the item as not held here. Only used without a lease.
     away_since: Option<Time>,
 }
@@ -143,6 +125,7 @@ enum RunAction {
     Exit(ExitCode),
 }
 
+/// The state of one `flip run`. It waits while `job` is `None`, and exits when the job has ended.
 struct CommandSupervisor<'a> {
     args: &'a RunArgs,
     kill_timer: KillTimer,
@@ -153,7 +136,7 @@ struct CommandSupervisor<'a> {
     last_connect_attempt: Option<Time>,
     started_at: Time,
     /// True once the wait has been logged.
-    wait_logged: bool,
+    has_logged_wait: bool,
     job: Option<RunningJob>,
     /// With `--no-wait`: checks whether another server holds the item.
     remote_holder: Option<RemoteHolderCheck>,
@@ -172,22 +155,22 @@ impl CommandSupervisor<'_> {
                 }
             }
 
-            for (lease, token) in self.receive_statuses(now)? {
-                match self.handle_status(lease, token, now) {
+            for LeaseUpdate { status, fencing_token } in self.receive_statuses(now)? {
+                match self.handle_status(status, fencing_token, now) {
                     RunAction::Continue => {}
                     RunAction::Exit(code) => return Ok(code),
                     RunAction::Start(deadline) => {
                         // With `--no-wait`, the job must not run again if the item has just come
                         // from a server that ran it.
-                        if self.confirm_run_elsewhere(now) {
+                        if self.has_run_elsewhere(now) {
                             return Ok(ExitCode::SUCCESS);
                         }
-                        self.start_job(spec, containment, deadline, token, now)?;
+                        self.start_job(spec, containment, deadline, fencing_token, now)?;
                     }
                 }
             }
 
-            if let Some(code) = self.clean_up()? {
+            if let Some(code) = self.retry_stopping_leftovers()? {
                 return Ok(code);
             }
             if let Some(code) = self.check_remote_holder(now) {
@@ -219,7 +202,7 @@ impl CommandSupervisor<'_> {
                 }
 
                 let has_address =
-                    self.prerequisites.as_ref().is_some_and(|prerequisites| prerequisites.ready);
+                    self.prerequisites.as_ref().is_some_and(|prerequisites| prerequisites.is_ready);
                 match &mut self.connection {
                     // The address must go before the service that the prerequisites started. So
                     // report a failure instead of passing the signal on: the daemon then removes
@@ -238,235 +221,6 @@ impl CommandSupervisor<'_> {
             _ => {}
         }
         Ok(None)
-    }
-
-    /// Returns whether the former holder has run the command, as it has in a planned move. This
-    /// asks the daemon at once, without waiting for the next poll.
-    fn confirm_run_elsewhere(&mut self, now: Time) -> bool {
-        if let Some(check) = &mut self.remote_holder {
-            check.expedite();
-        }
-        self.check_remote_holder(now) == Some(ExitCode::SUCCESS)
-    }
-
-    /// Starts the command or the prerequisites, under the lease with this deadline and token.
-    fn start_job(
-        &mut self,
-        spec: &CommandSpec,
-        containment: Containment,
-        deadline: Deadline,
-        token: Option<u64>,
-        now: Time,
-    ) -> Result<()> {
-        self.egress_fence = EgressFence::new().unwrap_or_else(|error| {
-            self.log(&format!(
-                "cannot set up egress fencing, so buffered data may be sent after the lease expires: {error}"
-            ));
-            None
-        });
-        // Arm the timer first: this process may be suspended at any moment.
-        self.arm_kill_timer(deadline)?;
-        supervisor::set_fencing_token(token);
-
-        let processes = match &mut self.prerequisites {
-            Some(prerequisites) => prerequisites.start(containment)?,
-            None => {
-                // A `--no-wait` job often signals a service on its host, which a PID namespace
-                // would prevent. Without a lease, a process group is enough to contain the job.
-                let needs_host_pids = self.args.no_wait && deadline.until.is_none();
-                let containment = if needs_host_pids { Containment::Group } else { containment };
-                ProcessTree::start(spec, containment).context("cannot start the command")?
-            }
-        };
-
-        self.job = Some(RunningJob {
-            processes,
-            deadline,
-            token,
-            started_at: now,
-            signalled_at: None,
-            stopping_since: None,
-            killed: false,
-            away_since: None,
-        });
-        Ok(())
-    }
-
-    /// Returns the exit code for a command that has ended, and reports one that has failed to
-    /// start.
-    fn finish_job(&mut self, exit: CommandExit, now: Time) -> ExitCode {
-        self.forward_progress();
-        let Some(job) = self.job.take() else { return exit_code(exit) };
-
-        // Normally, a job that this process has stopped means that the item was lost. But this
-        // process also stops the prerequisites after a signal, and that is no loss.
-        let was_told_to_stop = job.signalled_at.is_some() && self.prerequisites.is_some();
-        if job.stopping_since.is_some() && !was_told_to_stop {
-            return ExitCode::from(EXIT_ITEM_LOST);
-        }
-
-        // If the command has ended by itself, lift the fence, so that the data left in its sockets
-        // is still sent. Otherwise the fence stays in effect.
-        if let Some(fence) = self.egress_fence.take()
-            && job.stopping_since.is_none()
-        {
-            fence.end();
-        }
-
-        // A worker is a command that is meant to keep running. If it fails at its start, tell the
-        // daemon.
-        let is_worker = !self.args.no_wait && self.prerequisites.is_none() && job.signalled_at.is_none();
-        if is_worker
-            && exit != CommandExit::Code(0)
-            && now.since(job.started_at) < STARTUP_PERIOD
-            && let Some(connection) = &mut self.connection
-        {
-            connection.report(&format!("failed the command {exit} right after its start"));
-        }
-        exit_code(exit)
-    }
-
-    /// Returns the statuses received from the daemon, and connects to it if necessary.
-    fn receive_statuses(&mut self, now: Time) -> Result<Vec<(LeaseStatus, Option<u64>)>> {
-        if self.connection.is_none()
-            && self.last_connect_attempt.is_none_or(|last| now.since(last) >= RECONNECT_INTERVAL)
-        {
-            self.last_connect_attempt = Some(now);
-            match self.connect() {
-                Ok(connection) => self.connection = Some(connection),
-                Err(error) => self.handle_no_daemon(now, error)?,
-            }
-        }
-
-        let Some(connection) = &mut self.connection else { return Ok(Vec::new()) };
-        let events = match connection.receive() {
-            Ok(events) => events,
-            Err(error) => {
-                self.connection = None;
-                // A daemon that exits closes its connections, which is not worth logging.
-                if error.kind() != io::ErrorKind::UnexpectedEof {
-                    self.handle_no_daemon(now, error.into())?;
-                }
-                return Ok(Vec::new());
-            }
-        };
-
-        let mut statuses = Vec::new();
-        for event in events {
-            match event {
-                RunEvent::LeaseStatus(lease, token) => statuses.push((lease, token)),
-                RunEvent::First(commands) => {
-                    if let Some(prerequisites) = &mut self.prerequisites {
-                        prerequisites.commands = commands;
-                    }
-                }
-                RunEvent::Refused { status, why } => {
-                    self.connection = None;
-                    // A refusal is final only before the command has started. Later it may come
-                    // from a restarted daemon that does not have the cluster's items yet.
-                    if status < 500 && self.job.is_none() {
-                        return Err(anyhow!(why));
-                    }
-                    self.handle_no_daemon(now, anyhow!(why))?;
-                }
-            }
-        }
-
-        if statuses.is_empty()
-            && self.job.is_none()
-            && self.remote_holder.is_none()
-            && self.has_timed_out(now)
-        {
-            return Err(anyhow!("the daemon does not answer"));
-        }
-        Ok(statuses)
-    }
-
-    fn connect(&mut self) -> Result<RunConnection> {
-        // While a command runs, reuse the socket: searching for the daemon could block.
-        let socket = match self.socket.take() {
-            Some(socket) if self.job.is_some() => socket,
-            _ => self.find_socket()?,
-        };
-        let socket = &*self.socket.insert(socket);
-
-        // `deadline` is `None` while no job runs. Then first stop what an earlier `flip run` has
-        // left.
-        let deadline = self.job.as_ref().map(|job| job.deadline);
-        if deadline.is_none()
-            && let Some(prerequisites) = &mut self.prerequisites
-        {
-            prerequisites.set_undo_log_path(socket, &self.args.item);
-            prerequisites.undo_leftovers(Duration::from_secs(self.args.grace.into()))?;
-        }
-
-        let query = RunQuery {
-            grace_ms: u64::from(self.args.grace) * 1000,
-            runs: deadline.is_some(),
-            until_ns: deadline.and_then(|deadline| deadline.until).map(Time::as_nanos),
-            token: self.job.as_ref().and_then(|job| job.token),
-            first: self.prerequisites.is_some(),
-            ready: self.prerequisites.as_ref().is_some_and(|prerequisites| prerequisites.ready),
-        };
-        let open = RunConnection::open(socket, &self.args.item, &query);
-        let mut connection = open.with_context(|| format!("no daemon at {}", socket.display()))?;
-
-        if deadline.is_none()
-            && let Some(prerequisites) = &self.prerequisites
-        {
-            connection.report(&prerequisites.cleanup_report());
-        }
-        Ok(connection)
-    }
-
-    /// While no job runs, retries stopping the prerequisites that an earlier `flip run` has left
-    /// running. Returns the exit code if SIGTERM interrupted that.
-    fn clean_up(&mut self) -> Result<Option<ExitCode>> {
-        if self.job.is_some() {
-            return Ok(None);
-        }
-        let (Some(prerequisites), Some(connection)) = (&mut self.prerequisites, &mut self.connection) else {
-            return Ok(None);
-        };
-
-        if prerequisites.undo_leftovers(Duration::from_secs(self.args.grace.into()))? {
-            connection.report(&prerequisites.cleanup_report());
-        }
-        Ok(prerequisites.got_sigterm().then(|| signal_exit_code(supervisor::SIGTERM)))
-    }
-
-    /// Finds the socket of the daemon.
-    fn find_socket(&self) -> Result<PathBuf> {
-        let mut state = self.args.state.clone();
-        // Under systemd, this variable names the state dir of the unit that runs `flip run`, and
-        // not that of the daemon. So use the daemon's default.
-        if state.state_dir.is_none() && std::env::var_os("STATE_DIRECTORY").is_some() {
-            state.state_dir = Some(PathBuf::from(paths::ROOT_STATE_DIR));
-        }
-        paths::find_socket(&state, self.args.id.as_deref())
-    }
-
-    /// Returns whether `--no-wait` has waited long enough for the daemon.
-    fn has_timed_out(&self, now: Time) -> bool {
-        self.args.no_wait && now.since(self.started_at) > DAEMON_RESPONSE_TIMEOUT
-    }
-
-    /// Handles an unreachable daemon, which may start later. A running job continues, because its
-    /// deadline limits it. Returns an error only if `--no-wait` has waited long enough.
-    fn handle_no_daemon(&mut self, now: Time, error: anyhow::Error) -> Result<()> {
-        if self.job.is_some() {
-            return Ok(());
-        }
-        if self.has_timed_out(now) {
-            return Err(error);
-        }
-
-        if !self.args.no_wait && !self.wait_logged {
-            self.wait_logged = true;
-            self.log(&format!("waiting for the daemon: {error:#}"));
-            notify_service_manager(&format!("waiting for the daemon before running {}", self.args.item));
-        }
-        Ok(())
     }
 
     /// Decides what to do after a lease status.
@@ -513,14 +267,116 @@ impl CommandSupervisor<'_> {
             LeaseStatus::Away | LeaseStatus::Coming(_) | LeaseStatus::Leaving(_) => {
                 if self.args.no_wait {
                     self.remote_holder.get_or_insert(RemoteHolderCheck::new(now));
-                } else if !self.wait_logged {
-                    self.wait_logged = true;
+                } else if !self.has_logged_wait {
+                    self.has_logged_wait = true;
                     self.log("waiting until this server holds the item");
                     notify_service_manager(&format!("waiting until this server holds {}", self.args.item));
                 }
                 RunAction::Continue
             }
         }
+    }
+
+    /// Returns whether the former holder has run the command, as it has in a planned move. This
+    /// asks the daemon at once, without waiting for the next poll.
+    fn has_run_elsewhere(&mut self, now: Time) -> bool {
+        if let Some(check) = &mut self.remote_holder {
+            check.expedite();
+        }
+        self.check_remote_holder(now) == Some(ExitCode::SUCCESS)
+    }
+
+    /// Starts the command or the prerequisites, under the lease with this deadline and token.
+    fn start_job(
+        &mut self,
+        spec: &CommandSpec,
+        containment: Containment,
+        deadline: Deadline,
+        token: Option<u64>,
+        now: Time,
+    ) -> Result<()> {
+        self.egress_fence = EgressFence::new().unwrap_or_else(|error| {
+            self.log(&format!(
+                "cannot set up egress fencing, so buffered data may be sent after the lease expires: {error}"
+            ));
+            None
+        });
+        // Arm the timer first: this process may be suspended at any moment.
+        self.arm_kill_timer(deadline)?;
+        supervisor::set_fencing_token(token);
+
+        let processes = match &mut self.prerequisites {
+            Some(prerequisites) => prerequisites.start(containment)?,
+            None => {
+                // A `--no-wait` job often signals a service on its host, which a PID namespace
+                // would prevent. Without a lease, a process group is enough to contain the job.
+                let needs_host_pids = self.args.no_wait && deadline.until.is_none();
+                let containment = if needs_host_pids { Containment::Group } else { containment };
+                ProcessTree::start(spec, containment).context("cannot start the command")?
+            }
+        };
+
+        self.job = Some(RunningJob {
+            processes,
+            deadline,
+            token,
+            started_at: now,
+            signalled_at: None,
+            stopping_since: None,
+            is_killed: false,
+            away_since: None,
+        });
+        Ok(())
+    }
+
+    /// Returns the exit code for a command that has ended, and reports one that has failed to
+    /// start.
+    fn finish_job(&mut self, exit: CommandExit, now: Time) -> ExitCode {
+        self.forward_progress();
+        let Some(job) = self.job.take() else { return exit_code(exit) };
+
+        // Normally, a job that this process has stopped means that the item was lost. But this
+        // process also stops the prerequisites after a signal, and that is no loss.
+        let was_told_to_stop = job.signalled_at.is_some() && self.prerequisites.is_some();
+        if job.stopping_since.is_some() && !was_told_to_stop {
+            return ExitCode::from(EXIT_ITEM_LOST);
+        }
+
+        // If the command has ended by itself, lift the fence, so that the data left in its sockets
+        // is still sent. Otherwise the fence stays in effect.
+        if let Some(fence) = self.egress_fence.take()
+            && job.stopping_since.is_none()
+        {
+            fence.end();
+        }
+
+        // A worker is a command that is meant to keep running. If it fails at its start, tell the
+        // daemon.
+        let is_worker = !self.args.no_wait && self.prerequisites.is_none() && job.signalled_at.is_none();
+        if is_worker
+            && exit != CommandExit::Code(0)
+            && now.since(job.started_at) < STARTUP_PERIOD
+            && let Some(connection) = &mut self.connection
+        {
+            connection.report(&format!("failed the command {exit} right after its start"));
+        }
+        exit_code(exit)
+    }
+
+    /// While no job runs, retries stopping the prerequisites that an earlier `flip run` has left
+    /// running. Returns the exit code if SIGTERM interrupted that.
+    fn retry_stopping_leftovers(&mut self) -> Result<Option<ExitCode>> {
+        if self.job.is_some() {
+            return Ok(None);
+        }
+        let (Some(prerequisites), Some(connection)) = (&mut self.prerequisites, &mut self.connection) else {
+            return Ok(None);
+        };
+
+        if prerequisites.undo_leftovers(Duration::from_secs(self.args.grace.into()))? {
+            connection.report(&prerequisites.cleanup_report());
+        }
+        Ok(prerequisites.got_sigterm().then(|| signal_exit_code(supervisor::SIGTERM)))
     }
 
     /// With `--no-wait`: returns the exit code once it is clear that the command will not run here.
@@ -542,17 +398,6 @@ impl CommandSupervisor<'_> {
         }
     }
 
-    /// Sets the kill timer and the egress fence to a new lease deadline.
-    fn arm_kill_timer(&self, deadline: Deadline) -> Result<()> {
-        let fires_at = deadline.until.map(|until| KillSchedule::new(until, deadline.lease).burn);
-        self.kill_timer.set(fires_at).context("cannot set a timer")?;
-
-        let Some(fence) = &self.egress_fence else { return Ok(()) };
-        fence
-            .set(deadline.until)
-            .context("cannot set the deadline after which the command's network traffic is blocked")
-    }
-
     /// Forwards the progress of the prerequisites to the daemon.
     fn forward_progress(&mut self) {
         let Some(prerequisites) = &mut self.prerequisites else { return };
@@ -563,91 +408,11 @@ impl CommandSupervisor<'_> {
         }
     }
 
-    /// Sends SIGTERM to the command, once.
-    fn terminate(&mut self, now: Time, why: &str) {
-        let Some(job) = self.job.as_mut().filter(|job| job.stopping_since.is_none()) else { return };
-        job.stopping_since = Some(now);
-        job.processes.signal(supervisor::SIGTERM);
-        self.log(&format!("{why}: stopping the command"));
-    }
-
-    /// Handles expired deadlines, and returns the next time to wake up.
-    fn handle_timeouts(&mut self, now: Time) -> Time {
-        let next_poll = now + self.poll_interval();
-        let Some(job) = self.job.as_ref().filter(|job| !job.killed) else { return next_poll };
-        let schedule = job.deadline.until.map(|until| KillSchedule::new(until, job.deadline.lease));
-
-        let mut terminate_at = match schedule {
-            Some(schedule) => Some(schedule.ask),
-            None => job.away_since.map(|since| since + DAEMON_RESTART_GRACE_PERIOD),
-        };
-        if self.prerequisites.is_some() {
-            terminate_at = earlier(terminate_at, job.signalled_at.map(|at| at + ADDRESS_REMOVAL_TIMEOUT));
-        }
-        if terminate_at.is_some_and(|terminate_at| terminate_at <= now) {
-            self.terminate(now, "this server may no longer hold the item");
-        }
-
-        let Some(job) = &self.job else { return next_poll };
-        let lease_ends = schedule.map(|schedule| schedule.kill);
-        let grace_ends = job.stopping_since.map(|since| since + Duration::from_secs(self.args.grace.into()));
-        let kill_at = earlier(lease_ends, grace_ends);
-        if kill_at.is_some_and(|kill_at| kill_at <= now) {
-            self.kill(now);
-            return next_poll;
-        }
-
-        let due = if job.stopping_since.is_some() { kill_at } else { earlier(terminate_at, kill_at) };
-        due.map_or(next_poll, |due| due.min(next_poll))
-    }
-
-    /// Returns how long to wait for an event if no deadline comes first.
-    fn poll_interval(&self) -> Duration {
-        if self.connection.is_none() {
-            RECONNECT_INTERVAL
-        } else if self.remote_holder.is_some() {
-            remote_holder::POLL_INTERVAL
-        } else if self.prerequisites.as_ref().is_some_and(Prerequisites::has_leftovers) {
-            prerequisites::STOP_RETRY_DELAY
-        } else {
-            DAEMON_RESPONSE_TIMEOUT
-        }
-    }
-
-    /// Kills the command, and tells the daemon if that interrupts the prerequisites' `stop`.
-    fn kill(&mut self, now: Time) {
-        let Some(job) = &mut self.job else { return };
-        job.killed = true;
-        job.stopping_since.get_or_insert(now);
-        job.processes.kill();
-
-        self.forward_progress();
-        if let (Some(prerequisites), Some(connection)) = (&self.prerequisites, &mut self.connection)
-            && !prerequisites.is_stuck
-        {
-            connection.report(
-                "stuck the `stop` commands did not finish in time; increase the timeout with `flip run \
-                 --grace SECONDS`",
-            );
-        }
-        self.log("the command did not exit in time: killing it");
-    }
-
     fn log(&self, what: &str) {
         // A single write, because the command writes there too. A closed standard error is no
         // reason to fail.
         let _ = io::stderr().write_all(format!("flip run: {}: {what}\n", self.args.item).as_bytes());
     }
-}
-
-/// Returns the earlier of two deadlines, either of which may be missing.
-fn earlier(one: Option<Time>, other: Option<Time>) -> Option<Time> {
-    one.into_iter().chain(other).min()
-}
-
-/// Returns whether enough of a lease is left to begin.
-fn may_start(deadline: Deadline, now: Time) -> bool {
-    deadline.until.is_none_or(|until| now <= KillSchedule::new(until, deadline.lease).begin)
 }
 
 /// Returns the exit code of a command, by the convention of shells.
@@ -666,6 +431,7 @@ fn signal_exit_code(signal: i32) -> ExitCode {
 /// unit would count as failed on every server but one.
 fn notify_service_manager(status: &str) {
     if let Ok(Some(mut service)) = ServiceNotifier::from_environment() {
-        service.notify_waiting(status, true);
+        let is_ready = true;
+        service.notify_waiting(status, is_ready);
     }
 }

@@ -29,7 +29,7 @@ pub struct Prerequisites {
     /// Stored beside the daemon's socket, so that each server has its own.
     undo_log: PathBuf,
     /// The result of cleaning up after a previous `flip run` of this item; none before the first
-    /// attempt.
+    /// attempt. `All` means that everything is stopped, and `Told` that SIGTERM interrupted that.
     undo_outcome: Option<UndoOutcome>,
     last_undo_attempt: Option<Time>,
     /// True if a `stop` has failed, and the reason was reported to the daemon.
@@ -37,7 +37,7 @@ pub struct Prerequisites {
     progress_pipe: Option<File>,
     buffer: Vec<u8>,
     /// True if the address may be added.
-    pub ready: bool,
+    pub is_ready: bool,
 }
 
 impl Prerequisites {
@@ -107,7 +107,7 @@ impl Prerequisites {
         let end = self.buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         let complete: Vec<u8> = self.buffer.drain(..end).collect();
         let lines: Vec<_> = String::from_utf8_lossy(&complete).lines().map(str::to_owned).collect();
-        self.ready |= lines.iter().any(|line| line == "ready");
+        self.is_ready |= lines.iter().any(|line| line == "ready");
         self.is_stuck |= lines.iter().any(|line| line.starts_with("stuck "));
         lines
     }

@@ -48,13 +48,13 @@ pub(super) struct RemoteHolderCheck {
     client: Option<ApiClient>,
     started_at: Time,
     last_poll: Option<Time>,
-    /// The server that had the item, and since when it has been up with it.
-    holder: Option<(String, Time)>,
+    /// The other server that was seen with the item, and since when it has been up with it.
+    candidate: Option<(String, Time)>,
 }
 
 impl RemoteHolderCheck {
     pub(super) const fn new(now: Time) -> Self {
-        Self { client: None, started_at: now, last_poll: None, holder: None }
+        Self { client: None, started_at: now, last_poll: None, candidate: None }
     }
 
     /// Makes the next poll due at once.
@@ -87,29 +87,30 @@ impl RemoteHolderCheck {
         self.evaluate(snapshot, now)
     }
 
+    /// Follows the candidate until it is confirmed, or drops it if it has died.
     fn evaluate(&mut self, snapshot: Option<HolderSnapshot>, now: Time) -> RemoteHolderStatus {
         let Some(HolderSnapshot { holder, members }) = snapshot else { return RemoteHolderStatus::Undecided };
 
-        if let Some((known, since)) = &mut self.holder {
+        if let Some((candidate, since)) = &mut self.candidate {
             // If the item has left a live server, the move was planned and the command has run
             // there.
-            let has_moved = holder.as_ref() != Some(known);
+            let has_moved = holder.as_ref() != Some(candidate);
             let is_confirmed = has_moved || now.since(*since) >= HOLDER_CONFIRMATION_PERIOD;
-            match members.iter().find(|(id, _)| id == known).map(|(_, state)| *state) {
+            match members.iter().find(|(id, _)| id == candidate).map(|(_, state)| *state) {
                 Some(MemberState::Up | MemberState::Left) if is_confirmed => {
                     return RemoteHolderStatus::HeldElsewhere;
                 }
                 Some(MemberState::Up) => {}
                 // The holder may be dead, so the confirmation period starts again.
                 Some(MemberState::Suspect) => *since = now,
-                _ => self.holder = None,
+                _ => self.candidate = None,
             }
         }
 
-        if self.holder.is_none() {
-            self.holder = holder.map(|holder| (holder, now));
+        if self.candidate.is_none() {
+            self.candidate = holder.map(|holder| (holder, now));
         }
-        let timed_out = self.holder.is_none() && now.since(self.started_at) >= NO_HOLDER_TIMEOUT;
+        let timed_out = self.candidate.is_none() && now.since(self.started_at) >= NO_HOLDER_TIMEOUT;
         if timed_out { RemoteHolderStatus::Unheld(NO_HOLDER) } else { RemoteHolderStatus::Undecided }
     }
 }

@@ -12,9 +12,10 @@ use flip_core::status::Status;
 use crate::cli::StatusArgs;
 use crate::client::{ApiClient, next_status, parse_response};
 use crate::commands::output::{exit_with, print, print_line};
+use crate::commands::table::use_colour;
 use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::printable;
-use table::{render, use_colour};
+use table::render;
 
 /// The exit code of a Nagios plugin that could not find out.
 const NAGIOS_UNKNOWN: u8 = 3;

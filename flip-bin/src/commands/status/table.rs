@@ -8,7 +8,6 @@ mod items;
 mod members;
 
 use std::fmt::Write;
-use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use flip_core::event::ItemState;
@@ -18,30 +17,17 @@ use flip_core::status::{
 };
 
 use crate::commands::output::pluralize;
+use crate::commands::table::{
+    DIM, GREEN, RED, TableCell, YELLOW, colourize, header_row, plain_row, write_table,
+};
 use crate::shared::durations::format_millis;
 use crate::shared::printable;
 pub use items::{describe_trial, items_table};
 pub(crate) use members::format_loss;
 pub use members::members_table;
 
-/// Styles are the parameters of ANSI escape sequences.
-pub const GREEN: &str = "32";
-pub const YELLOW: &str = "33";
-pub const RED: &str = "31";
-const DIM: &str = "2";
-pub const BOLD: &str = "1";
-
 /// The priority and the generation, in the table of members.
 const DETAIL_COLUMNS: std::ops::Range<usize> = 4..6;
-
-/// One cell: its text, and its colour on a terminal.
-pub struct TableCell(pub String, pub Option<&'static str>);
-
-impl TableCell {
-    pub fn plain(text: impl Into<String>) -> Self {
-        Self(text.into(), None)
-    }
-}
 
 /// Formats the whole status, which was fetched `age` ago. Ends with a line feed. Unless `verbose`,
 /// it leaves out what nobody has to act on.
@@ -79,7 +65,7 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
     }
     if let Some(federation) = status.federation.as_ref().filter(|federation| federation.sites.len() > 1) {
         out.push('\n');
-        write_sites(&mut out, federation, true, colour);
+        write_sites(&mut out, federation, SiteDetail::WithItems, colour);
     }
 
     if status.has_quorum {
@@ -138,14 +124,22 @@ fn describe_level(level: HealthLevel, colour: bool) -> String {
     format!("{} ({meaning})", colourize(level.name(), Some(style), colour))
 }
 
-/// Appends the sites as a table; with `items` also what each of them holds.
-pub fn write_sites(out: &mut String, sites: &FederationStatus, items: bool, colour: bool) {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum SiteDetail {
+    Brief,
+    /// Also shows the global items of each site: those that can move between sites.
+    WithItems,
+}
+
+/// Appends the sites (clusters) of a federation as a table.
+pub fn write_sites(out: &mut String, sites: &FederationStatus, detail: SiteDetail, colour: bool) {
+    let with_items = detail == SiteDetail::WithItems;
     let titles: &[&str] = &["SITE", "ADDRESS", "STATE", "GLOBAL ITEMS"];
-    let mut rows = vec![header_row(&titles[..if items { 4 } else { 3 }])];
+    let mut rows = vec![header_row(&titles[..if with_items { 4 } else { 3 }])];
     for site in &sites.sites {
         let mut row = plain_row(&[&site.name, &site.address]);
-        row.push(TableCell(site.state.clone(), Some(site_style(site))));
-        if items {
+        row.push(TableCell::new(site.state.clone(), Some(site_style(site))));
+        if with_items {
             row.push(TableCell::plain(site.items.join(", ")));
         }
         rows.push(row);
@@ -216,14 +210,6 @@ fn describe_privileges(privileges: &PrivilegeStatus) -> String {
     }
 }
 
-pub fn header_row(names: &[&str]) -> Vec<TableCell> {
-    names.iter().map(|name| TableCell((*name).to_owned(), Some(BOLD))).collect()
-}
-
-pub(crate) fn plain_row(texts: &[&str]) -> Vec<TableCell> {
-    texts.iter().copied().map(TableCell::plain).collect()
-}
-
 /// Describes how many connections a server is still draining for items that have moved, and for how
 /// long at most. None if it serves none.
 pub fn describe_draining(status: &Status, server: &str, age: Duration) -> Option<String> {
@@ -233,43 +219,6 @@ pub fn describe_draining(status: &Status, server: &str, age: Duration) -> Option
     let count = pluralize(connections as usize, "open connection");
     let verb = if connections == 1 { "is" } else { "are" };
     Some(format!("{count} {verb} still served by {server} for up to {}", format_remaining(longest, age)))
-}
-
-/// Appends rows as a table. Each column is as wide as its widest cell.
-pub fn write_table(out: &mut String, rows: &[Vec<TableCell>], colour: bool) {
-    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let mut widths = vec![0; columns];
-    for row in rows {
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = cell.0.chars().count().max(*width);
-        }
-    }
-
-    for row in rows {
-        let last = row.iter().rposition(|cell| !cell.0.is_empty()).unwrap_or(0);
-        for (at, cell) in row.iter().enumerate().take(last + 1) {
-            out.push_str(&colourize(&cell.0, cell.1, colour));
-            if at < last {
-                let pad = widths[at] - cell.0.chars().count() + 2;
-                out.push_str(&" ".repeat(pad));
-            }
-        }
-        out.push('\n');
-    }
-}
-
-/// Returns whether to write colours to standard output.
-pub fn use_colour() -> bool {
-    io::stdout().is_terminal() && !crate::shared::no_color()
-}
-
-/// Colours a text, but only on a terminal. The text's own control characters are replaced.
-pub fn colourize(text: &str, style: Option<&str>, colour: bool) -> String {
-    let text = printable(text);
-    match style {
-        Some(style) if colour => format!("\x1b[{style}m{text}\x1b[0m"),
-        _ => text,
-    }
 }
 
 /// Formats what remains of `ms` after `age`, in its two largest units.

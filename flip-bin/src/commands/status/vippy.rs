@@ -15,7 +15,7 @@ use std::fmt::Write;
 
 use flip_core::status::{ItemStatus, Status};
 
-use crate::shared::remaining::active_servers;
+use crate::shared::status_queries::active_servers;
 
 /// Formats the whole text. Each line ends with a line feed.
 pub fn render(status: &Status) -> String {

@@ -9,10 +9,11 @@ use ratatui::style::{Color, Modifier, Style, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Cell, Clear, List, ListState, Paragraph, Row, Table, TableState, Wrap};
 
-use super::model::{TopModel, TopPane, TopPopup};
-use crate::commands::status::table::{self, GREEN, RED, YELLOW, describe_trial, format_loss};
+use super::model::{CommandAnswer, EventLine, TopModel, TopPane, TopPopup};
+use crate::commands::status::table::{self, describe_trial, format_loss};
+use crate::commands::table::{GREEN, RED, YELLOW};
 use crate::shared::durations::format_millis;
-use crate::shared::remaining::active_servers;
+use crate::shared::status_queries::active_servers;
 
 /// The maximum number of lines for members, with their heading.
 const MAX_MEMBER_LINES: u16 = 9;
@@ -24,7 +25,7 @@ const MAX_GROUPING_DISTANCE: usize = 3;
 const MIN_EVENT_LINES: u16 = 6;
 
 /// Draws the whole screen. From the top: the title, a problem, a hint, members, the sites of a
-/// federation, suspected servers (cases), items, events and the footer.
+/// federation, suspected servers, items, events and the footer.
 pub fn draw(frame: &mut Frame, model: &TopModel) {
     let Some(status) = &model.status else {
         let text = model.connection_error.clone().unwrap_or_else(|| "connecting to the daemon".to_owned());
@@ -34,13 +35,13 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
 
     let member_lines = clamp_lines(status.members.len() + 1, MAX_MEMBER_LINES);
     let suspects = status.members.iter().filter(|member| member.case.is_some()).count();
-    let case_lines = clamp_lines(suspects, 3);
+    let suspect_lines = clamp_lines(suspects, 3);
     let event_lines = if frame.area().height > 40 { frame.area().height / 4 } else { MIN_EVENT_LINES };
     let site_count = status.federation.iter().flat_map(|federation| &federation.sites).count();
     let site_lines = if site_count > 1 { clamp_lines(site_count + 1, MAX_SITE_LINES) } else { 0 };
     let hint_lines = u16::from(!status.hints.is_empty());
 
-    let above_items = [1, 1, hint_lines, member_lines, site_lines, case_lines].map(Length);
+    let above_items = [1, 1, hint_lines, member_lines, site_lines, suspect_lines].map(Length);
     let rows = above_items.into_iter().chain([Min(3), Length(event_lines), Length(1)]);
     let [
         title_area,
@@ -48,7 +49,7 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
         hint_area,
         members_area,
         sites_area,
-        cases_area,
+        suspects_area,
         items_area,
         events_area,
         footer_area,
@@ -61,8 +62,8 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
     }
     draw_members(frame, model, members_area);
     draw_sites(frame, status.federation.as_ref(), sites_area);
-    let cases: Vec<_> = status.members.iter().filter_map(case_line).collect();
-    frame.render_widget(Paragraph::new(cases), cases_area);
+    let suspects: Vec<_> = status.members.iter().filter_map(suspect_line).collect();
+    frame.render_widget(Paragraph::new(suspects), suspects_area);
     draw_items(frame, model, items_area);
     draw_events(frame, model, events_area);
     frame.render_widget(footer_line(model), footer_area);
@@ -194,7 +195,8 @@ fn member_row(member: &MemberStatus) -> Row<'static> {
     ])
 }
 
-fn case_line(member: &MemberStatus) -> Option<Line<'static>> {
+/// Describes the open vote (`case`) on whether a member is down, if there is one.
+fn suspect_line(member: &MemberStatus) -> Option<Line<'static>> {
     let case = member.case.as_ref()?;
     let voters =
         if case.down_ballots.is_empty() { "none yet".to_owned() } else { case.down_ballots.join(", ") };
@@ -236,15 +238,15 @@ fn item_row(item: &ItemStatus) -> Row<'static> {
     }
 
     let closest = item.holders.iter().min_by_key(|holder| state_rank(holder.state));
-    let first = closest.filter(|holder| holder.state != ItemState::Standby);
-    let (state, colour) = match first {
+    let shown = closest.filter(|holder| holder.state != ItemState::Standby);
+    let (state, colour) = match shown {
         Some(holder) => (holder.state.name(), colour_of(table::item_style(holder.state))),
         None if item.outside.is_some() => ("outside", Color::Green),
         None => ("nowhere", Color::Red),
     };
 
     let active = active_servers(&item.holders);
-    let holder = match first {
+    let holder = match shown {
         _ if !active.is_empty() => active.join(", "),
         Some(holder) => holder.server.clone(),
         None => item.outside.clone().unwrap_or_else(|| "-".to_owned()),
@@ -268,7 +270,7 @@ fn item_row(item: &ItemStatus) -> Row<'static> {
         Cell::from(item.item.clone()),
         Cell::from(holder),
         Cell::from(state).fg(colour),
-        Cell::from(first.map_or_else(|| "-".to_owned(), |holder| format_millis(holder.since_ms))),
+        Cell::from(shown.map_or_else(|| "-".to_owned(), |holder| format_millis(holder.since_ms))),
         Cell::from(notes.join("; ")),
     ])
 }
@@ -277,33 +279,43 @@ fn draw_events(frame: &mut Frame, model: &TopModel, area: Rect) {
     let [head, rest] = Layout::vertical([Length(1), Min(0)]).areas(area);
     frame.render_widget(Line::styled("EVENTS", header_style(TopPane::Events, model)), head);
 
-    let back = model.cursor(TopPane::Events);
+    let newest_first = model.events.iter().rev().skip(model.cursor(TopPane::Events));
     let mut lines = Vec::new();
-    for (when, what, more) in group_similar_events(model.events.iter().rev().skip(back), rest.height.into()) {
-        let more = if more == 0 { String::new() } else { format!(" (and {more} like this)") };
-        lines.push(Line::from(vec![format!("{when} ").dark_gray(), what.into(), more.dark_gray()]));
+    for EventGroup { newest, others } in group_similar_events(newest_first, rest.height.into()) {
+        let time = format!("{} ", newest.time);
+        let more = if others == 0 { String::new() } else { format!(" (and {others} like this)") };
+        lines.push(Line::from(vec![time.dark_gray(), newest.text.as_str().into(), more.dark_gray()]));
     }
     frame.render_widget(Paragraph::new(lines), rest);
 }
 
+struct EventGroup<'e> {
+    newest: &'e EventLine,
+    /// The number of older events like it.
+    others: usize,
+}
+
 /// Groups events that differ only in their `key=value` fields, so that a server failure is not
-/// pushed off the screen by the events of its items. `events` come newest first. Returns, for each
-/// group, the time and the text of its newest event, and the number of its other events.
+/// pushed off the screen by the events of its items.
 fn group_similar_events<'e>(
-    events: impl Iterator<Item = &'e (String, String)>,
+    newest_first: impl Iterator<Item = &'e EventLine>,
     max_groups: usize,
-) -> Vec<(&'e str, &'e str, usize)> {
-    let mut groups: Vec<(&str, &str, usize)> = Vec::new();
-    for (when, what) in events {
+) -> Vec<EventGroup<'e>> {
+    let mut groups: Vec<EventGroup> = Vec::new();
+    for event in newest_first {
         let is_full = groups.len() == max_groups;
-        let mut near = groups.iter_mut().rev().take(MAX_GROUPING_DISTANCE);
-        match near.find(|(_, other, _)| what.contains('=') && without_fields(other) == without_fields(what)) {
-            Some((.., more)) => *more += 1,
+        let mut nearby = groups.iter_mut().rev().take(MAX_GROUPING_DISTANCE);
+        match nearby.find(|group| is_similar(&event.text, &group.newest.text)) {
+            Some(group) => group.others += 1,
             None if is_full => break,
-            None => groups.push((when, what, 0)),
+            None => groups.push(EventGroup { newest: event, others: 0 }),
         }
     }
     groups
+}
+
+fn is_similar(event: &str, other: &str) -> bool {
+    event.contains('=') && without_fields(event) == without_fields(other)
 }
 
 /// Returns the text of an event before its fields, which begin at the first word with an equals
@@ -318,8 +330,8 @@ fn footer_line(model: &TopModel) -> Line<'static> {
         return Line::from(format!(" {why}")).red();
     }
     match &model.last_response {
-        Some((text, true)) => Line::from(format!(" {text}")).red(),
-        Some((text, false)) => Line::from(format!(" {text}")).green(),
+        Some(CommandAnswer::Failed(text)) => Line::from(format!(" {text}")).red(),
+        Some(CommandAnswer::Done(text)) => Line::from(format!(" {text}")).green(),
         None if !model.filter.is_empty() => {
             Line::from(format!(" filter: {}   esc clears it", model.filter)).cyan()
         }
@@ -333,27 +345,32 @@ fn footer_line(model: &TopModel) -> Line<'static> {
 fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
     match popup {
         TopPopup::Text { title, text, scroll } => {
-            let at = clear_popup_area(frame, clamp_lines(text.lines().count(), u16::MAX).max(8));
+            let area = clear_popup_area(frame, clamp_lines(text.lines().count(), u16::MAX).max(8));
             let text = Paragraph::new(text.as_str()).wrap(Wrap { trim: false }).scroll((*scroll, 0));
-            frame.render_widget(text.block(framed(title)), at);
+            frame.render_widget(text.block(framed(title)), area);
         }
         TopPopup::Confirm { question, .. } => {
-            let at = clear_popup_area(frame, 2);
+            let area = clear_popup_area(frame, 2);
             let keys = Line::from("y or enter: yes   any other key: no").dark_gray();
             let lines = vec![Line::from(question.as_str()), keys];
-            frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(framed("drain")), at);
+            let paragraph = Paragraph::new(lines).wrap(Wrap { trim: false });
+            frame.render_widget(paragraph.block(framed("drain")), area);
         }
-        TopPopup::Choose { item, servers, at: chosen, .. } => {
-            let at = clear_popup_area(frame, clamp_lines(servers.len(), u16::MAX).max(1));
+        TopPopup::Choose { item, servers, selected, .. } => {
+            let area = clear_popup_area(frame, clamp_lines(servers.len(), u16::MAX).max(1));
             let list = List::new(servers.iter().map(String::as_str))
                 .highlight_style(Style::new().add_modifier(Modifier::REVERSED))
                 .block(framed(&format!("move {item} to")));
-            frame.render_stateful_widget(list, at, &mut ListState::default().with_selected(Some(*chosen)));
+            frame.render_stateful_widget(
+                list,
+                area,
+                &mut ListState::default().with_selected(Some(*selected)),
+            );
         }
         TopPopup::Filter => {
-            let at = clear_popup_area(frame, 1);
+            let area = clear_popup_area(frame, 1);
             let input = Paragraph::new(format!("{}_", model.filter));
-            frame.render_widget(input.block(framed("filter items")), at);
+            frame.render_widget(input.block(framed("filter items")), area);
         }
     }
 }

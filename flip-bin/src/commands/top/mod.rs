@@ -31,7 +31,7 @@ use crate::commands::inspect;
 use crate::shared::explain;
 use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::percent_encode;
-use model::{KeyEffect, TopModel, TopPopup, TopRequest};
+use model::{CommandAnswer, KeyEffect, TopModel, TopPopup, TopRequest};
 
 /// The pause before reconnecting to the daemon.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -43,10 +43,12 @@ enum TopMessage {
     Event(Box<Record>),
     /// The daemon does not answer, for this reason.
     Disconnected(String),
-    /// The title and the text of an item's explanation.
-    Why(String, String),
-    /// The answer to a command, and whether it is a refusal.
-    Response(String, bool),
+    /// The explanation of an item's placement.
+    Why {
+        title: String,
+        text: String,
+    },
+    Response(CommandAnswer),
     /// A key was pressed, or the terminal was resized.
     Terminal(Event),
     TerminalClosed,
@@ -97,9 +99,11 @@ fn run_event_loop(
                     model.push_event(inspect::format_time_of_day(record.wall_ms), record.line())
                 }
                 TopMessage::Disconnected(why) => model.connection_error = Some(why),
-                TopMessage::Why(title, text) => model.popup = Some(TopPopup::Text { title, text, scroll: 0 }),
-                TopMessage::Response(text, refused) => {
-                    model.last_response = Some((text, refused));
+                TopMessage::Why { title, text } => {
+                    model.popup = Some(TopPopup::Text { title, text, scroll: 0 })
+                }
+                TopMessage::Response(answer) => {
+                    model.last_response = Some(answer);
                     response_at = Some(std::time::Instant::now());
                 }
                 TopMessage::TerminalClosed => return Ok(ExitCode::SUCCESS),
@@ -176,8 +180,9 @@ fn spawn_request(args: &Arc<ClientArgs>, request: TopRequest, to: &Sender<TopMes
     let to = to.clone();
     std::thread::spawn(move || {
         let result = ApiClient::from_args(&args).and_then(|client| send_request(&client, &request));
+        let failed = |error| TopMessage::Response(CommandAnswer::Failed(format_error(error)));
         // The program may be exiting by now.
-        let _ = to.send(result.unwrap_or_else(|error| TopMessage::Response(format_error(error), true)));
+        let _ = to.send(result.unwrap_or_else(failed));
     });
 }
 
@@ -191,7 +196,7 @@ fn send_request(client: &ApiClient, request: &TopRequest) -> Result<TopMessage, 
     let path = match request {
         TopRequest::Why { system, item } => {
             let why = inspect::explain_item(client, &format!("{system}/{item}"))?;
-            return Ok(TopMessage::Why(format!("why {item}"), explain::render(&why)));
+            return Ok(TopMessage::Why { title: format!("why {item}"), text: explain::render(&why) });
         }
         TopRequest::Drain(server) => format!("/v1/drain/{}", percent_encode(server)),
         TopRequest::Undrain(server) => format!("/v1/undrain/{}", percent_encode(server)),
@@ -207,5 +212,5 @@ fn send_request(client: &ApiClient, request: &TopRequest) -> Result<TopMessage, 
     let timeout = if body.is_some() { REQUEST_TIMEOUT * 2 } else { REQUEST_TIMEOUT };
     let answer: Value = client.send(Method::POST, &path, body.as_ref(), timeout)?;
     let text = answer.get("done").and_then(Value::as_str).unwrap_or("done");
-    Ok(TopMessage::Response(text.to_owned(), false))
+    Ok(TopMessage::Response(CommandAnswer::Done(text.to_owned())))
 }

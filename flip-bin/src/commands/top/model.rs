@@ -1,11 +1,12 @@
-//! The state of `flip top`, and the effects of keys. It does no I/O.
+//! The state of `flip top`, a live view of the cluster on a terminal, and the effects of keys on
+//! it. It does no I/O: `handle_key` returns the request that the caller has to send to the daemon.
 
 use std::collections::VecDeque;
 
 use flip_core::status::{ItemStatus, MemberStatus, Status};
 use ratatui::crossterm::event::KeyCode;
 
-use crate::shared::remaining::active_servers;
+use crate::shared::status_queries::active_servers;
 
 /// The number of events that are kept for scrolling.
 pub const MAX_EVENTS: usize = 500;
@@ -29,7 +30,7 @@ pub enum TopPopup {
     /// A command that has to be confirmed.
     Confirm { question: String, request: TopRequest },
     /// The choice of the server to which an item moves.
-    Choose { system: String, item: String, servers: Vec<String>, at: usize },
+    Choose { system: String, item: String, servers: Vec<String>, selected: usize },
     /// The text that items are filtered by.
     Filter,
 }
@@ -53,11 +54,25 @@ pub enum KeyEffect {
     Quit,
 }
 
+/// The daemon's answer to a command, for the last line of the screen.
+#[derive(Debug)]
+pub enum CommandAnswer {
+    Done(String),
+    Failed(String),
+}
+
+#[derive(Debug)]
+pub struct EventLine {
+    /// The time of day by the daemon's clock.
+    pub time: String,
+    pub text: String,
+}
+
 #[derive(Debug, Default)]
 pub struct TopModel {
     pub status: Option<Status>,
-    /// The events, newest last: the time by the daemon's wall clock, and the text.
-    pub events: VecDeque<(String, String)>,
+    /// The events, newest last.
+    pub events: VecDeque<EventLine>,
     /// The reason why the status is out of date; none while the daemon answers.
     pub connection_error: Option<String>,
     pub focus: TopPane,
@@ -66,8 +81,7 @@ pub struct TopModel {
     pub cursors: [usize; 3],
     pub filter: String,
     pub popup: Option<TopPopup>,
-    /// The last answer of the daemon, and whether it was a refusal.
-    pub last_response: Option<(String, bool)>,
+    pub last_response: Option<CommandAnswer>,
 }
 
 impl TopModel {
@@ -77,11 +91,11 @@ impl TopModel {
         self.clamp_cursors();
     }
 
-    pub fn push_event(&mut self, when: String, what: String) {
+    pub fn push_event(&mut self, time: String, text: String) {
         if self.events.len() == MAX_EVENTS {
             self.events.pop_front();
         }
-        self.events.push_back((when, what));
+        self.events.push_back(EventLine { time, text });
 
         let scrolled_back = &mut self.cursors[TopPane::Events as usize];
         if *scrolled_back > 0 {
@@ -167,18 +181,18 @@ impl TopModel {
                 self.popup = Some(TopPopup::Text { title, text, scroll });
             }
             (TopPopup::Text { .. }, _) => {}
-            (TopPopup::Choose { system, item, servers, at }, KeyCode::Enter) => {
-                if let Some(to) = servers.get(at).cloned() {
+            (TopPopup::Choose { system, item, servers, selected }, KeyCode::Enter) => {
+                if let Some(to) = servers.get(selected).cloned() {
                     return KeyEffect::Send(TopRequest::Move { system, item, to });
                 }
             }
-            (TopPopup::Choose { system, item, servers, at }, key) => {
-                let at = match key {
-                    KeyCode::Up => at.saturating_sub(1),
-                    KeyCode::Down => (at + 1).min(servers.len().saturating_sub(1)),
-                    _ => at,
+            (TopPopup::Choose { system, item, servers, selected }, key) => {
+                let selected = match key {
+                    KeyCode::Up => selected.saturating_sub(1),
+                    KeyCode::Down => (selected + 1).min(servers.len().saturating_sub(1)),
+                    _ => selected,
                 };
-                self.popup = Some(TopPopup::Choose { system, item, servers, at });
+                self.popup = Some(TopPopup::Choose { system, item, servers, selected });
             }
             (TopPopup::Filter, KeyCode::Enter) => self.focus = TopPane::Items,
             (TopPopup::Filter, key) => {
@@ -228,7 +242,7 @@ impl TopModel {
 
         let system = item.system.clone();
         let item = item.item.clone();
-        self.popup = Some(TopPopup::Choose { system, item, servers, at: 0 });
+        self.popup = Some(TopPopup::Choose { system, item, servers, selected: 0 });
     }
 
     fn request_for_selected_item(&self, request: fn(&ItemStatus) -> TopRequest) -> KeyEffect {

@@ -85,15 +85,16 @@ pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequ
 
     let config = api.node.config();
     let me = &config.my().id;
-    let warning = missing_interfaces(&edits, me) + &missing_files(&edits, me);
+    let warning = warn_about_interfaces(&edits, me) + &warn_about_files(&edits, me);
 
     let command = Command::Edit { edits, local, force, timeout };
     let result = async { api.node.command(command).await.map(|done| done + &warning) };
     await_command(timeout + EDIT_TIMEOUT_MARGIN, result).await
 }
 
-/// Warns about interfaces that edits name and that this host does not have, as `flip check` does.
-fn missing_interfaces(edits: &[Edit], me: &str) -> String {
+/// Returns a warning about interfaces that the edits name and that this host (`me`) lacks. Like all
+/// warnings here, it is appended to the result of the edit, and is empty if all is well.
+fn warn_about_interfaces(edits: &[Edit], me: &str) -> String {
     let named: BTreeSet<_> = edits.iter().flat_map(|edit| edit.interfaces(me)).collect();
     if named.is_empty() {
         return String::new();
@@ -111,19 +112,24 @@ fn missing_interfaces(edits: &[Edit], me: &str) -> String {
 }
 
 /// Warns about programs and files that edits name and that this daemon cannot run or read.
-fn missing_files(edits: &[Edit], me: &str) -> String {
+fn warn_about_files(edits: &[Edit], me: &str) -> String {
     // Serializing edits cannot fail.
     let edits = serde_json::to_value(edits).unwrap_or_default();
-    let programs = ["alive", "down", "notify", "command"];
-    let files = ["ca_file", "cert_file", "key_file", "password_file"];
-    file_warnings(&edits, &programs, check_executable, me)
-        + &file_warnings(&edits, &files, check_readable, me)
+    let program_keys = ["alive", "down", "notify", "command"];
+    let file_keys = ["ca_file", "cert_file", "key_file", "password_file"];
+    warn_about_paths(&edits, &program_keys, check_executable, me)
+        + &warn_about_paths(&edits, &file_keys, check_readable, me)
 }
 
 /// Warns about the paths under these keys that fail `check`.
-fn file_warnings(edits: &Value, keys: &[&str], check: fn(&Path) -> Result<(), String>, me: &str) -> String {
+fn warn_about_paths(
+    edits: &Value,
+    keys: &[&str],
+    check: fn(&Path) -> Result<(), String>,
+    me: &str,
+) -> String {
     let mut paths = BTreeSet::new();
-    find_files(edits, keys, &mut paths);
+    collect_paths(edits, keys, &mut paths);
 
     let mut warnings = String::new();
     for path in paths {
@@ -139,21 +145,21 @@ fn check_readable(path: &Path) -> Result<(), String> {
 }
 
 /// Collects the absolute paths under these keys: a string, or the first element of an array.
-fn find_files(value: &Value, under: &[&str], found: &mut BTreeSet<String>) {
+fn collect_paths(value: &Value, path_keys: &[&str], found: &mut BTreeSet<String>) {
     match value {
         Value::Object(keys) => {
             for (key, value) in keys {
                 let first = value.as_array().and_then(|words| words.first()).unwrap_or(value);
-                if under.contains(&key.as_str())
+                if path_keys.contains(&key.as_str())
                     && let Some(path) = first.as_str()
                     && path.starts_with('/')
                 {
                     found.insert(path.to_owned());
                 }
-                find_files(value, under, found);
+                collect_paths(value, path_keys, found);
             }
         }
-        Value::Array(values) => values.iter().for_each(|value| find_files(value, under, found)),
+        Value::Array(values) => values.iter().for_each(|value| collect_paths(value, path_keys, found)),
         _ => {}
     }
 }

@@ -4,7 +4,7 @@
 use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
-use flip_systems::flip::HistoryEntry;
+use flip_systems::flip::{HistoryEntry, HistoryReader};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -61,29 +61,32 @@ pub async fn events(
         None => query.from.unwrap_or_else(|| api.node.newest() + 1),
     };
     let follow = query.follow.unwrap_or(true);
-    let mut reader = api.node.history(from);
+    let history = api.node.history(from);
     let (writer, response) = SseWriter::open(api.stream_slots(role))?;
 
-    tokio::spawn(async move {
-        loop {
-            let entry = if follow { writer.with_keepalive(reader.next()).await } else { Ok(reader.ready()) };
-            let (id, kind, line) = match entry {
-                Ok(Some(HistoryEntry::Record(record))) => {
-                    (Some(record.seq), None, serde_json::to_string(&role.redacted((*record).clone())))
-                }
-                Ok(Some(HistoryEntry::Lost { records })) => {
-                    (None, Some("lost"), serde_json::to_string(&LostEvents { lost: records }))
-                }
-                Ok(None) if follow => return writer.close_with_error(&ApiError::shutting_down()),
-                Ok(None) | Err(_) => return,
-            };
-            let Ok(line) = line else { return };
-            if writer.send(id, kind, &line).await.is_err() {
-                return;
-            }
-        }
-    });
+    tokio::spawn(send_events(history, writer, role, follow));
     Ok(response)
+}
+
+/// Sends the past events and, if `follow`, the new ones, until the client disconnects.
+async fn send_events(mut history: HistoryReader, writer: SseWriter, role: ClientRole, follow: bool) {
+    loop {
+        let entry = if follow { writer.with_keepalive(history.next()).await } else { Ok(history.ready()) };
+        let (id, kind, line) = match entry {
+            Ok(Some(HistoryEntry::Record(record))) => {
+                (Some(record.seq), None, serde_json::to_string(&role.redacted((*record).clone())))
+            }
+            Ok(Some(HistoryEntry::Lost { records })) => {
+                (None, Some("lost"), serde_json::to_string(&LostEvents { lost: records }))
+            }
+            Ok(None) if follow => return writer.close_with_error(&ApiError::shutting_down()),
+            Ok(None) | Err(_) => return,
+        };
+        let Ok(line) = line else { return };
+        if writer.send(id, kind, &line).await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Parses the header `Last-Event-ID`; `None` if the request has none.

@@ -35,7 +35,8 @@ pub struct HealthResponse {
     responses((status = 200, body = HealthResponse, description = "the daemon is responsive"), ErrorResponses),
 )]
 pub async fn healthz(State(api): State<ApiState>) -> ApiResult {
-    match timeout(HEALTHZ_TIMEOUT, api.node.answers()).await {
+    let ping_event_loop = api.node.answers();
+    match timeout(HEALTHZ_TIMEOUT, ping_event_loop).await {
         Ok(true) => Ok(json::response(&HealthResponse { healthy: true })),
         Ok(false) => Err(ApiError::shutting_down()),
         Err(_) => Err(ApiError::timed_out(HEALTHZ_TIMEOUT)),
@@ -71,6 +72,7 @@ pub async fn readyz(State(api): State<ApiState>) -> ApiResult {
 
 fn readiness(status: &Status) -> ReadinessResponse {
     let own = status.members.iter().find(|member| member.is_self);
+    // `immature_ms` is set while a server that has just started accepts no items.
     let joined = own.is_some_and(|own| own.state == MemberState::Up && own.immature_ms.is_none());
 
     let mut reasons = Vec::new();

@@ -28,7 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::access::AccessControl;
+use super::access::{AccessControl, ClientRole};
 use super::guard::ApiPeer;
 use super::write_timeout::{WRITE_TIMEOUT, WriteTimeoutStream};
 use crate::paths::{self, DaemonPaths};
@@ -68,11 +68,10 @@ impl ConnectionSlot {
     }
 
     /// Completes when the connection must close to make room for a waiting one.
-    async fn evicted(self, mut is_full: watch::Receiver<bool>) {
+    async fn wait_for_eviction(self, mut is_full: watch::Receiver<bool>) {
         tokio::time::sleep(EVICTION_DELAY).await;
-        if is_full.wait_for(|is_full| *is_full).await.is_err()
-            || self.is_eviction_exempt.load(Ordering::Relaxed)
-        {
+        let has_listener_stopped = is_full.wait_for(|is_full| *is_full).await.is_err();
+        if has_listener_stopped || self.is_eviction_exempt.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
     }
@@ -100,8 +99,9 @@ pub fn serve_readers(
 /// A Unix socket, removed when this is dropped.
 pub struct UnixApiListener {
     path: PathBuf,
+    /// `None` if the socket could not be created, and once `serve` has taken it.
     listener: Option<std::os::unix::net::UnixListener>,
-    read_only: bool,
+    rights: ClientRole,
 }
 
 impl UnixApiListener {
@@ -123,7 +123,7 @@ impl UnixApiListener {
                 Some(listener.with_context(|| format!("cannot create the socket {shown}; {help}"))?)
             }
         };
-        Ok(Self { path: path.to_owned(), listener, read_only: false })
+        Ok(Self { path: path.to_owned(), listener, rights: ClientRole::Admin })
     }
 
     /// Binds the read-only socket. A failure is only logged.
@@ -136,20 +136,20 @@ impl UnixApiListener {
             let path = path.display();
             tracing::info!("cannot create {path}: {error}; only root and the daemon's user can connect");
         }
-        Self { path: path.to_owned(), listener: listener.ok(), read_only: true }
+        Self { path: path.to_owned(), listener: listener.ok(), rights: ClientRole::Read }
     }
 
     /// Serves clients until the future is dropped.
     pub fn serve(&mut self, router: Router) -> impl Future<Output = ()> + Send + use<> {
         let listener = self.listener.take();
         let path = self.path.clone();
-        let read_only = self.read_only;
+        let rights = self.rights;
         async move {
             let listener = match listener {
                 Some(listener) => listener,
                 // The daemon works without the read-only socket, so only the main socket is
                 // retried.
-                None if read_only => return,
+                None if rights == ClientRole::Read => return,
                 None => retry_bind_unix(&path).await,
             };
             let listener = match UnixListener::from_std(listener) {
@@ -157,26 +157,30 @@ impl UnixApiListener {
                 Err(error) => return tracing::error!(%error, "cannot serve {}", path.display()),
             };
 
-            let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-            while let Ok(permit) = Arc::clone(&slots).acquire_owned().await {
-                let stream = match listener.accept().await {
-                    Ok((stream, _)) => stream,
-                    Err(error) => {
-                        back_off_after_accept_error(&error).await;
-                        continue;
-                    }
-                };
-
-                // Changes by an unknown peer could not be attributed to anybody.
-                let Ok(credentials) = stream.peer_cred() else { continue };
-                let peer = if read_only {
-                    ApiPeer::ReadOnly { uid: credentials.uid() }
-                } else {
-                    ApiPeer::Local { uid: credentials.uid(), pid: credentials.pid() }
-                };
-                tokio::spawn(serve_connection(stream, peer, router.clone(), ConnectionSlot::new(permit)));
-            }
+            accept_unix_clients(listener, rights, router).await;
         }
+    }
+}
+
+/// Accepts connections whenever a slot is free, and serves each in a task.
+async fn accept_unix_clients(listener: UnixListener, rights: ClientRole, router: Router) {
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    while let Ok(permit) = Arc::clone(&slots).acquire_owned().await {
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                back_off_after_accept_error(&error).await;
+                continue;
+            }
+        };
+
+        // Changes by an unknown peer could not be attributed to anybody.
+        let Ok(credentials) = stream.peer_cred() else { continue };
+        let peer = match rights {
+            ClientRole::Read => ApiPeer::ReadOnly { uid: credentials.uid() },
+            ClientRole::Admin => ApiPeer::Local { uid: credentials.uid(), pid: credentials.pid() },
+        };
+        tokio::spawn(serve_connection(stream, peer, router.clone(), ConnectionSlot::new(permit)));
     }
 }
 
@@ -251,7 +255,7 @@ impl TcpApiListener {
             is_full.send_replace(false);
 
             let slot = ConnectionSlot::new(permit);
-            let evicted = slot.clone().evicted(is_full.subscribe());
+            let evicted = slot.clone().wait_for_eviction(is_full.subscribe());
             let served = handshake_and_serve(stream, Arc::clone(&self.access), router.clone(), slot);
             tokio::spawn(async move {
                 tokio::select! {

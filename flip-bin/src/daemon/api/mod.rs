@@ -17,6 +17,7 @@
 //! That node gets the same routes, with sites in the place of servers.
 
 mod access;
+mod authorize;
 mod commands;
 mod edit;
 mod error;

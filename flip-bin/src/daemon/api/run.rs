@@ -105,45 +105,79 @@ async fn stream_lease_status(mut command: CommandHandle, query: RunQuery, writer
             }
         }
 
-        let (kind, deadline) = match status {
-            LeaseStatus::Unknown => ("unknown", None),
-            LeaseStatus::Away | LeaseStatus::Coming(_) => ("away", None),
-            LeaseStatus::Here(deadline) => ("here", Some(RunDeadline::from(deadline))),
-            LeaseStatus::Leaving(deadline) => ("leaving", Some(RunDeadline::from(deadline))),
-        };
-        // A client that reconnects names the token with which its command runs. That token counts
-        // only while the client's last lease lasts.
-        let has_lease_left = query.token.is_some() && query.until_ns > Some(clock::now().as_nanos());
-        let running = if has_lease_left { query.token } else { None };
-        let deadline =
-            deadline.map(|deadline| RunDeadline { token: command.fencing_token(running), ..deadline });
-        let Ok(data) = serde_json::to_string(&deadline) else { return };
+        let Ok(event) = lease_event(status, &command, &query) else { return };
+        match send_and_wait(&event, &writer, &mut command, &mut reports).await {
+            StreamStep::NextStatus(next) => status = next,
+            StreamStep::CommandExited => return command.gone(),
+            StreamStep::Closed => return,
+        }
+    }
+}
 
-        // Send the event and wait for the next status. Reports are handled meanwhile, and each one
-        // cancels `next`, which must then not send the event twice.
-        let mut is_sent = false;
-        status = loop {
-            let next = async {
-                if !is_sent {
-                    writer.send(None, Some(kind), &data).await?;
-                    is_sent = true;
-                }
-                command.next().await.ok_or(SseClosedError)
-            };
-            let report = tokio::select! {
-                biased;
-                report = reports.next() => report,
-                next = next => match next {
-                    Ok(next) => break next,
-                    Err(SseClosedError) => return,
-                },
-            };
-            match report {
-                Some(RunReport::Exited) => return command.gone(),
-                Some(RunReport::Progress(progress)) => command.report(progress),
-                None => return,
+/// One row of the table at the top of this file.
+struct LeaseEvent {
+    kind: &'static str,
+    data: String,
+}
+
+fn lease_event(
+    status: LeaseStatus,
+    command: &CommandHandle,
+    query: &RunQuery,
+) -> serde_json::Result<LeaseEvent> {
+    let (kind, deadline) = match status {
+        LeaseStatus::Unknown => ("unknown", None),
+        LeaseStatus::Away | LeaseStatus::Coming(_) => ("away", None),
+        LeaseStatus::Here(deadline) => ("here", Some(RunDeadline::from(deadline))),
+        LeaseStatus::Leaving(deadline) => ("leaving", Some(RunDeadline::from(deadline))),
+    };
+
+    // A client that reconnects names the token with which its command runs. That token counts only
+    // while the client's last lease lasts.
+    let has_lease_left = query.token.is_some() && query.until_ns > Some(clock::now().as_nanos());
+    let token_in_use = if has_lease_left { query.token } else { None };
+    let deadline =
+        deadline.map(|deadline| RunDeadline { token: command.fencing_token(token_in_use), ..deadline });
+    Ok(LeaseEvent { kind, data: serde_json::to_string(&deadline)? })
+}
+
+/// The reason why `send_and_wait` has returned.
+enum StreamStep {
+    NextStatus(LeaseStatus),
+    CommandExited,
+    /// The client has disconnected, or the node has stopped.
+    Closed,
+}
+
+/// Sends an event and waits for the next status. Passes the client's progress to the node
+/// meanwhile.
+async fn send_and_wait(
+    event: &LeaseEvent,
+    writer: &SseWriter,
+    command: &mut CommandHandle,
+    reports: &mut RunReportReader,
+) -> StreamStep {
+    // Each report cancels `next_status`, which must then not send the event twice.
+    let mut is_sent = false;
+    loop {
+        let next_status = async {
+            if !is_sent {
+                writer.send(None, Some(event.kind), &event.data).await?;
+                is_sent = true;
             }
+            command.next().await.ok_or(SseClosedError)
         };
+        let report = tokio::select! {
+            biased;
+            report = reports.next() => report,
+            status = next_status => return status.map_or(StreamStep::Closed, StreamStep::NextStatus),
+        };
+
+        match report {
+            Some(RunReport::Progress(progress)) => command.report(progress),
+            Some(RunReport::Exited) => return StreamStep::CommandExited,
+            None => return StreamStep::Closed,
+        }
     }
 }
 

@@ -30,9 +30,10 @@ use flip_systems::internal::clock;
 use serde_json::{Map, Value, json};
 
 use super::global_items::HANDLERS;
-use super::leader::{SiteLeader, no_majority_hint};
+use super::leader::SiteLeader;
+use super::site_status::no_majority_hint;
 use super::{FederationRequest, FederationResponse, LEADER_REQUEST_TIMEOUT, STEP_TIMEOUT, SiteMessage};
-use crate::shared::remaining::is_up;
+use crate::shared::status_queries::is_up;
 
 /// How long a majority of the sites may take to store an edit.
 const EDIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -51,9 +52,9 @@ impl SiteLeader {
     pub async fn add_site(&self, name: &str, address: SocketAddr) -> Result<String, String> {
         let _guard = self.change_lock.try_lock().map_err(|_| "another site change is in progress")?;
         // A standalone site first founds a federation of which it is the only member.
-        self.apply_step(&SiteTransition::Found).await?;
+        self.apply_transition(&SiteTransition::Found).await?;
 
-        let node = self.node.clone();
+        let node = self.site_node.clone();
         let config = node.config();
         if config.servers.iter().any(|site| site.id == name && !site.retired) {
             return Err(format!("site {name} already exists in the federation"));
@@ -62,9 +63,9 @@ impl SiteLeader {
             return Err(format!("{address} is the address of site {}", site.id));
         }
 
-        let own = config.my().id.clone();
-        let others = config.servers.iter().filter(|site| site.id != own && !site.retired);
-        let mut members = vec![own.clone()];
+        let own_site = config.my().id.clone();
+        let others = config.servers.iter().filter(|site| site.id != own_site && !site.retired);
+        let mut members = vec![own_site.clone()];
         members.extend(others.map(|site| site.id.clone()));
 
         let mut addition = SiteAddition::new(name.to_owned(), members.clone(), clock::wall_millis());
@@ -78,22 +79,22 @@ impl SiteLeader {
                     let addresses = config.servers.iter().filter(|site| !site.retired).map(|site| site.addr);
                     let step = SiteTransition::Invite {
                         name: name.to_owned(),
-                        by: own.clone(),
+                        by: own_site.clone(),
                         members: addresses.collect(),
                         until_ms: addition.until_ms,
                     };
-                    let sent = self.send_step(address, step).await;
+                    let sent = self.send_transition(address, step).await;
                     sent.map_err(|why| format!("site {name} at {address}: {why}"))
                 }
-                AdditionAction::Tell(site, step) if site == own => self.apply_step(&step).await,
+                AdditionAction::Tell(site, step) if site == own_site => self.apply_transition(&step).await,
                 AdditionAction::Tell(site, step) => {
                     let sent = match config.servers.iter().find(|known| known.id == site) {
-                        Some(known) => self.send_step(known.addr, step).await,
+                        Some(known) => self.send_transition(known.addr, step).await,
                         None => Ok(()),
                     };
                     sent.map_err(|why| format!("site {site}: {why}"))
                 }
-                AdditionAction::Dismiss(step) => self.send_step(address, step).await,
+                AdditionAction::Dismiss(step) => self.send_transition(address, step).await,
                 AdditionAction::Enter => {
                     // Stop retrying early enough to leave the candidate time to come up.
                     let edits = vec![new_site_edit(name, address, &config)];
@@ -109,7 +110,7 @@ impl SiteLeader {
     /// Removes a site (`flip dc remove`), after its global items are elsewhere.
     pub async fn remove_site(&self, name: &str) -> Result<String, String> {
         let _guard = self.change_lock.try_lock().map_err(|_| "another site change is in progress")?;
-        let node = self.node.clone();
+        let node = self.site_node.clone();
         let config = node.config();
 
         let sites: Vec<_> = config.servers.iter().filter(|site| !site.retired).collect();
@@ -140,19 +141,19 @@ impl SiteLeader {
         }
 
         // Ignore an error: a site that does not answer must be removable too.
-        let _ = self.send_step(site.addr, SiteTransition::Leave).await;
+        let _ = self.send_transition(site.addr, SiteTransition::Leave).await;
         node.drain(name).await.map_err(|refusal| refusal.to_string())?;
-        let emptied = wait_for_status(&node, HANDOVER_TIMEOUT, |status| {
+        let has_handed_over = wait_for_status(&node, HANDOVER_TIMEOUT, |status| {
             let mut holders = status.items.iter().flat_map(|item| &item.holders);
             !is_up(status, name) || !holders.any(|holder| holder.server == name)
         })
         .await;
-        let caveat = if emptied { "" } else { ", although no other site took over its global items" };
+        let caveat = if has_handed_over { "" } else { ", although no other site took over its global items" };
 
         if let Err(why) = remove_voter(&node, name).await {
             // Roll back: the site remains a full member.
             let _ = node.undrain(name).await;
-            let _ = self.send_step(site.addr, SiteTransition::Admitted).await;
+            let _ = self.send_transition(site.addr, SiteTransition::Admitted).await;
             return Err(why);
         }
         Ok(format!("site {name} removed{caveat}"))
@@ -174,7 +175,7 @@ impl SiteLeader {
         Err(format!("none of the other sites could remove site {own}: {last_error}"))
     }
 
-    async fn send_step(&self, to: SocketAddr, step: SiteTransition) -> Result<(), String> {
+    async fn send_transition(&self, to: SocketAddr, step: SiteTransition) -> Result<(), String> {
         self.federation.send_to_leader(to, &SiteMessage::Step(step), STEP_TIMEOUT).await.map(drop)
     }
 }

@@ -33,10 +33,10 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub fn register(registry: &mut Registry, node: &Handle) {
     let node = node.clone();
     let [up, down] = HANDLERS;
-    registry.register_with(up, down, move |assignment| GlobalItems::new(node.clone(), assignment));
+    registry.register_with(up, down, move |assignment| GlobalItemHooks::new(node.clone(), assignment));
 }
 
-struct GlobalItems {
+struct GlobalItemHooks {
     node: Handle,
     system: String,
     items: Vec<Arc<GlobalItem>>,
@@ -46,6 +46,87 @@ struct GlobalItem {
     name: String,
     /// Its settings for the cluster that holds it.
     settings: Map<String, Value>,
+}
+
+impl System for GlobalItemHooks {
+    fn alive(&self, item: usize, context: &Context) -> HookFuture {
+        let config = self.node.config();
+        let mut systems = config.systems.iter().filter(|system| system.name == self.system);
+        // Only the items of an ip system are released by the kernel.
+        let is_ip = systems.any(|system| system.release == ReleaseMechanism::Kernel);
+        let value = self.items[item].catalog_entry(is_ip);
+        let edit = Edit::SetItem { system: self.system.clone(), value, new: false };
+        self.edit_and_wait(item, edit, context.timeout)
+    }
+
+    fn down(&self, item: usize, context: &Context) -> HookFuture {
+        let edit = Edit::RemoveItem { system: self.system.clone(), item: self.items[item].name.clone() };
+        self.edit_and_wait(item, edit, context.timeout)
+    }
+
+    fn observe(&self) -> ObserveFuture {
+        let node = self.node.clone();
+        let system = self.system.clone();
+        let items = self.items.clone();
+        Box::pin(async move {
+            let status = node.status().await.ok_or("the daemon is shutting down")?;
+            Ok((0..items.len())
+                .filter(|at| {
+                    find_item(&status, &system, &items[*at].name).is_some_and(|found| !found.retired)
+                })
+                .collect())
+        })
+    }
+}
+
+impl GlobalItemHooks {
+    fn new(node: Handle, assignment: &SystemAssignment<'_>) -> Self {
+        let items = assignment.system.items.iter().map(|item| {
+            // `own` has the keys that are written in the item's own entry.
+            let mut settings = item.own.clone().unwrap_or_default();
+            for key in SITE_LEVEL_KEYS {
+                settings.remove(key);
+            }
+            Arc::new(GlobalItem { name: item.name.clone(), settings })
+        });
+        Self { node, system: assignment.system.name.clone(), items: items.collect() }
+    }
+
+    /// Submits the edit that adds or removes an item, and waits until the item is active in this
+    /// cluster or has left its status.
+    fn edit_and_wait(&self, item: usize, edit: Edit, limit: Duration) -> HookFuture {
+        let node = self.node.clone();
+        let system = self.system.clone();
+        let name = self.items[item].name.clone();
+        let is_removal = matches!(edit, Edit::RemoveItem { .. });
+
+        Box::pin(async move {
+            let mut events = node.events();
+            let status = node.status().await.ok_or("the daemon is shutting down")?;
+            let found = find_item(&status, &system, &name);
+            if is_removal && found.is_none() {
+                return Ok(());
+            }
+
+            // Skip the edit for an item that is to be added and that the cluster already has.
+            if is_removal || found.is_none_or(|item| item.retired) {
+                super::submit_edits(&node, vec![edit], limit).await?;
+            }
+
+            loop {
+                let status = node.status().await.ok_or("the daemon is shutting down")?;
+                let is_complete = match find_item(&status, &system, &name) {
+                    Some(item) => !is_removal && is_active(item),
+                    None => is_removal,
+                };
+                if is_complete {
+                    return Ok(());
+                }
+                // The hook's timeout bounds this loop.
+                let _ = tokio::time::timeout(STATUS_POLL_INTERVAL, events.recv()).await;
+            }
+        })
+    }
 }
 
 impl GlobalItem {
@@ -64,94 +145,10 @@ impl GlobalItem {
     }
 }
 
-impl GlobalItems {
-    fn new(node: Handle, assignment: &SystemAssignment<'_>) -> Self {
-        let items = assignment.system.items.iter().map(|item| {
-            let mut settings = item.own.clone().unwrap_or_default();
-            for key in SITE_LEVEL_KEYS {
-                settings.remove(key);
-            }
-            Arc::new(GlobalItem { name: item.name.clone(), settings })
-        });
-        Self { node, system: assignment.system.name.clone(), items: items.collect() }
-    }
-
-    /// Submits an edit, and waits until the item's status in this site satisfies `is_done`.
-    fn edit_and_wait(
-        &self,
-        item: usize,
-        edit: Edit,
-        limit: Duration,
-        is_done: fn(&ItemStatus) -> bool,
-    ) -> HookFuture {
-        let node = self.node.clone();
-        let system = self.system.clone();
-        let name = self.items[item].name.clone();
-        let removes = matches!(edit, Edit::RemoveItem { .. });
-
-        Box::pin(async move {
-            let mut events = node.events();
-            let status = node.status().await.ok_or("the daemon is shutting down")?;
-            let found = find_item(&status, &system, &name);
-            if removes && found.is_none() {
-                return Ok(());
-            }
-
-            // Skip the edit for an item that is to be added and that the cluster already has.
-            if removes || found.is_none_or(|item| item.retired) {
-                super::submit_edits(&node, vec![edit], limit).await?;
-            }
-
-            loop {
-                let status = node.status().await.ok_or("the daemon is shutting down")?;
-                let is_complete = match find_item(&status, &system, &name) {
-                    Some(item) => is_done(item),
-                    None => removes,
-                };
-                if is_complete {
-                    return Ok(());
-                }
-                // The hook's timeout bounds this loop.
-                let _ = tokio::time::timeout(STATUS_POLL_INTERVAL, events.recv()).await;
-            }
-        })
-    }
-}
-
 fn find_item<'s>(status: &'s Status, system: &str, name: &str) -> Option<&'s ItemStatus> {
     status.items.iter().find(|item| item.system == system && item.item == name)
 }
 
-impl System for GlobalItems {
-    fn alive(&self, item: usize, context: &Context) -> HookFuture {
-        let config = self.node.config();
-        let mut systems = config.systems.iter().filter(|system| system.name == self.system);
-        let is_ip = systems.any(|system| system.release == ReleaseMechanism::Kernel);
-        let value = self.items[item].catalog_entry(is_ip);
-        let edit = Edit::SetItem { system: self.system.clone(), value, new: false };
-        self.edit_and_wait(item, edit, context.timeout, |status| {
-            !status.retired && status.holders.iter().any(|holder| holder.state == ItemState::Active)
-        })
-    }
-
-    fn down(&self, item: usize, context: &Context) -> HookFuture {
-        let edit = Edit::RemoveItem { system: self.system.clone(), item: self.items[item].name.clone() };
-        // No status of the item counts as done: the wait ends when the item has left the status,
-        // which happens once all servers have released it.
-        self.edit_and_wait(item, edit, context.timeout, |_| false)
-    }
-
-    fn observe(&self) -> ObserveFuture {
-        let node = self.node.clone();
-        let system = self.system.clone();
-        let items = self.items.clone();
-        Box::pin(async move {
-            let status = node.status().await.ok_or("the daemon is shutting down")?;
-            Ok((0..items.len())
-                .filter(|at| {
-                    find_item(&status, &system, &items[*at].name).is_some_and(|found| !found.retired)
-                })
-                .collect())
-        })
-    }
+fn is_active(item: &ItemStatus) -> bool {
+    !item.retired && item.holders.iter().any(|holder| holder.state == ItemState::Active)
 }

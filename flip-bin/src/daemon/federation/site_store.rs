@@ -25,29 +25,29 @@ use super::stored_state::{Base64Bytes, StoredSiteState};
 use crate::shared::lock;
 
 /// Returns whether a site is in a federation, and so has a shared catalog to store.
-pub(super) const fn is_member(site: &SiteMembership) -> bool {
+pub(super) const fn is_in_federation(site: &SiteMembership) -> bool {
     matches!(site, SiteMembership::Member | SiteMembership::CandidateReview { .. } | SiteMembership::Leaving)
 }
 
 /// The state of the site, in memory and in the catalog of its cluster.
 pub(super) struct SiteStore {
     /// The node of the site's own cluster.
-    pub node: Handle,
+    pub cluster_node: Handle,
     stored: Mutex<StoredSiteState>,
     /// Serializes writes, so that the last one includes all changes.
     write_lock: AsyncMutex<()>,
     /// True if a site that has a quorum does not list this site. The leader then checks whether
     /// this site was removed.
     pub maybe_removed: AtomicBool,
-    /// True once `replace` has prepared the state for the next start of the site's node. The node
-    /// that is still running must not overwrite that state.
+    /// True once `update_for_restart` has prepared the state for the next start of the site's node.
+    /// The node that is still running must not overwrite that state.
     is_node_obsolete: AtomicBool,
 }
 
 impl SiteStore {
-    pub fn new(node: Handle, stored: StoredSiteState) -> Self {
+    pub fn new(cluster_node: Handle, stored: StoredSiteState) -> Self {
         Self {
-            node,
+            cluster_node,
             stored: Mutex::new(stored),
             write_lock: AsyncMutex::new(()),
             maybe_removed: AtomicBool::new(false),
@@ -61,18 +61,19 @@ impl SiteStore {
 
     pub async fn update(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
         change(&mut lock(&self.stored));
-        self.store().await
+        self.save().await
     }
 
     /// Waits for earlier writes, and then writes the state as it is at that moment.
-    pub async fn store(&self) -> Result<(), String> {
+    pub async fn save(&self) -> Result<(), String> {
         let _guard = self.write_lock.lock().await;
         lock(&self.stored).revision += 1;
-        self.get().store(&self.node).await
+        self.get().store(&self.cluster_node).await
     }
 
-    /// Replaces the state of the running node, which has to be restarted afterwards.
-    pub async fn replace(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
+    /// Like `update`, but also blocks all later writes of the running node, which has to be
+    /// restarted afterwards.
+    pub async fn update_for_restart(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
         self.is_node_obsolete.store(true, Ordering::Relaxed);
         self.update(change).await
     }
@@ -91,7 +92,7 @@ impl SiteStore {
 
 /// Persists the state of the site's node, and passes on requests to it.
 pub(super) struct SiteNodeHooks {
-    pub state: Arc<SiteStore>,
+    pub store: Arc<SiteStore>,
     pub requests: mpsc::UnboundedSender<ProgramRequest>,
 }
 
@@ -100,25 +101,26 @@ impl SiteNodeHooks {
     /// standalone site keeps the change only in memory; the whole state is stored when the site
     /// founds a federation.
     fn persist(&self, change: impl FnOnce(&mut StoredSiteState), done: StoreCallback) {
-        let mut stored = lock(&self.state.stored);
-        if self.state.is_node_obsolete.load(Ordering::Relaxed) {
+        let mut stored = lock(&self.store.stored);
+        if self.store.is_node_obsolete.load(Ordering::Relaxed) {
             return done(Err("the site has joined or left a federation".to_owned()));
         }
 
         change(&mut stored);
-        if !is_member(&stored.site) {
+        if !is_in_federation(&stored.site) {
             return done(Ok(()));
         }
 
-        let state = Arc::clone(&self.state);
-        tokio::spawn(async move { done(state.store().await) });
+        let store = Arc::clone(&self.store);
+        tokio::spawn(async move { done(store.save().await) });
     }
 }
 
 impl Program for SiteNodeHooks {
     fn event(&mut self, event: &Event, _: &Config, _: Time) {
+        // `Outside` means that a site that has a quorum does not list this one.
         if *event == Event::Outside {
-            self.state.maybe_removed.store(true, Ordering::Relaxed);
+            self.store.maybe_removed.store(true, Ordering::Relaxed);
         }
     }
 

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::submit_edits;
-use crate::shared::remaining::is_up;
+use crate::shared::status_queries::is_up;
 
 /// The name of the first note. Further notes get a number appended.
 const NOTE_NAME: &str = "federation";

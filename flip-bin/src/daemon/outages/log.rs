@@ -29,14 +29,15 @@ const MAX_FILE_BYTES: u64 = 4 << 20;
 /// How long shutdown waits for the disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A change: at time `at`, the span `what` of `item` opens (`is`) or closes.
+/// A change: at time `at`, the span `what` of `item` opens (`is_open`) or closes.
 #[derive(Debug, Deserialize, Serialize)]
 struct OutageLogLine {
     at: u64,
     what: SpanKind,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     item: String,
-    is: bool,
+    #[serde(rename = "is")]
+    is_open: bool,
 }
 
 /// The outage log, in memory and on disk. It works in memory alone if the file cannot be written.
@@ -56,30 +57,45 @@ impl OutageLog {
     pub(super) fn open(dir: &Path, booted: u64, now: u64, clock: impl Fn() -> u64 + Send + 'static) -> Self {
         let path = dir.join(FILE_NAME);
         let text = fs::read_to_string(&path).unwrap_or_default();
-        let last = modified_millis(&path).unwrap_or(now);
+        let last_heartbeat = modified_millis(&path).unwrap_or(now);
 
         let writer = LogWriter::open(dir, clock);
         let mut log = Self { writer, size: text.len() as u64, closed: Vec::new(), open: BTreeMap::new() };
         // A line that was cut off by a full disk is skipped.
         for line in text.lines().filter_map(|line| serde_json::from_str::<OutageLogLine>(line).ok()) {
-            log.apply(line.what, &line.item, line.is, line.at);
+            log.apply(line.what, &line.item, line.is_open, line.at);
         }
 
         // The previous run ended at its last heartbeat.
-        let last = last.min(now);
-        log.record(SpanKind::Watched, "", false, last);
+        let last_heartbeat = last_heartbeat.min(now);
+        log.close_span(SpanKind::Watched, "", last_heartbeat);
         // If the host has not rebooted since then, record that it was up without a daemon.
-        if booted < last {
-            log.record(SpanKind::Watched, HOST_ONLY_SUBJECT, true, last);
-            log.record(SpanKind::Watched, HOST_ONLY_SUBJECT, false, now);
+        if booted < last_heartbeat {
+            log.open_span(SpanKind::Watched, HOST_ONLY_SUBJECT, last_heartbeat);
+            log.close_span(SpanKind::Watched, HOST_ONLY_SUBJECT, now);
         }
-        log.record(SpanKind::Watched, "", true, now);
+        log.open_span(SpanKind::Watched, "", now);
         log
     }
 
+    pub(super) fn open_span(&mut self, what: SpanKind, item: &str, at: u64) {
+        self.set_span_open(what, item, true, at);
+    }
+
+    pub(super) fn close_span(&mut self, what: SpanKind, item: &str, at: u64) {
+        self.set_span_open(what, item, false, at);
+    }
+
+    /// Opens (`is_open`) or closes a span, and appends the change to the file.
+    pub(super) fn set_span_open(&mut self, what: SpanKind, item: &str, is_open: bool, at: u64) {
+        if self.apply(what, item, is_open, at) {
+            self.write(&OutageLogLine { at, what, item: item.to_owned(), is_open });
+        }
+    }
+
     /// Opens or closes a span. Returns false if that changes nothing.
-    fn apply(&mut self, what: SpanKind, item: &str, is: bool, at: u64) -> bool {
-        if what == SpanKind::Watched && item.is_empty() && !is {
+    fn apply(&mut self, what: SpanKind, item: &str, is_open: bool, at: u64) -> bool {
+        if what == SpanKind::Watched && item.is_empty() && !is_open {
             // The end of a run closes all its spans.
             for ((what, item), from) in std::mem::take(&mut self.open) {
                 self.closed.push(ObservedSpan { what, item, from, to: at.max(from) });
@@ -88,22 +104,15 @@ impl OutageLog {
         }
 
         let key = (what, item.to_owned());
-        if is {
-            let known = self.open.contains_key(&key);
+        if is_open {
+            let was_open = self.open.contains_key(&key);
             self.open.entry(key).or_insert(at);
-            return !known;
+            return !was_open;
         }
 
         let Some(from) = self.open.remove(&key) else { return false };
         self.closed.push(ObservedSpan { what, item: key.1, from, to: at.max(from) });
         true
-    }
-
-    /// Opens (`is`) or closes a span, and appends the change to the file.
-    pub(super) fn record(&mut self, what: SpanKind, item: &str, is: bool, at: u64) {
-        if self.apply(what, item, is, at) {
-            self.write(&OutageLogLine { at, what, item: item.to_owned(), is });
-        }
     }
 
     /// Sets the time at which this run ends. Spans that were closed before keep their own end.
@@ -114,18 +123,18 @@ impl OutageLog {
     /// Records that an item was just added to the config. The item gets a `Blind` span from the
     /// start of the log until now, so that its earlier absence does not count as an outage.
     pub(super) fn record_item_added(&mut self, item: &str, at: u64) {
-        let known = self.closed.iter().map(|span| span.from).chain(self.open.values().copied());
-        let first = known.min().unwrap_or(at);
-        self.record(SpanKind::Blind, item, true, first);
-        self.record(SpanKind::Blind, item, false, at);
+        let starts = self.closed.iter().map(|span| span.from).chain(self.open.values().copied());
+        let first = starts.min().unwrap_or(at);
+        self.open_span(SpanKind::Blind, item, first);
+        self.close_span(SpanKind::Blind, item, at);
     }
 
     /// Records that the process was stalled, and observed nothing in this period.
     pub(super) fn record_stall(&mut self, from: u64, to: u64) {
         // A `Blind` span that is open already covers the stall, and must not be closed here.
         if !self.open.contains_key(&(SpanKind::Blind, String::new())) {
-            self.record(SpanKind::Blind, "", true, from);
-            self.record(SpanKind::Blind, "", false, to);
+            self.open_span(SpanKind::Blind, "", from);
+            self.close_span(SpanKind::Blind, "", to);
         }
     }
 
@@ -172,11 +181,11 @@ impl OutageLog {
     fn rewrite(&mut self) {
         let mut lines = Vec::new();
         for ObservedSpan { what, item, from, to } in &self.closed {
-            lines.push(OutageLogLine { at: *from, what: *what, item: item.clone(), is: true });
-            lines.push(OutageLogLine { at: *to, what: *what, item: item.clone(), is: false });
+            lines.push(OutageLogLine { at: *from, what: *what, item: item.clone(), is_open: true });
+            lines.push(OutageLogLine { at: *to, what: *what, item: item.clone(), is_open: false });
         }
         for ((what, item), from) in &self.open {
-            lines.push(OutageLogLine { at: *from, what: *what, item: item.clone(), is: true });
+            lines.push(OutageLogLine { at: *from, what: *what, item: item.clone(), is_open: true });
         }
 
         let text = encode_lines(&lines);
@@ -210,9 +219,9 @@ mod tests {
         let now = flip_systems::internal::clock::wall_millis();
         let mut log = OutageLog::open(dir.path(), now - 9_000, now - 5_000, move || now);
         for item in ["ip/released", "ip/kept"] {
-            log.record(SpanKind::Has, item, true, now - 5_000);
+            log.open_span(SpanKind::Has, item, now - 5_000);
         }
-        log.record(SpanKind::Has, "ip/released", false, now - 2_000);
+        log.close_span(SpanKind::Has, "ip/released", now - 2_000);
         log.set_end_time(now - 1_999);
         log.flush();
         let spans = OutageLog::open(dir.path(), now - 9_000, now, move || now).spans_since(0, now);
@@ -230,8 +239,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut log = OutageLog::open(dir.path(), 1_000, 1_000, || 0);
         for (from, to) in [(1_000, 5_000), (6_000, 9_000)] {
-            log.record(SpanKind::Has, "ip/x", true, from);
-            log.record(SpanKind::Has, "ip/x", false, to);
+            log.open_span(SpanKind::Has, "ip/x", from);
+            log.close_span(SpanKind::Has, "ip/x", to);
         }
         log.drop_older_half();
         let spans: Vec<_> = log.spans_since(0, 10_000).iter().map(|span| (span.what, span.from)).collect();

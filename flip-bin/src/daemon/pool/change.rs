@@ -10,7 +10,7 @@ use flip_core::status::Status;
 use flip_systems::internal::etcd::PoolListing;
 use serde_json::json;
 
-use crate::shared::remaining::is_up;
+use crate::shared::status_queries::is_up;
 
 /// The difference between a pool and the items of its system.
 pub struct PoolDiff {
@@ -24,29 +24,17 @@ pub struct PoolDiff {
 
 impl PoolDiff {
     pub fn of(config: &Config, pool: &EtcdPool, listing: &PoolListing) -> Self {
-        let own = pool_items(config, &pool.system);
+        let items = pool_items(config, &pool.system);
         let (kept, removed): (Vec<_>, Vec<_>) =
-            own.partition(|(_, address)| listing.addresses.contains_key(address));
+            items.partition(|(_, address)| listing.addresses.contains_key(address));
 
-        // All addresses of the config: `Some(prefix length)` for those from this pool, else `None`.
-        let mut known: BTreeMap<IpAddr, Option<u8>> = BTreeMap::new();
-        for system in &config.systems {
-            for item in system.items.iter().filter(|item| !item.retired) {
-                let is_of_pool = system.name == pool.system && item.of_pool;
-                for part in item.ip.iter().flat_map(|ip| &ip.parts) {
-                    known.insert(part.net.addr(), is_of_pool.then(|| part.net.prefix_len()));
-                }
-            }
-        }
-
+        let configured = configured_addresses(config, pool);
         let mut added = Vec::new();
         for (address, holder) in &listing.addresses {
-            let is_new = match known.get(address) {
+            let is_new = match configured.get(address) {
                 None => true,
-                Some(Some(prefix)) => *prefix != pool.prefix_of(*address),
-                // An item that was configured by hand, or belongs to another system, stays as it
-                // is.
-                Some(None) => false,
+                Some(AddressOrigin::ThisPool { prefix_len }) => *prefix_len != pool.prefix_of(*address),
+                Some(AddressOrigin::Other) => false,
             };
             if is_new {
                 added.push((*address, holder.clone()));
@@ -65,8 +53,8 @@ impl PoolDiff {
     }
 
     /// Returns the edits that bring the items in line with the pool. An address is skipped while
-    /// etcd names a holder that is not a live flip server, because a running yaim may still have
-    /// it.
+    /// etcd names a holder that is not a live flip server, because a running yaim (the tool
+    /// that flip replaces here) may still have it.
     pub fn into_edits(self, pool: &EtcdPool, status: &Status) -> Vec<Edit> {
         let mut edits = Vec::new();
         for item in self.removed {
@@ -81,6 +69,31 @@ impl PoolDiff {
         }
         edits
     }
+}
+
+enum AddressOrigin {
+    ThisPool {
+        prefix_len: u8,
+    },
+    /// The item was configured by hand, or belongs to another system, so the pool leaves it alone.
+    Other,
+}
+
+/// Returns the addresses of all items of the config.
+fn configured_addresses(config: &Config, pool: &EtcdPool) -> BTreeMap<IpAddr, AddressOrigin> {
+    let mut addresses = BTreeMap::new();
+    for system in &config.systems {
+        for item in system.items.iter().filter(|item| !item.retired) {
+            let is_of_pool = system.name == pool.system && item.of_pool;
+            for part in item.ip.iter().flat_map(|ip| &ip.parts) {
+                let prefix_len = part.net.prefix_len();
+                let origin =
+                    if is_of_pool { AddressOrigin::ThisPool { prefix_len } } else { AddressOrigin::Other };
+                addresses.insert(part.net.addr(), origin);
+            }
+        }
+    }
+    addresses
 }
 
 /// Returns the items that came from the pool of a system, with their addresses.

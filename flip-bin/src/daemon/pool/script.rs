@@ -16,7 +16,7 @@ use flip_systems::Handle;
 use flip_systems::lua::{Engine, pool};
 use serde_json::{Map, Value};
 
-use super::{PoolProblems, apply, is_first_live_server};
+use super::{PoolProblems, is_first_live_server, submit_together_or_singly};
 use crate::shared::lock;
 
 /// The time between two calls of a script that does not wait for changes itself.
@@ -28,23 +28,31 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the system's name, the script's name and the system's settings, for each system of this
 /// server whose pool is a script.
-pub(super) fn pools(config: &Config) -> Vec<(&str, &str, &Map<String, Value>)> {
+pub(super) fn scripted_pools(config: &Config) -> Vec<(&str, &str, &Map<String, Value>)> {
     let systems = config.my().systems.iter().map(|system| &config.systems[*system]);
     systems
         .filter_map(|system| Some((&*system.name, system.hooks.pool.as_deref()?, &system.config)))
         .collect()
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PoolRole {
+    /// This server calls the script, and edits the catalog.
+    InCharge,
+    /// This server only calls `preflight`.
+    Standby,
+}
+
 /// Alternates between running `preflight` and being in charge of the pool, until the node ends.
-pub(super) async fn follow(node: Handle, engine: Arc<Engine>, system: String, problems: PoolProblems) {
+pub(super) async fn run(node: Handle, engine: Arc<Engine>, system: String, problems: PoolProblems) {
     loop {
         tokio::select! {
-            in_charge = wait_until_in_charge(&node, &system, true) => if in_charge.is_none() { return },
+            reached = wait_for_role(&node, &system, PoolRole::InCharge) => if reached.is_none() { return },
             () = repeat_preflight(&node, &engine, &system, &problems) => {}
         }
 
         tokio::select! {
-            _ = wait_until_in_charge(&node, &system, false) => {}
+            _ = wait_for_role(&node, &system, PoolRole::Standby) => {}
             _ = reconcile(&node, &engine, &system, &problems) => {}
         }
         lock(&problems.by_system).remove(&system);
@@ -52,7 +60,7 @@ pub(super) async fn follow(node: Handle, engine: Arc<Engine>, system: String, pr
 }
 
 /// Calls the script's `preflight` repeatedly, and records its failures. This never returns, even if
-/// the script has no `preflight`, so that `follow` keeps waiting to be in charge.
+/// the script has no `preflight`, so that `run` keeps waiting to be in charge.
 async fn repeat_preflight(node: &Handle, engine: &Engine, name: &str, problems: &PoolProblems) {
     loop {
         let config = node.config();
@@ -66,14 +74,14 @@ async fn repeat_preflight(node: &Handle, engine: &Engine, name: &str, problems: 
     std::future::pending().await
 }
 
-/// Waits until this server is the one to call the script, or is not. Returns `None` if the node has
-/// ended.
-async fn wait_until_in_charge(node: &Handle, system: &str, wanted: bool) -> Option<()> {
+/// Waits until this server has the `wanted` role. Returns `None` if the node has ended.
+async fn wait_for_role(node: &Handle, system: &str, wanted: PoolRole) -> Option<()> {
     loop {
         let mut events = node.events();
         let status = node.status().await?;
         let is_in_charge = status.has_quorum && is_first_live_server(&node.config(), system, &status);
-        if is_in_charge == wanted {
+        let role = if is_in_charge { PoolRole::InCharge } else { PoolRole::Standby };
+        if role == wanted {
             return Some(());
         }
         // Any result means that something has changed.
@@ -101,7 +109,7 @@ async fn reconcile(node: &Handle, engine: &Engine, name: &str, problems: &PoolPr
 
                 let listing = node.catalog().await.ok()?.list();
                 let present = listing.systems.into_iter().find(|system| system.name == name)?.items;
-                let outcome = apply(node, edits(name, &items, &present)).await;
+                let outcome = submit_together_or_singly(node, edits_to_match(name, &items, &present)).await;
                 (outcome, if version.is_some() { MIN_INTERVAL } else { DEFAULT_POLL_INTERVAL })
             }
             Err(error) => {
@@ -115,7 +123,7 @@ async fn reconcile(node: &Handle, engine: &Engine, name: &str, problems: &PoolPr
 }
 
 /// Returns the edits that make the items of a pool match its list. Other items stay as they are.
-fn edits(system: &str, listed: &[Map<String, Value>], present: &[ListedItem]) -> Vec<Edit> {
+fn edits_to_match(system: &str, listed: &[Map<String, Value>], present: &[ListedItem]) -> Vec<Edit> {
     let mut wanted = BTreeMap::new();
     for entry in listed {
         let mut value = Value::Object(entry.clone());

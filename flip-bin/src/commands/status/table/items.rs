@@ -16,10 +16,11 @@ use flip_core::event::ItemState;
 use flip_core::hint::shell_operand;
 use flip_core::status::{AnnouncementStatus, CheckHealth, FailureStatus, HolderStatus, ItemStatus, Status};
 
-use super::{DIM, GREEN, RED, TableCell, YELLOW, format_remaining, header_row, item_style, plain_row};
+use super::{format_remaining, item_style};
 use crate::commands::output::pluralize;
+use crate::commands::table::{DIM, GREEN, RED, TableCell, YELLOW, header_row, plain_row};
 use crate::shared::durations::format_age;
-use crate::shared::remaining::active_servers;
+use crate::shared::status_queries::active_servers;
 
 /// The note on a server that gave an item up although its checks and its link are healthy.
 const HOOKS_FAIL_NOTE: &str = "hooks are failing";
@@ -76,16 +77,16 @@ pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
 /// tests for a role such as that of a database primary, is shown as a standby instead of as
 /// failing.
 fn explain_failure(row: &mut ItemRow, item: &ItemStatus, status: &Status, is_cluster_healthy: bool) {
-    let member = status.members.iter().find(|member| member.id == row.holder.0);
+    let member = status.members.iter().find(|member| member.id == row.holder.text);
     let key = format!("{}/{}", item.system, item.item);
     let problem =
         member.and_then(|member| member.troubles.get(&key).or_else(|| member.troubles.get(&item.system)));
 
-    let notes = &mut row.notes.0;
+    let notes = &mut row.notes.text;
     if let Some(why) = problem {
         // The failed hooks of the answering node are explained in a separate row, so skip them
         // here.
-        let hooks_fail_remotely = notes == HOOKS_FAIL_NOTE && row.holder.0 != status.node;
+        let hooks_fail_remotely = notes == HOOKS_FAIL_NOTE && row.holder.text != status.node;
         if notes == "unhealthy" || hooks_fail_remotely {
             notes.push_str(&format!(": {why}"));
         }
@@ -93,7 +94,7 @@ fn explain_failure(row: &mut ItemRow, item: &ItemStatus, status: &Status, is_clu
     }
 
     // The server reports no problem. It would for any failing check except a role check.
-    if is_cluster_healthy && row.state.0 == "failing" && notes.starts_with("unhealthy") {
+    if is_cluster_healthy && row.state.text == "failing" && notes.starts_with("unhealthy") {
         row.state = styled("standby", DIM);
         notes.replace_range(.."unhealthy".len(), "does not have the role");
     }
@@ -102,8 +103,8 @@ fn explain_failure(row: &mut ItemRow, item: &ItemStatus, status: &Status, is_clu
 /// Returns the group of a row whose server cannot hold an item that another server has.
 fn group_key(row: &ItemRow, item: &ItemStatus) -> Option<GroupKey> {
     let is_held = !active_servers(&item.holders).is_empty();
-    let cannot_hold = matches!(row.state.0.as_str(), "failing" | "standby");
-    (is_held && cannot_hold).then(|| [item.system.clone(), row.holder.0.clone(), row.notes.0.clone()])
+    let cannot_hold = matches!(row.state.text.as_str(), "failing" | "standby");
+    (is_held && cannot_hold).then(|| [item.system.clone(), row.holder.text.clone(), row.notes.text.clone()])
 }
 
 /// Returns one row for each server that reports a state of the item, or a row that says that no
@@ -153,6 +154,27 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<ItemRow> {
         });
     }
 
+    rows.extend(local_trouble_rows(item, me, age));
+
+    if let Some(server) = &item.unclean_on {
+        // The `down` hook has not succeeded there, so the item may still be active.
+        let name = shell_operand(&item.item);
+        let note = format!("verify that the item is released, then run flip confirm-released {name}");
+        // This row replaces the server's own, less detailed one.
+        rows.retain(|row| row.holder.text != *server);
+        rows.push(ItemRow {
+            holder: styled(server, RED),
+            state: styled("unclean", RED),
+            since_ms: None,
+            notes: styled(&note, RED),
+        });
+    }
+    rows
+}
+
+/// Returns the rows on why the answering node cannot take the item now.
+fn local_trouble_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<ItemRow> {
+    let mut rows = Vec::new();
     if let Some(unusable) = &item.unusable
         && let Some(wait) = unusable.returns_in_ms
     {
@@ -174,24 +196,11 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<ItemRow> {
             notes: styled(&describe_failure(item, failure, age), colour),
         });
     }
-
-    if let Some(server) = &item.unclean_on {
-        let name = shell_operand(&item.item);
-        let note = format!("verify that the item is released, then run flip confirm-released {name}");
-        // This row replaces the server's own, less detailed one.
-        rows.retain(|row| row.holder.0 != *server);
-        rows.push(ItemRow {
-            holder: styled(server, RED),
-            state: styled("unclean", RED),
-            since_ms: None,
-            notes: styled(&note, RED),
-        });
-    }
     rows
 }
 
 fn styled(text: &str, style: &'static str) -> TableCell {
-    TableCell(text.to_owned(), Some(style))
+    TableCell::new(text.to_owned(), Some(style))
 }
 
 /// Describes why no server holds an item.
@@ -224,27 +233,27 @@ fn describe_failure(item: &ItemStatus, failure: &FailureStatus, age: Duration) -
 
 /// Returns who has an item of a trial, and where flip would have it.
 pub fn describe_trial(item: &ItemStatus) -> String {
-    let flip = active_servers(&item.holders);
+    let flip_holders = active_servers(&item.holders);
     let holder = item.outside.as_ref();
-    let has = holder.map_or_else(|| "no server holds it".to_owned(), |host| format!("{host} has it"));
-    let would = match (&item.outside, &flip[..]) {
+    let actual = holder.map_or_else(|| "no server holds it".to_owned(), |host| format!("{host} has it"));
+    let with_flip = match (&item.outside, &flip_holders[..]) {
         (None, []) => "flip would also leave it unassigned".to_owned(),
         (Some(_), []) => "flip would not assign it".to_owned(),
         (Some(host), [flip]) if host == flip => "flip agrees".to_owned(),
         (_, flip) => format!("flip would assign it to {}", flip.join(" and ")),
     };
-    format!("trial: {has}, {would}")
+    format!("trial: {actual}, {with_flip}")
 }
 
 /// Returns the notes on one holder of an item. Details are only known of the answering node, `me`.
 fn holder_notes(item: &ItemStatus, holder: &HolderStatus, me: &str, age: Duration) -> Vec<String> {
     let mut notes = Vec::new();
     let is_local = holder.server == me;
-    let gave_up = holder.state == ItemState::Failing;
+    let is_failing = holder.state == ItemState::Failing;
 
     if item.outside.as_ref() == Some(&holder.server) {
         notes.push("not announced: also set up outside of flip".to_owned());
-    } else if !item.wanted.contains(&holder.server) && !gave_up {
+    } else if !item.wanted.contains(&holder.server) && !is_failing {
         notes.push("not placed here".to_owned());
     }
 
@@ -253,7 +262,7 @@ fn holder_notes(item: &ItemStatus, holder: &HolderStatus, me: &str, age: Duratio
             Some(why) if is_local => format!("unhealthy: {why}"),
             _ => "unhealthy".to_owned(),
         });
-    } else if gave_up {
+    } else if is_failing {
         notes.push(HOOKS_FAIL_NOTE.to_owned());
     }
 
@@ -268,6 +277,7 @@ fn holder_notes(item: &ItemStatus, holder: &HolderStatus, me: &str, age: Duratio
     }
 
     if holder.state == ItemState::Active {
+        // `older` lists former holders that still serve their open connections.
         for drain in &item.older {
             let count = pluralize(drain.connections as usize, "older connection");
             notes.push(format!("{count} at {}", drain.server));

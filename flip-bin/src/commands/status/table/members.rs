@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use flip_core::status::{MemberState, MemberStatus, Status};
 
-use super::{TableCell, YELLOW, format_remaining, header_row, member_state};
+use super::{format_remaining, member_state};
+use crate::commands::table::{TableCell, YELLOW, header_row};
 use crate::shared::durations::format_age;
 
 pub fn members_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
@@ -18,12 +19,12 @@ fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
     let (state, style) = member_state(member.state);
     vec![
         TableCell::plain(&member.id),
-        TableCell(state.to_owned(), Some(style)),
+        TableCell::new(state.to_owned(), Some(style)),
         TableCell::plain(format_age(member.since_ms, age)),
         TableCell::plain(&member.address),
         TableCell::plain(member.priority.map_or_else(|| "-".to_owned(), |priority| priority.to_string())),
         TableCell::plain(if member.generation == 0 { "-".to_owned() } else { member.generation.to_string() }),
-        TableCell(format_loss(member), (member.loss > 0.05).then_some(YELLOW)),
+        TableCell::new(format_loss(member), (member.loss > 0.05).then_some(YELLOW)),
         TableCell::plain(member_notes(member, age).join(", ")),
     ]
 }
@@ -59,6 +60,7 @@ fn member_notes(member: &MemberStatus, age: Duration) -> Vec<String> {
         notes.push("CONFIG MISMATCH: placement may differ".to_owned());
     }
 
+    // A case is an open vote on whether the member is down.
     if member.state == MemberState::Suspect
         && let Some(case) = &member.case
     {

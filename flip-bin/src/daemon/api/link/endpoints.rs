@@ -7,8 +7,9 @@ use flip_core::internal::link_compat::LinkCompatState;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::assign::{AssignedIp, add_to_this_server};
 use super::ip::{self, LinkHealthCheck, LinkIp, LinkIpList, NewLinkIp, UpdateChecksRequest};
-use super::{IpSystemQuery, ItemRequest, LinkApiError, LinkResult, add_to_this_server, created, list_as};
+use super::{FoundItem, IpSystemQuery, ItemRequest, LinkApiError, LinkResult, created, list_as};
 use crate::daemon::api::ApiState;
 use crate::daemon::api::error::ErrorResponses;
 use crate::daemon::api::json::{self, QueryParams};
@@ -150,10 +151,11 @@ pub async fn add(
 ) -> LinkResult {
     let mut new = NewLinkEndpoint::parse(&json::read_body(request).await?)?;
     // Version 2 reports an IP that is already assigned with 400, and version 3 with 409.
-    let (id, done) = add_to_this_server(&api, &query, &mut new).await.map_err(|error| match error {
-        LinkApiError::Msg(StatusCode::BAD_REQUEST, msg) => LinkApiError::Msg(StatusCode::CONFLICT, msg),
-        other => other,
-    })?;
+    let AssignedIp { id, done } =
+        add_to_this_server(&api, &query, &mut new).await.map_err(|error| match error {
+            LinkApiError::Msg(StatusCode::BAD_REQUEST, msg) => LinkApiError::Msg(StatusCode::CONFLICT, msg),
+            other => other,
+        })?;
 
     let ip = LinkIp {
         id,
@@ -230,9 +232,9 @@ pub async fn failover(target: ItemRequest) -> LinkResult {
     responses((status = 200, body = LinkHostList, description = "the servers"), ErrorResponses),
 )]
 pub async fn hosts(target: ItemRequest) -> LinkResult {
-    let (config, system, item) = target.find()?;
+    let FoundItem { config, system, item } = target.find()?;
     let item = &config.systems[system].items[item];
-    let servers = ip::servers(&config, item).unwrap_or_else(|| system_servers(&config, system));
+    let servers = ip::allowed_servers(&config, item).unwrap_or_else(|| system_servers(&config, system));
     let hosts = servers.into_iter().map(|hostname| LinkHost { hostname }).collect();
     Ok(json::response(&LinkHostList { hosts }))
 }

@@ -2,7 +2,7 @@
 //! replace), and their conversion to and from flip's items.
 //!
 //! An item that this API creates has its LINK id (`vip-` and a UUID) as its name. That is how
-//! `is_id` tells such items from those of the config, whose checks this API may not change.
+//! `is_link_id` tells such items from those of the config, whose checks this API may not change.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -137,14 +137,14 @@ pub fn new_id() -> String {
 }
 
 /// Returns whether a text has the form of an id.
-pub fn is_id(text: &str) -> bool {
+pub fn is_link_id(text: &str) -> bool {
     let uuid = text.strip_prefix(ID_PREFIX).filter(|uuid| uuid.len() == 36);
     uuid.is_some_and(|uuid| Uuid::try_parse(uuid).is_ok())
 }
 
 /// Returns the id of an item: its name if it was added by this API, else an id made from its name.
 pub fn id_of(system: &str, item: &str) -> String {
-    if is_id(item) {
+    if is_link_id(item) {
         return item.to_owned();
     }
     let name = format!("flip:{system}/{item}");
@@ -152,7 +152,7 @@ pub fn id_of(system: &str, item: &str) -> String {
 }
 
 /// Returns the position of the item with this id.
-pub fn find(config: &Config, system: usize, id: &str) -> Option<usize> {
+pub fn find_by_id(config: &Config, system: usize, id: &str) -> Option<usize> {
     let system = &config.systems[system];
     system.items.iter().position(|item| id_of(&system.name, &item.name) == id)
 }
@@ -160,11 +160,11 @@ pub fn find(config: &Config, system: usize, id: &str) -> Option<usize> {
 /// Returns the item with this address, if it was added through this API.
 pub fn find_api_item(config: &Config, system: usize, address: IpAddr) -> Option<&Item> {
     let mut items = config.systems[system].items.iter();
-    items.find(|item| is_id(&item.name) && item.ip.as_ref().is_some_and(|ip| ip.has(address)))
+    items.find(|item| is_link_id(&item.name) && item.ip.as_ref().is_some_and(|ip| ip.has(address)))
 }
 
 /// Returns the servers to which an item is restricted; `None` if it is not.
-pub fn servers(config: &Config, item: &Item) -> Option<Vec<String>> {
+pub fn allowed_servers(config: &Config, item: &Item) -> Option<Vec<String>> {
     let servers = item.placing.as_ref()?.servers.as_ref()?;
     Some(servers.iter().map(|server| config.servers[*server].id.clone()).collect())
 }
@@ -183,7 +183,7 @@ impl LinkIpList {
 }
 
 /// Returns the checks of an item that LINK knows.
-pub fn checks(item: &Item) -> Vec<LinkHealthCheck> {
+pub fn tcp_checks(item: &Item) -> Vec<LinkHealthCheck> {
     item.checks
         .iter()
         .filter_map(|check| match &check.kind {
@@ -205,7 +205,7 @@ impl LinkIp {
             ip: first_address(item),
             // Without a state from any server, the item is still to be placed.
             status: found.and_then(|found| found.link).unwrap_or(LinkCompatState::Booting),
-            checks: checks(item),
+            checks: tcp_checks(item),
             healthcheck_interval: LinkCheckInterval::of(item).seconds(),
         }
     }
@@ -223,7 +223,7 @@ pub fn parse_body<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, Link
 }
 
 /// Returns the checks in the form of flip's config.
-fn as_config(checks: &[LinkHealthCheck], interval: LinkCheckInterval) -> Value {
+fn checks_to_config(checks: &[LinkHealthCheck], interval: LinkCheckInterval) -> Value {
     let config = checks.iter().map(|check| {
         let mut config = json!({ "type": "tcp", "host": check.host, "port": check.port });
         if let Some(interval) = interval.0 {
@@ -272,7 +272,7 @@ impl NewLinkIp {
     pub fn to_item(&self, id: &str) -> Value {
         let mut item = json!({ "name": id, "ip": self.net.to_string() });
         if !self.checks.is_empty() {
-            item["checks"] = as_config(&self.checks, self.interval);
+            item["checks"] = checks_to_config(&self.checks, self.interval);
         }
         item
     }
@@ -306,13 +306,13 @@ impl UpdateChecksRequest {
     /// added by this API, or has several addresses.
     pub fn to_item_change(&self, item: &Item) -> Option<Map<String, Value>> {
         let parts = &item.ip.as_ref()?.parts;
-        let is_editable = is_id(&item.name) && parts.len() == 1;
+        let is_editable = is_link_id(&item.name) && parts.len() == 1;
         if !is_editable {
             return None;
         }
 
         let interval = LinkCheckInterval(self.interval.0.or(LinkCheckInterval::of(item).0));
-        let checks = as_config(&self.checks, interval);
+        let checks = checks_to_config(&self.checks, interval);
         Some(Map::from_iter([("checks".to_owned(), checks)]))
     }
 }
@@ -355,9 +355,9 @@ mod tests {
                 r#"{{"ips":[{{"id":"{derived}","ip":"10.0.0.8/24","status":"BOOTING","checks":[]}},{{"id":"{ID}","ip":"10.0.0.9/32","status":"BOOTING","checks":[{{"type":"TCP","host":"h","port":80}}]}}]}}"#
             )
         );
-        assert!(is_id(&derived));
-        assert_eq!((find(&config, 0, &derived), find(&config, 0, ID)), (Some(0), Some(1)));
-        assert_eq!(find(&config, 0, "10.0.0.8/24"), None);
+        assert!(is_link_id(&derived));
+        assert_eq!((find_by_id(&config, 0, &derived), find_by_id(&config, 0, ID)), (Some(0), Some(1)));
+        assert_eq!(find_by_id(&config, 0, "10.0.0.8/24"), None);
     }
 
     #[test]
@@ -459,10 +459,10 @@ mod tests {
             ("vip-", false),
             ("vip-zzzzzzzz-ceea-467f-a8d1-0242ac120002", false),
         ] {
-            assert_eq!(is_id(text), is, "{text}");
+            assert_eq!(is_link_id(text), is, "{text}");
         }
         let new = new_id();
-        assert!(is_id(&new) && new.as_bytes()[18] == b'4', "a random one: {new}");
+        assert!(is_link_id(&new) && new.as_bytes()[18] == b'4', "a random one: {new}");
         assert_ne!(new, new_id());
         assert_ne!(id_of("ip", "10.0.0.8"), id_of("ip2", "10.0.0.8"));
     }

@@ -13,44 +13,37 @@
 //! | remove an IP | remove S from `servers`; remove the item if no server is left |
 //! | failover | make another server the item's home |
 
+mod assign;
 pub mod endpoints;
+mod error;
 mod ip;
+mod replication;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::header::{AUTHORIZATION, USER_AGENT};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use flip_core::Command;
-use flip_core::catalog::{Catalog, CatalogKey, Edit};
-use flip_core::config::{Config, Item, SystemKind};
-use flip_core::event::ItemState;
+use flip_core::catalog::Edit;
+use flip_core::config::Config;
 use flip_core::plan::WhatIf;
-use flip_core::status::Status;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
-use tokio::time::{Instant, timeout};
+use serde_json::Map;
 use utoipa::{IntoParams, ToSchema};
 
 use super::ApiState;
-use super::edit::{DEFAULT_EDIT_TIMEOUT, EDIT_TIMEOUT_MARGIN};
 use super::error::{ApiError, ErrorResponses};
 use super::guard::{ApiPeer, AuditResult};
 use super::json::{self, PathName, QueryParams};
 use super::status::current_status;
-use crate::shared::remaining::is_up;
-use ip::{LinkHealthCheck, LinkIp, LinkIpEnvelope, LinkIpList, NewLinkIp, UpdateChecksRequest};
-
-/// How long the holder of a removed IP may take to release it.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often the status is checked if no change is reported.
-const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to wait for an edit to reach all servers, some of which may be down.
-const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
+use assign::{AssignedIp, add_to_this_server};
+use error::LinkApiError;
+use ip::{LinkIp, LinkIpEnvelope, LinkIpList, NewLinkIp, UpdateChecksRequest};
+use replication::{live_holders, submit_edits, wait_for_release};
 
 /// Selects the ip system.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -64,146 +57,6 @@ pub struct IpSystemQuery {
 /// The result of a route's handler.
 type LinkResult = Result<Response, LinkApiError>;
 
-/// An error response, in LINK's format where LINK has one.
-#[derive(Debug)]
-pub enum LinkApiError {
-    /// `{"msg": …}`.
-    Msg(StatusCode, String),
-    /// Plain text.
-    Text(String),
-    /// An error that LINK does not have, in flip's format.
-    Flip(ApiError),
-}
-
-impl LinkApiError {
-    fn bad_request(msg: &str) -> Self {
-        Self::Msg(StatusCode::BAD_REQUEST, msg.to_owned())
-    }
-
-    fn not_found() -> Self {
-        Self::Msg(StatusCode::NOT_FOUND, "not found".to_owned())
-    }
-}
-
-impl From<ApiError> for LinkApiError {
-    fn from(error: ApiError) -> Self {
-        Self::Flip(error)
-    }
-}
-
-impl IntoResponse for LinkApiError {
-    fn into_response(self) -> Response {
-        match self {
-            Self::Flip(error) => error.into_response(),
-            Self::Msg(status, msg) => {
-                let body = json::raw_response(serde_json::json!({ "msg": msg }).to_string());
-                AuditResult(Err(msg)).attach((status, body))
-            }
-            Self::Text(text) => {
-                AuditResult(Err(text.clone())).attach((StatusCode::INTERNAL_SERVER_ERROR, text))
-            }
-        }
-    }
-}
-
-/// A request for a single IP, in either version of the API.
-pub struct ItemRequest {
-    api: ApiState,
-    id: String,
-    query: IpSystemQuery,
-}
-
-impl FromRequestParts<ApiState> for ItemRequest {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
-        let PathName(id) = PathName::from_request_parts(parts, api).await?;
-        let QueryParams(query) = QueryParams::from_request_parts(parts, api).await?;
-        Ok(Self { api: api.clone(), id, query })
-    }
-}
-
-impl ItemRequest {
-    /// Returns the config, and the indexes of the requested system and item in it.
-    fn find(&self) -> Result<(Arc<Config>, usize, usize), LinkApiError> {
-        let config = self.api.node.config();
-        let system = find_ip_system(&config, &self.query)?;
-        if !ip::is_id(&self.id) {
-            return Err(LinkApiError::bad_request("invalid ID"));
-        }
-        let item = ip::find(&config, system, &self.id).ok_or_else(LinkApiError::not_found)?;
-        Ok((config, system, item))
-    }
-
-    async fn current_ip(&self) -> Result<LinkIp, LinkApiError> {
-        let (config, system, item) = self.find()?;
-        Ok(LinkIp::of(&config, system, item, &*current_status(&self.api).await?))
-    }
-
-    /// Replaces the checks of the IP with those in the body, and responds with the IP as a `T`.
-    async fn replace_checks<T: From<LinkIp> + Serialize>(&self, request: Request) -> LinkResult {
-        let update = UpdateChecksRequest::parse(&json::read_body(request).await?)?;
-        let (config, system, item) = self.find()?;
-        let Some(change) = update.to_item_change(&config.systems[system].items[item]) else {
-            let msg = "this IP was not created through this API; change its checks where it is defined";
-            return Err(LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg.to_owned()));
-        };
-
-        let name = config.systems[system].items[item].name.clone();
-        let edit = Edit::ChangeItem { system: config.systems[system].name.clone(), item: name, change };
-        let done = submit_edits(&self.api, vec![edit]).await?;
-
-        let old = LinkIp::of(&config, system, item, &*current_status(&self.api).await?);
-        let healthcheck_interval = update.interval.seconds().or(old.healthcheck_interval);
-        let new = T::from(LinkIp { healthcheck_interval, checks: update.checks, ..old });
-        Ok(AuditResult(Ok(done)).attach(json::response(&new)))
-    }
-}
-
-/// Responds with all IPs of the requested system as a `T`.
-async fn list_as<T: From<LinkIpList> + Serialize>(api: &ApiState, query: &IpSystemQuery) -> LinkResult {
-    let config = api.node.config();
-    let system = find_ip_system(&config, query)?;
-    let status = current_status(api).await?;
-
-    let response = json::render_blocking(move || {
-        let list = LinkIpList::of(&config, system, &status);
-        Ok(json::response(&T::from(list)))
-    });
-    Ok(response.await?)
-}
-
-fn created(body: &impl Serialize, done: String) -> Response {
-    AuditResult(Ok(done)).attach((StatusCode::CREATED, json::response(body)))
-}
-
-fn no_content(done: String) -> Response {
-    AuditResult(Ok(done)).attach(StatusCode::NO_CONTENT)
-}
-
-/// Returns the index of the requested ip system.
-fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiError> {
-    let mut found = Vec::new();
-    for (at, system) in config.systems.iter().enumerate() {
-        // The first pair in `HANDLERS` is that of the built-in address system.
-        let is_ip_system = system.alive == flip_core::config::HANDLERS[0].0;
-        let is_requested = query.system.as_ref().is_none_or(|name| system.name == *name);
-        if is_ip_system && is_requested {
-            found.push(at);
-        }
-    }
-
-    match found.as_slice() {
-        [only] => Ok(*only),
-        [] => Err(ApiError::not_found("no such ip system").hint("GET /v1/systems lists all systems")),
-        several => {
-            let names: Vec<_> = several.iter().map(|at| config.systems[*at].name.as_str()).collect();
-            let message = format!("more than one ip system is configured: {}", names.join(", "));
-            Err(ApiError::ambiguous(message))
-        }
-    }
-}
-
 /// All IPs, as they are on this server.
 #[utoipa::path(
     get, path = "/ips", tag = "link",
@@ -212,24 +65,6 @@ fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiEr
 )]
 pub async fn list(State(api): State<ApiState>, QueryParams(query): QueryParams<IpSystemQuery>) -> LinkResult {
     list_as::<LinkIpList>(&api, &query).await
-}
-
-/// Returns whether a system sets `isolated` explicitly.
-fn sets_isolated_policy(catalog: &Catalog, system: &str) -> bool {
-    let Some(entry) = catalog.value(&CatalogKey::System(system.to_owned())) else { return false };
-    serde_json::from_str::<Value>(&entry).is_ok_and(|entry| entry.get("isolated").is_some())
-}
-
-/// Returns the servers to which an IP was added through this API; `None` if an older release added
-/// it without recording that.
-fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Item) -> Option<Vec<String>> {
-    if let Some(servers) = ip::servers(config, item) {
-        return Some(servers);
-    }
-
-    // An IP that was added to one server is not restricted, but was moved there.
-    let chosen = catalog.value(&CatalogKey::chosen(system, &item.name))?;
-    Some(vec![chosen.to_string()])
 }
 
 /// Adds an IP to this server; others take it over if this one fails. Once the same IP is added to
@@ -249,91 +84,8 @@ pub async fn add(
     request: Request,
 ) -> LinkResult {
     let mut new = NewLinkIp::parse(&json::read_body(request).await?)?;
-    let (id, done) = add_to_this_server(&api, &query, &mut new).await?;
+    let AssignedIp { id, done } = add_to_this_server(&api, &query, &mut new).await?;
     Ok(created(&new.to_response(&id), done))
-}
-
-/// Adds an IP to this server. Returns its id and a message for the audit event. If the IP exists
-/// already, `new` gets its checks.
-async fn add_to_this_server(
-    api: &ApiState,
-    query: &IpSystemQuery,
-    new: &mut NewLinkIp,
-) -> Result<(String, String), LinkApiError> {
-    let config = api.node.config();
-    let system = find_ip_system(&config, query)?;
-    let address = new.net.addr();
-    let me = config.my().id.clone();
-    let takes_part = config.takes_part(config.me, system);
-    let name = config.systems[system].name.clone();
-
-    // If the IP was added to other servers before, this one joins them.
-    if takes_part
-        && let Some(item) = ip::find_api_item(&config, system, address)
-        && let Ok(catalog) = api.node.catalog().await
-        && let Some(mut servers) = assigned_servers(&catalog, &config, &name, item)
-        && !servers.contains(&me)
-    {
-        new.checks = check_can_share(&*current_status(api).await?, item, &servers, new)?;
-
-        servers.push(me);
-        let mut change = Map::from_iter([("servers".to_owned(), servers.into())]);
-        // LINK promises that one of the servers always has the IP. So let them take it even without
-        // a quorum, unless the system has its own policy.
-        if !sets_isolated_policy(&catalog, &name) {
-            change.insert("isolated".to_owned(), "take".into());
-        }
-
-        let item = item.name.clone();
-        let done =
-            submit_edits(api, vec![Edit::ChangeItem { system: name, item: item.clone(), change }]).await?;
-        return Ok((item, done));
-    }
-
-    let is_on_host = tokio::task::spawn_blocking(move || {
-        let interfaces = flip_systems::internal::interfaces::interfaces().unwrap_or_default();
-        interfaces.iter().flat_map(|interface| &interface.addresses).any(|net| net.addr() == address)
-    });
-    if ip::is_item_address(&config, address) || is_on_host.await.unwrap_or(false) {
-        return Err(LinkApiError::bad_request("IP already assigned"));
-    }
-
-    let id = ip::new_id();
-    // Use no newer keys, so that servers of every release can read the item.
-    let mut edits = vec![Edit::SetItem { system: name.clone(), value: new.to_item(&id), new: true }];
-    if takes_part && config.systems[system].kind == SystemKind::Shard {
-        edits.push(Edit::MoveItem { system: name, item: id.clone(), to: me });
-    }
-    let done = submit_edits(api, edits).await?;
-    Ok((id, done))
-}
-
-/// Checks that an IP, which `servers` have as `item`, may be added to another server as `new`.
-/// Returns the health checks that all of them use.
-fn check_can_share(
-    status: &Status,
-    item: &Item,
-    servers: &[String],
-    new: &NewLinkIp,
-) -> Result<Vec<LinkHealthCheck>, LinkApiError> {
-    if let Some(old) = status.members.iter().find(|member| member.older_release) {
-        return Err(LinkApiError::bad_request(&format!(
-            "IP already assigned. To add it to another server, first upgrade {} to a newer release of \
-             flip",
-            old.id
-        )));
-    }
-
-    let checks = ip::checks(item);
-    if !new.checks.iter().all(|check| checks.contains(check)) {
-        return Err(LinkApiError::bad_request(&format!(
-            "{} has different health checks on {}. All hosts must use the same checks; update the \
-             existing checks first",
-            new.net,
-            servers.join(", ")
-        )));
-    }
-    Ok(checks)
 }
 
 /// Removes an IP from this server, and from the cluster if no other server has it. After a 204,
@@ -347,21 +99,21 @@ pub async fn remove(target: ItemRequest) -> LinkResult {
     let ItemRequest { api, id, query } = target;
     let config = api.node.config();
     let system = find_ip_system(&config, &query)?;
-    let item = ip::find(&config, system, &id).ok_or_else(LinkApiError::not_found)?;
+    let item = ip::find_by_id(&config, system, &id).ok_or_else(LinkApiError::not_found)?;
     let found = &config.systems[system].items[item];
 
     let me = config.my().id.clone();
     // An item without `servers` is not restricted, so any server may remove it altogether.
-    let mut others = ip::servers(&config, found).unwrap_or_default();
+    let mut others = ip::allowed_servers(&config, found).unwrap_or_default();
     if !others.is_empty() && !others.contains(&me) {
         return Err(LinkApiError::not_found());
     }
     others.retain(|server| *server != me);
 
-    let stays = !others.is_empty();
+    let stays_in_cluster = !others.is_empty();
     let system = config.systems[system].name.clone();
     let item = found.name.clone();
-    let edit = if stays {
+    let edit = if stays_in_cluster {
         let change = Map::from_iter([("servers".to_owned(), others.into())]);
         Edit::ChangeItem { system: system.clone(), item: item.clone(), change }
     } else {
@@ -369,37 +121,10 @@ pub async fn remove(target: ItemRequest) -> LinkResult {
     };
     let done = submit_edits(&api, vec![edit]).await?;
 
-    // Wait for the release: by this server if the IP stays in the cluster, and otherwise by all.
-    let mut changes = api.status_updates.clone();
-    let deadline = Instant::now() + RELEASE_TIMEOUT;
-    loop {
-        let mut holders = holders(&*current_status(&api).await?, &system, &item);
-        if stays {
-            holders.retain(|holder| *holder == me);
-        }
-        if holders.is_empty() {
-            return Ok(no_content(done));
-        }
-        if Instant::now() >= deadline {
-            let holders = holders.join(", ");
-            let message = format!("the IP was removed, but is still on {holders} after {RELEASE_TIMEOUT:?}");
-            return Err(LinkApiError::Text(message));
-        }
-        let _ = timeout(STATUS_POLL_INTERVAL, changes.changed()).await;
-    }
-}
-
-/// Returns the ids of the servers that are up and hold an item.
-fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
-    status
-        .items
-        .iter()
-        .filter(|found| found.system == system && found.item == item)
-        .flat_map(|found| &found.holders)
-        .filter(|holder| !matches!(holder.state, ItemState::Standby | ItemState::Failing))
-        .filter(|holder| is_up(status, &holder.server))
-        .map(|holder| holder.server.clone())
-        .collect()
+    // If the IP stays in the cluster, only this server has to release it.
+    let only_on = stays_in_cluster.then_some(me.as_str());
+    wait_for_release(&api, &system, &item, only_on).await?;
+    Ok(no_content(done))
 }
 
 /// One IP.
@@ -416,14 +141,14 @@ fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
 )]
 pub async fn get(Extension(peer): Extension<ApiPeer>, target: ItemRequest, headers: HeaderMap) -> LinkResult {
     let ip = target.current_ip().await?;
-    let needs_envelope = matches!(peer, ApiPeer::Remote { .. }) && is_links_client(&headers);
+    let needs_envelope = matches!(peer, ApiPeer::Remote { .. }) && is_official_link_client(&headers);
     Ok(if needs_envelope { json::response(&LinkIpEnvelope { ip }) } else { json::response(&ip) })
 }
 
 /// Returns whether the client is LINK's own. That one needs the envelope and accepts no other key,
 /// while other clients expect the bare IP, so one response cannot serve both. It sends Go's default
 /// user agent, and never a bearer token.
-fn is_links_client(headers: &HeaderMap) -> bool {
+fn is_official_link_client(headers: &HeaderMap) -> bool {
     let begins = |name, prefix: &[u8]| {
         let start = headers.get(name).and_then(|value| value.as_bytes().get(..prefix.len()));
         start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
@@ -457,12 +182,12 @@ pub async fn version() -> Response {
     responses((status = 204, description = "done"), ErrorResponses),
 )]
 pub async fn failover(target: ItemRequest) -> LinkResult {
-    let (config, system, item) = target.find()?;
+    let FoundItem { config, system, item } = target.find()?;
     let api = target.api;
     let item = config.systems[system].items[item].name.clone();
     let system = config.systems[system].name.clone();
     let me = config.my().id.clone();
-    if !holders(&*current_status(&api).await?, &system, &item).contains(&me) {
+    if !live_holders(&*current_status(&api).await?, &system, &item).contains(&me) {
         return Err(LinkApiError::bad_request("this node is not master of this endpoint"));
     }
 
@@ -486,7 +211,7 @@ pub async fn failover(target: ItemRequest) -> LinkResult {
         IP"), ErrorResponses),
 )]
 pub async fn lock(target: ItemRequest) -> LinkResult {
-    let (config, system, item) = target.find()?;
+    let FoundItem { config, system, item } = target.find()?;
     let item = config.systems[system].items[item].name.clone();
     // The retry is refused if nothing has failed here, which is not an error.
     let retried = target.api.node.command(Command::Retry { item }).await;
@@ -518,30 +243,106 @@ pub async fn put(target: ItemRequest, request: Request) -> LinkResult {
     patch(target, request).await
 }
 
-/// Waits until all servers have this server's edits. LINK's tools call one host after another, and
-/// each host must know the previous edits.
-async fn wait_for_replication(api: &ApiState) {
-    let mut changes = api.status_updates.clone();
-    while current_status(api).await.is_ok_and(|status| is_replicating(&status)) {
-        let _ = timeout(STATUS_POLL_INTERVAL, changes.changed()).await;
+/// A request for a single IP, in either version of the API.
+pub struct ItemRequest {
+    api: ApiState,
+    id: String,
+    query: IpSystemQuery,
+}
+
+impl FromRequestParts<ApiState> for ItemRequest {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
+        let PathName(id) = PathName::from_request_parts(parts, api).await?;
+        let QueryParams(query) = QueryParams::from_request_parts(parts, api).await?;
+        Ok(Self { api: api.clone(), id, query })
     }
 }
 
-fn is_replicating(status: &Status) -> bool {
-    status.catalog.as_ref().is_some_and(|catalog| catalog.pushes > 0)
+/// The item of a request: `config.systems[system].items[item]`.
+struct FoundItem {
+    config: Arc<Config>,
+    system: usize,
+    item: usize,
 }
 
-/// Edits the catalog. Errors are plain text, as LINK sends them.
-async fn submit_edits(api: &ApiState, edits: Vec<Edit>) -> Result<String, LinkApiError> {
-    let command = Command::Edit { edits, local: false, force: false, timeout: DEFAULT_EDIT_TIMEOUT };
-    let limit = DEFAULT_EDIT_TIMEOUT + EDIT_TIMEOUT_MARGIN;
-    let done = match timeout(limit, api.node.command(command)).await {
-        Ok(Ok(done)) => done,
-        Ok(Err(error)) => return Err(LinkApiError::Text(error.to_string())),
-        Err(_) => return Err(LinkApiError::Text(ApiError::timed_out(limit).message)),
-    };
+impl ItemRequest {
+    fn find(&self) -> Result<FoundItem, LinkApiError> {
+        let config = self.api.node.config();
+        let system = find_ip_system(&config, &self.query)?;
+        if !ip::is_link_id(&self.id) {
+            return Err(LinkApiError::bad_request("invalid ID"));
+        }
+        let item = ip::find_by_id(&config, system, &self.id).ok_or_else(LinkApiError::not_found)?;
+        Ok(FoundItem { config, system, item })
+    }
 
-    // A majority has stored the edits, so a server that is down does not make the request fail.
-    let _ = timeout(REPLICATION_TIMEOUT, wait_for_replication(api)).await;
-    Ok(done)
+    async fn current_ip(&self) -> Result<LinkIp, LinkApiError> {
+        let FoundItem { config, system, item } = self.find()?;
+        Ok(LinkIp::of(&config, system, item, &*current_status(&self.api).await?))
+    }
+
+    /// Replaces the checks of the IP with those in the body, and responds with the IP as a `T`.
+    async fn replace_checks<T: From<LinkIp> + Serialize>(&self, request: Request) -> LinkResult {
+        let update = UpdateChecksRequest::parse(&json::read_body(request).await?)?;
+        let FoundItem { config, system, item } = self.find()?;
+        let Some(change) = update.to_item_change(&config.systems[system].items[item]) else {
+            let msg = "this IP was not created through this API; change its checks where it is defined";
+            return Err(LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg.to_owned()));
+        };
+
+        let name = config.systems[system].items[item].name.clone();
+        let edit = Edit::ChangeItem { system: config.systems[system].name.clone(), item: name, change };
+        let done = submit_edits(&self.api, vec![edit]).await?;
+
+        let old = LinkIp::of(&config, system, item, &*current_status(&self.api).await?);
+        let healthcheck_interval = update.interval.seconds().or(old.healthcheck_interval);
+        let new = T::from(LinkIp { healthcheck_interval, checks: update.checks, ..old });
+        Ok(AuditResult(Ok(done)).attach(json::response(&new)))
+    }
+}
+
+/// Responds with all IPs of the requested system as a `T`.
+async fn list_as<T: From<LinkIpList> + Serialize>(api: &ApiState, query: &IpSystemQuery) -> LinkResult {
+    let config = api.node.config();
+    let system = find_ip_system(&config, query)?;
+    let status = current_status(api).await?;
+
+    let response = json::render_blocking(move || {
+        let list = LinkIpList::of(&config, system, &status);
+        Ok(json::response(&T::from(list)))
+    });
+    Ok(response.await?)
+}
+
+/// Returns the index of the requested ip system.
+fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiError> {
+    let mut found = Vec::new();
+    for (at, system) in config.systems.iter().enumerate() {
+        // The first pair in `HANDLERS` is that of the built-in address system.
+        let is_ip_system = system.alive == flip_core::config::HANDLERS[0].0;
+        let is_requested = query.system.as_ref().is_none_or(|name| system.name == *name);
+        if is_ip_system && is_requested {
+            found.push(at);
+        }
+    }
+
+    match found.as_slice() {
+        [only] => Ok(*only),
+        [] => Err(ApiError::not_found("no such ip system").hint("GET /v1/systems lists all systems")),
+        several => {
+            let names: Vec<_> = several.iter().map(|at| config.systems[*at].name.as_str()).collect();
+            let message = format!("more than one ip system is configured: {}", names.join(", "));
+            Err(ApiError::ambiguous(message))
+        }
+    }
+}
+
+fn created(body: &impl Serialize, done: String) -> Response {
+    AuditResult(Ok(done)).attach((StatusCode::CREATED, json::response(body)))
+}
+
+fn no_content(done: String) -> Response {
+    AuditResult(Ok(done)).attach(StatusCode::NO_CONTENT)
 }

@@ -5,12 +5,13 @@
 //! as in the daemon. Hooks really act on this host. Only with `--answers` does a script get the
 //! results of its HTTP requests and programs from a recording, which `--record` makes.
 
-use std::collections::BTreeMap;
+mod standalone;
+
 use std::fs::File;
 use std::io::{self, Read as _, Write};
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -18,18 +19,15 @@ use flip_core::config::{CheckKind, Config, System};
 use flip_core::event::Reason;
 use flip_core::id::{CheckRef, ItemRef};
 use flip_core::io::CheckCall;
-use flip_core::status::Status;
-use flip_core::{Change, HookAction, HookCall, Lifetime, Node, PostCall};
+use flip_core::{Change, HookAction, HookCall, Lifetime, PostCall};
 use flip_systems::check::Checks;
 use flip_systems::flip::files::ConfigBundle;
 use flip_systems::internal::Systems;
-use flip_systems::internal::clock;
-use flip_systems::lua::host::{HostFuture, ScriptLogLine};
 use flip_systems::lua::limits::MAX_RECORDING_BYTES;
 use flip_systems::lua::recording::Recording;
 use flip_systems::lua::{
-    CallReport, Engine, EngineSetup, Host, Log, LuaChecks, LuaPost, LuaSystem, ScriptCall, ScriptHook,
-    ScriptOutcome, pool,
+    CallReport, Engine, EngineSetup, LuaChecks, LuaPost, LuaSystem, ScriptCall, ScriptHook, ScriptOutcome,
+    pool,
 };
 use flip_systems::system::post::Post;
 use flip_systems::system::{Context, OpenError};
@@ -38,6 +36,7 @@ use crate::cli::{HookArg, HookRunArgs};
 use crate::commands::output::exit_with;
 use crate::config::{self, ConfigLoadError};
 use crate::shared::outcome::Outcome;
+use standalone::{StandaloneHost, StdoutLog};
 
 /// The hook could not run at all.
 const EXIT_NOT_RUN: u8 = 2;
@@ -46,7 +45,7 @@ const EXIT_NOT_RUN: u8 = 2;
 pub fn run(args: &HookRunArgs) -> Outcome {
     let bundle = match config::read_cluster_config(&args.config) {
         Ok(read) => read,
-        Err(ConfigLoadError(text)) => return not_run(&text),
+        Err(ConfigLoadError(text)) => return cannot_run(&text),
     };
     let errors = bundle.script_errors();
     if !errors.is_empty() {
@@ -57,11 +56,15 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     let config = Arc::new(config);
     let Some(system) = config.systems.iter().position(|system| system.name == args.system) else {
         let known: Vec<_> = config.systems.iter().map(|system| system.name.as_str()).collect();
-        return not_run(&format!("error: unknown system {}; available: {}", args.system, known.join(", ")));
+        return cannot_run(&format!(
+            "error: unknown system {}; available: {}",
+            args.system,
+            known.join(", ")
+        ));
     };
     if let Some(name) = config.missing_script(system) {
         let help = "install it on this host, or correct its name in the config";
-        return not_run(&format!(
+        return cannot_run(&format!(
             "error: the script \"{name}\" of system {} is missing; {help}",
             args.system
         ));
@@ -69,9 +72,9 @@ pub fn run(args: &HookRunArgs) -> Outcome {
 
     let recording = match args.answers.as_deref().map(read_recording).transpose() {
         Ok(recording) => Arc::new(recording.unwrap_or_default()),
-        Err(error) => return not_run(&format!("error: {error:#}")),
+        Err(error) => return cannot_run(&format!("error: {error:#}")),
     };
-    let host = Arc::new(StandaloneHost { config: Arc::clone(&config), facts: Mutex::default() });
+    let host = Arc::new(StandaloneHost::new(Arc::clone(&config)));
     let setup = EngineSetup { host, log: Arc::new(StdoutLog), ..EngineSetup::of(&config, scripts) };
     let engine = Arc::new(Engine::new(setup)?);
     if args.answers.is_some() || args.record.is_some() {
@@ -89,7 +92,7 @@ pub fn run(args: &HookRunArgs) -> Outcome {
         }
         Some(item) => run_hook(args, &config, ItemRef { system, item }, engine)?,
         None => {
-            return not_run(&format!(
+            return cannot_run(&format!(
                 "error: system {} has no item {}",
                 args.system,
                 args.item.as_deref().unwrap_or_default()
@@ -98,18 +101,11 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     };
 
     if let Some(path) = &args.record {
-        let mut settings = spec.config.clone();
-        if let Some(item) = item
-            && let Some(own) = &spec.items[item].own
-        {
-            settings.extend(own.clone());
-        }
-        std::fs::write(path, recording.to_text(settings))
-            .with_context(|| format!("cannot write {}", path.display()))?;
+        write_recording(path, &recording, spec, item)?;
     }
 
     match args.answers.as_ref().zip(recording.mismatch()) {
-        Some((path, why)) => not_run(&format!("error: {}: {why}", path.display())),
+        Some((path, why)) => cannot_run(&format!("error: {}: {why}", path.display())),
         None => Ok(code),
     }
 }
@@ -125,52 +121,84 @@ fn parse_recording_file(path: &Path) -> anyhow::Result<Recording> {
     Ok(Recording::parse(&text)?)
 }
 
+/// Writes the file of `--record`, with the settings of the system and of the item.
+fn write_recording(
+    path: &Path,
+    recording: &Recording,
+    system: &System,
+    item: Option<usize>,
+) -> anyhow::Result<()> {
+    let mut settings = system.config.clone();
+    if let Some(item) = item
+        && let Some(item_settings) = &system.items[item].own
+    {
+        settings.extend(item_settings.clone());
+    }
+    std::fs::write(path, recording.to_text(settings))
+        .with_context(|| format!("cannot write {}", path.display()))
+}
+
 fn hook_timeout(config: &Config, system: &System) -> Duration {
     system.hooks.timeout.unwrap_or(config.timing.hook_timeout)
 }
 
 /// Runs a hook for one item: by the item's script if that has the function, and otherwise natively.
-fn run_hook(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome {
-    let system = &config.systems[at.system];
+fn run_hook(args: &HookRunArgs, config: &Arc<Config>, target: ItemRef, engine: Arc<Engine>) -> Outcome {
+    let system = &config.systems[target.system];
     let timeout = hook_timeout(config, system);
+    // The reason is one that the daemon could pass to this hook.
     let (hook, reason) = match args.hook {
         HookArg::Alive => (ScriptHook::Alive, Reason::Home),
         HookArg::Down => (ScriptHook::Down, Reason::Home),
         HookArg::Check => (ScriptHook::Check, Reason::Home),
         HookArg::Observe => (ScriptHook::Observe, Reason::Drift),
-        HookArg::Preflight => return run_preflight(config, system, Some(at.item), engine),
+        HookArg::Preflight => return run_preflight(config, system, Some(target.item), engine),
         HookArg::Announce => (ScriptHook::Announce, Reason::HookDone),
         // `Items` never gets here, because `run` handles it.
         HookArg::Post | HookArg::Items => (ScriptHook::Post, Reason::Home),
     };
 
-    let what = format!("{} {} {}", system.name, hook.name(), args.item.as_deref().unwrap_or_default());
+    let label = format!("{} {} {}", system.name, hook.name(), args.item.as_deref().unwrap_or_default());
     let context = Context { reason, timeout, lifetime: Lifetime::ENDLESS };
     let scripted = LuaSystem::new(Arc::clone(&engine), system, timeout).ok();
-    let calls = scripted.as_ref().map(|scripted| scripted.calls(hook, at.item, &context)).unwrap_or_default();
+    let calls =
+        scripted.as_ref().map(|scripted| scripted.calls(hook, target.item, &context)).unwrap_or_default();
     let script = scripted.as_ref().zip(calls.first()).map(|(scripted, call)| (scripted, &call.script));
 
-    let mut checks = system.checks.iter().chain(&system.items[at.item].checks);
+    let mut checks = system.checks.iter().chain(&system.items[target.item].checks);
     // A recording replaces only the actions of scripts. So a native hook, or a check that is not
     // written in Lua, would act on the host in spite of `--answers`.
     let acts_for_real =
         hook != ScriptHook::Check || checks.any(|check| !matches!(check.kind, CheckKind::Lua { .. }));
-    let has_checks = !system.checks.is_empty() || !system.items[at.item].checks.is_empty();
+    let has_checks = !system.checks.is_empty() || !system.items[target.item].checks.is_empty();
 
-    // The order matters: a script's own function wins, and the `--answers` arm guards the native
-    // arms below it.
+    if hook == ScriptHook::Post {
+        return run_post(&engine, system, target, &label, timeout);
+    }
+    if let Some((scripted, script)) = script
+        && script.has(hook)
+    {
+        return run_script(scripted, calls, &label);
+    }
+
+    // No script has the function, so only a native hook or the checks of the config remain.
+    let is_check = hook == ScriptHook::Check;
+    if args.answers.is_some() && acts_for_real && (is_check || script.is_none()) {
+        return cannot_run("error: --answers is for scripts, but this hook would act for real");
+    }
+    if is_check && (has_checks || script.is_none()) {
+        return run_checks(config, target, engine);
+    }
     match (hook, script) {
-        (ScriptHook::Post, _) => run_post(&engine, system, at, &what, timeout),
-        (_, Some((scripted, script))) if script.has(hook) => run_script(scripted, calls, &what),
-        (ScriptHook::Check, _) | (_, None) if args.answers.is_some() && acts_for_real => {
-            not_run("error: --answers is for scripts, but this hook would act for real")
-        }
-        (ScriptHook::Check, script) if has_checks || script.is_none() => run_checks(config, at, engine),
         (_, Some((_, script))) => {
-            not_run(&format!("error: {} has no function `{}`", script.file, hook.name()))
+            cannot_run(&format!("error: {} has no function `{}`", script.file, hook.name()))
         }
-        (ScriptHook::Alive | ScriptHook::Down, None) => run_native_hook(config, at, hook, &what, timeout),
-        (_, None) => not_run(&format!("error: system {} has no script with `{}`", system.name, hook.name())),
+        (ScriptHook::Alive | ScriptHook::Down, None) => {
+            run_native_hook(config, target, hook, &label, timeout)
+        }
+        (_, None) => {
+            cannot_run(&format!("error: system {} has no script with `{}`", system.name, hook.name()))
+        }
     }
 }
 
@@ -180,34 +208,36 @@ fn run_preflight(config: &Config, system: &System, item: Option<usize>, engine: 
     let run = match item {
         Some(item) => {
             let scripted = LuaSystem::new(engine, system, hook_timeout(config, system)).ok();
-            unless_interrupted(async { scripted?.run_preflight(item).await })?
+            run_interruptibly(async { scripted?.run_preflight(item).await })?
         }
-        None => unless_interrupted(async {
+        None => run_interruptibly(async {
             let (_interval, result) = pool::preflight(&engine, system).await?;
             Some(result)
         })?,
     };
-    let Some(result) = run else { return not_run("interrupted") };
+    let Some(result) = run else { return cannot_run("interrupted") };
 
     let name = &system.name;
     let Some(result) = result else {
-        return not_run(&match item {
+        return cannot_run(&match item {
             Some(_) => format!("error: system {name} has no script with `preflight`"),
             None => format!("error: system {name} has no pool with `preflight`: name an item"),
         });
     };
 
-    let what = match item {
+    let label = match item {
         Some(item) => format!("{name} preflight {}", system.items[item].name),
         None => format!("{name} preflight"),
     };
-    print_result(&what, result, &describe_took(start.elapsed()))
+    print_result(&label, result, &describe_duration(start.elapsed()))
 }
 
-fn run_script(system: &LuaSystem, calls: Vec<ScriptCall>, what: &str) -> Outcome {
+fn run_script(system: &LuaSystem, calls: Vec<ScriptCall>, label: &str) -> Outcome {
     for call in calls {
-        let Some(report) = unless_interrupted(system.run_call(call))? else { return not_run("interrupted") };
-        let code = print_report(what, &report)?;
+        let Some(report) = run_interruptibly(system.run_call(call))? else {
+            return cannot_run("interrupted");
+        };
+        let code = print_report(label, &report)?;
         if code != ExitCode::SUCCESS {
             return Ok(code);
         }
@@ -215,35 +245,41 @@ fn run_script(system: &LuaSystem, calls: Vec<ScriptCall>, what: &str) -> Outcome
     Ok(ExitCode::SUCCESS)
 }
 
-fn run_post(engine: &Arc<Engine>, system: &System, at: ItemRef, what: &str, timeout: Duration) -> Outcome {
+fn run_post(
+    engine: &Arc<Engine>,
+    system: &System,
+    target: ItemRef,
+    label: &str,
+    timeout: Duration,
+) -> Outcome {
     let Some(post) = system.hooks.post.as_ref().and_then(|name| LuaPost::new(engine, name)) else {
-        return not_run(&format!("error: system {} has no script under `post`", system.name));
+        return cannot_run(&format!("error: system {} has no script under `post`", system.name));
     };
 
-    let changes = vec![Change { item: at.item, here: true, reason: Reason::Home }];
+    let changes = vec![Change { item: target.item, here: true, reason: Reason::Home }];
     let start = Instant::now();
-    let run = post.run(system, &PostCall { id: 0, system: at.system, changes, timeout });
-    let Some(result) = unless_interrupted(run)? else { return not_run("interrupted") };
-    print_result(what, result, &describe_took(start.elapsed()))
+    let run = post.run(system, &PostCall { id: 0, system: target.system, changes, timeout });
+    let Some(result) = run_interruptibly(run)? else { return cannot_run("interrupted") };
+    print_result(label, result, &describe_duration(start.elapsed()))
 }
 
 /// Prints the list of a pool's script, one item on each line.
 fn print_pool(engine: &Engine, system: &System) -> Outcome {
     let start = Instant::now();
-    let Some(list) = unless_interrupted(pool::list(engine, system, None))? else {
-        return not_run("interrupted");
+    let Some(list) = run_interruptibly(pool::list(engine, system, None))? else {
+        return cannot_run("interrupted");
     };
 
     for item in list.iter().filter_map(|list| list.items.as_ref()).flatten() {
         writeln!(io::stdout(), "{}", serde_json::to_string(item)?)?;
     }
     let result = list.map(drop).map_err(|error| error.message);
-    print_result(&format!("{} items", system.name), result, &describe_took(start.elapsed()))
+    print_result(&format!("{} items", system.name), result, &describe_duration(start.elapsed()))
 }
 
 /// Runs `work` on a runtime of its own. Returns none if the user interrupts it, which also kills
 /// the programs that it has started.
-fn unless_interrupted<T>(work: impl Future<Output = T>) -> io::Result<Option<T>> {
+fn run_interruptibly<T>(work: impl Future<Output = T>) -> io::Result<Option<T>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(async {
         tokio::select! {
@@ -254,51 +290,57 @@ fn unless_interrupted<T>(work: impl Future<Output = T>) -> io::Result<Option<T>>
 }
 
 /// Runs a native hook, which really acts on this host.
-fn run_native_hook(config: &Config, at: ItemRef, hook: ScriptHook, what: &str, timeout: Duration) -> Outcome {
+fn run_native_hook(
+    config: &Config,
+    target: ItemRef,
+    hook: ScriptHook,
+    label: &str,
+    timeout: Duration,
+) -> Outcome {
     let mut standalone = config.clone();
     let me = standalone.me;
-    standalone.servers[me].systems = vec![at.system];
+    standalone.servers[me].systems = vec![target.system];
     // Do not touch what a previous or running daemon has set up on this host.
-    standalone.systems[at.system].hooks.remove_on_start = false;
-    standalone.systems[at.system].hooks.post = None;
+    standalone.systems[target.system].hooks.remove_on_start = false;
+    standalone.systems[target.system].hooks.post = None;
 
     let action = if hook == ScriptHook::Alive { HookAction::Alive } else { HookAction::Down };
     let lifetime = Lifetime::ENDLESS;
-    let call = HookCall { id: 0, item: at, action, reason: Reason::Home, timeout, lifetime };
-    let run = unless_interrupted(async {
+    let call = HookCall { id: 0, item: target, action, reason: Reason::Home, timeout, lifetime };
+    let run = run_interruptibly(async {
         let systems = Systems::open(&standalone)?;
         let start = Instant::now();
         let result = systems.run(call).await;
         Ok::<_, OpenError>((result, start.elapsed()))
     })?;
 
-    if config.systems[at.system].hooks.programs.is_some() {
+    if config.systems[target.system].hooks.programs.is_some() {
         print_privileges_note()?;
     }
     match run {
-        None => not_run("interrupted"),
-        Some(Err(error)) => not_run(&format!("error: {:#}", anyhow::Error::new(error))),
-        Some(Ok((result, took))) => print_result(what, result, &describe_took(took)),
+        None => cannot_run("interrupted"),
+        Some(Err(error)) => cannot_run(&format!("error: {:#}", anyhow::Error::new(error))),
+        Some(Ok((result, took))) => print_result(label, result, &describe_duration(took)),
     }
 }
 
 /// Runs the checks of the config that an item depends on, one after the other.
-fn run_checks(config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome {
+fn run_checks(config: &Arc<Config>, target: ItemRef, engine: Arc<Engine>) -> Outcome {
     let scripts = Arc::new(LuaChecks::new(engine, Arc::clone(config)));
     let checks = Checks::new(Arc::clone(config), Some(scripts)).map_err(|why| anyhow::anyhow!(why))?;
 
-    let system = &config.systems[at.system];
+    let system = &config.systems[target.system];
     let name = &system.name;
-    let item = &system.items[at.item].name;
+    let item = &system.items[target.item].name;
     let mut all = Vec::new();
     for check in 0..system.checks.len() {
-        all.push(CheckRef { system: at.system, item: None, check });
+        all.push(CheckRef { system: target.system, item: None, check });
     }
-    for check in 0..system.items[at.item].checks.len() {
-        all.push(CheckRef { system: at.system, item: Some(at.item), check });
+    for check in 0..system.items[target.item].checks.len() {
+        all.push(CheckRef { system: target.system, item: Some(target.item), check });
     }
     if all.is_empty() {
-        return not_run(&format!("error: {item} of system {name} has no `checks` in the config"));
+        return cannot_run(&format!("error: {item} of system {name} has no `checks` in the config"));
     }
 
     let mut code = ExitCode::SUCCESS;
@@ -309,13 +351,13 @@ fn run_checks(config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome
 
         let start = Instant::now();
         let run = checks.run(CheckCall { id: 0, check, timeout: spec.timeout });
-        let Some(result) = unless_interrupted(run)? else { return not_run("interrupted") };
+        let Some(result) = run_interruptibly(run)? else { return cannot_run("interrupted") };
 
-        let what = format!("{name} check {item}: {}", spec.kind);
+        let label = format!("{name} check {item}: {}", spec.kind);
         if result.is_err() {
             code = ExitCode::from(1);
         }
-        print_result(&what, result, &describe_took(start.elapsed()))?;
+        print_result(&label, result, &describe_duration(start.elapsed()))?;
     }
 
     if runs_programs {
@@ -331,15 +373,15 @@ fn print_privileges_note() -> io::Result<()> {
     writeln!(io::stderr(), "{note}")
 }
 
-fn print_result(what: &str, result: Result<(), String>, took: &str) -> Outcome {
+fn print_result(label: &str, result: Result<(), String>, took: &str) -> Outcome {
     match &result {
-        Ok(()) => writeln!(io::stdout(), "{what}: ok {took}")?,
-        Err(why) => writeln!(io::stdout(), "{what}: failed {took}\n  {why}")?,
+        Ok(()) => writeln!(io::stdout(), "{label}: ok {took}")?,
+        Err(why) => writeln!(io::stdout(), "{label}: failed {took}\n  {why}")?,
     }
     Ok(ExitCode::from(u8::from(result.is_err())))
 }
 
-fn print_report(what: &str, report: &CallReport) -> Outcome {
+fn print_report(label: &str, report: &CallReport) -> Outcome {
     let CallReport { steps, memory, .. } = report;
     let wall = format_millis(report.wall);
     let cpu = format_millis(report.cpu);
@@ -348,10 +390,10 @@ fn print_report(what: &str, report: &CallReport) -> Outcome {
         Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => Ok(()),
         Ok(ScriptOutcome::No(why)) | Err(why) => Err(why.clone()),
     };
-    print_result(what, result, &took)
+    print_result(label, result, &took)
 }
 
-fn describe_took(duration: Duration) -> String {
+fn describe_duration(duration: Duration) -> String {
     format!("in {}", format_millis(duration))
 }
 
@@ -359,49 +401,6 @@ fn format_millis(duration: Duration) -> String {
     format!("{:.1} ms", duration.as_secs_f64() * 1000.0)
 }
 
-fn not_run(why: &str) -> Outcome {
+fn cannot_run(why: &str) -> Outcome {
     exit_with(EXIT_NOT_RUN, why)
-}
-
-/// Prints the log of the script to standard output.
-struct StdoutLog;
-
-impl Log for StdoutLog {
-    fn line(&self, line: &ScriptLogLine<'_>) {
-        let level = format!("{:?}", line.level).to_lowercase();
-        // A closed standard output is no reason to fail.
-        let _ = writeln!(io::stdout(), "{level:5} {}", line.text);
-    }
-}
-
-/// The script's host without a cluster: a node that has no contact with any other server.
-struct StandaloneHost {
-    config: Arc<Config>,
-    facts: Mutex<BTreeMap<String, String>>,
-}
-
-impl Host for StandaloneHost {
-    fn status(&self) -> HostFuture<Arc<Status>> {
-        let now = clock::now();
-        let mut status = Node::detached(Arc::clone(&self.config), now).status(now);
-        status.members[self.config.me].facts =
-            self.facts.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        Box::pin(std::future::ready(Ok(Arc::new(status))))
-    }
-
-    fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()> {
-        let shown = value.as_deref().unwrap_or("nil");
-        let _ = writeln!(io::stdout(), "fact  {key} = {shown}");
-        let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
-        match value {
-            Some(value) => facts.insert(key, value),
-            None => facts.remove(&key),
-        };
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    fn set_active(&self, active: bool, reason: String) -> HostFuture<()> {
-        let _ = writeln!(io::stdout(), "active {active}: {reason}");
-        Box::pin(std::future::ready(Ok(())))
-    }
 }

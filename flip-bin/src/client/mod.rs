@@ -4,6 +4,9 @@
 //! With `--global`, requests go to the federation (the cluster of clusters) that the daemon's
 //! cluster belongs to. They use the same paths with a prefix.
 
+mod sse;
+mod tcp;
+
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,31 +14,26 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use bytes::Bytes;
 use flip_systems::flip::http_exchange;
-use flip_systems::internal::tls;
-use flip_systems::internal::tls::describe_pem_error;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
-use hyper::{Method, Request, Response, Uri};
-use rustls::ClientConfig;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{PrivateKeyDer, ServerName};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
+use hyper::{Method, Request, Response};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
 use crate::cli::{ClientArgs, StateArgs};
 use crate::paths;
 use crate::shared::api::{CommandResponse, ErrorBody, ErrorDetail, FEDERATION_PREFIX, UNACKNOWLEDGED};
-use crate::shared::certificates::read_certificates;
 use crate::shared::outcome::Failure;
+use sse::{ServerSentEvent, SseStream};
+use tcp::TcpTarget;
 
 /// The time limit for a response. The daemon's own limit for its event loop is shorter, so that its
 /// error arrives first.
@@ -48,8 +46,6 @@ pub const EXIT_NO_DAEMON: u8 = 2;
 pub const EXIT_PENDING: u8 = 3;
 /// The interval at which the status of a federation is polled.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time limit for the TCP handshake, and again for the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 type ClientResult<T> = Result<T, ClientError>;
 type EventInbox = Receiver<ServerSentEvent>;
@@ -92,23 +88,14 @@ pub struct ApiClient {
 #[derive(Clone)]
 enum ApiTarget {
     Socket(PathBuf),
-    Url(Arc<TcpTarget>),
-}
-
-struct TcpTarget {
-    host: String,
-    port: u16,
-    /// The value of the `Host` header.
-    authority: HeaderValue,
-    tls: Option<Arc<ClientConfig>>,
-    token: Option<HeaderValue>,
+    Tcp(Arc<TcpTarget>),
 }
 
 impl fmt::Display for ApiTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Socket(path) => write!(f, "{}", path.display()),
-            Self::Url(url) => write!(f, "{}", url.authority.to_str().unwrap_or_default()),
+            Self::Tcp(tcp) => write!(f, "{tcp}"),
         }
     }
 }
@@ -117,7 +104,7 @@ impl ApiClient {
     /// Returns a client for the daemon that the command line names.
     pub fn from_args(args: &ClientArgs) -> ClientResult<Self> {
         let target = match &args.api {
-            Some(url) => TcpTarget::new(url, args).map(|target| ApiTarget::Url(Arc::new(target))),
+            Some(url) => TcpTarget::new(url, args).map(|target| ApiTarget::Tcp(Arc::new(target))),
             None => paths::find_socket(&args.state, args.id.as_deref()).map(ApiTarget::Socket),
         };
         Self::new(target.map_err(ClientError::NoDaemon)?, if args.global { FEDERATION_PREFIX } else { "" })
@@ -165,7 +152,8 @@ impl ApiClient {
     pub fn watch_status(&self) -> ClientResult<EventInbox> {
         // The thread needs a client of its own.
         let client = Self::new(self.target.clone(), self.path_prefix)?;
-        if !self.path_prefix.is_empty() {
+        let is_federation = !self.path_prefix.is_empty();
+        if is_federation {
             return client.poll_status();
         }
 
@@ -201,7 +189,7 @@ impl ApiClient {
         if !response.status().is_success() {
             return Err(self.runtime.block_on(error_from_response(response)));
         }
-        Ok(SseStream { client: self, body: response.into_body(), buffer: Vec::new(), searched: 0 })
+        Ok(SseStream::new(self, response.into_body()))
     }
 
     /// Sends a request and returns the answer as text.
@@ -243,11 +231,11 @@ impl ApiClient {
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.path_prefix));
         request = match &self.target {
             ApiTarget::Socket(_) => request.header(HOST, "localhost"),
-            ApiTarget::Url(url) => {
-                if let Some(token) = &url.token {
+            ApiTarget::Tcp(tcp) => {
+                if let Some(token) = &tcp.token {
                     request = request.header(AUTHORIZATION, token);
                 }
-                request.header(HOST, &url.authority)
+                request.header(HOST, &tcp.authority)
             }
         };
         if body.is_some() {
@@ -265,20 +253,7 @@ impl ApiClient {
                 let stream = UnixStream::connect(path).await.with_context(|| no_socket_message(path))?;
                 Ok(Box::new(stream))
             }
-            ApiTarget::Url(url) => {
-                let connect = TcpStream::connect((url.host.as_str(), url.port));
-                let stream = with_timeout(CONNECT_TIMEOUT, async { Ok(connect.await?) }).await;
-                let stream = stream.with_context(|| format!("no daemon at {}", self.target))?;
-                let _ = stream.set_nodelay(true);
-                let Some(tls) = &url.tls else { return Ok(Box::new(stream)) };
-
-                let name = ServerName::try_from(url.host.clone())
-                    .with_context(|| format!("{} is not a valid TLS server name", url.host))?;
-                let handshake = TlsConnector::from(Arc::clone(tls)).connect(name, stream);
-                let handshake = async { handshake.await.map_err(|error| anyhow!(tls::explain(&error))) };
-                let stream = with_timeout(CONNECT_TIMEOUT, handshake).await;
-                Ok(Box::new(stream.with_context(|| format!("TLS handshake with {} failed", self.target))?))
-            }
+            ApiTarget::Tcp(tcp) => tcp.connect().await,
         }
     }
 }
@@ -320,14 +295,14 @@ async fn error_from_response(response: Response<ResponseBody>) -> ClientError {
 }
 
 /// Waits for the next status of [`ApiClient::watch_status`], as JSON; none if `limit` passes first.
-/// `lost` is the error message for a stream that has ended. The daemon's reason is added to it.
-pub fn next_status(inbox: &EventInbox, limit: Duration, lost: &str) -> ClientResult<Option<String>> {
+/// `if_closed` is the error message for a stream that has ended. The daemon's reason is added.
+pub fn next_status(inbox: &EventInbox, limit: Duration, if_closed: &str) -> ClientResult<Option<String>> {
     match inbox.recv_timeout(limit) {
         Ok(event) if event.kind == "error" => {
             let ErrorBody { error } = parse_response(&event.data)?;
-            Err(ClientError::NoDaemon(anyhow!("{lost}: {}", error.message)))
+            Err(ClientError::NoDaemon(anyhow!("{if_closed}: {}", error.message)))
         }
-        Err(RecvTimeoutError::Disconnected) => Err(ClientError::NoDaemon(anyhow!("{lost}"))),
+        Err(RecvTimeoutError::Disconnected) => Err(ClientError::NoDaemon(anyhow!("{if_closed}"))),
         Ok(event) if event.kind.is_empty() => Ok(Some(event.data)),
         Ok(_) | Err(RecvTimeoutError::Timeout) => Ok(None),
     }
@@ -340,132 +315,10 @@ pub fn parse_response<T: DeserializeOwned>(text: &str) -> ClientResult<T> {
         .map_err(ClientError::NoDaemon)
 }
 
-impl TcpTarget {
-    fn new(text: &str, args: &ClientArgs) -> Result<Self> {
-        const EXPECTED: &str = "expected an address such as https://flip.example.org:7600";
-        let uri: Uri = text.parse().with_context(|| format!("--api {text}: {EXPECTED}"))?;
-        let (Some(scheme @ ("http" | "https")), Some(authority), "" | "/") =
-            (uri.scheme_str(), uri.authority(), uri.path())
-        else {
-            bail!("--api {text}: {EXPECTED}");
-        };
-
-        let is_https = scheme == "https";
-        let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
-        let port = authority.port_u16().unwrap_or(if is_https { 443 } else { 80 });
-        let token = args.token_file.as_deref().map(read_token).transpose()?;
-
-        let tls = if is_https {
-            Some(Arc::new(tls_client_config(args.ca.as_deref(), args.client_cert.as_deref())?))
-        } else if let Some(file) = args.ca.as_ref().or(args.client_cert.as_ref()) {
-            bail!("{} requires TLS, but --api {text} is plain HTTP", file.display());
-        } else {
-            None
-        };
-        Ok(Self { host, port, authority: HeaderValue::from_str(authority.as_str())?, tls, token })
-    }
-}
-
-/// Reads the first token of a file, as a header.
-fn read_token(file: &Path) -> Result<HeaderValue> {
-    let shown = file.display();
-    let text = std::fs::read_to_string(file).with_context(|| format!("cannot read the token in {shown}"))?;
-    let text = zeroize::Zeroizing::new(text);
-    let line = text.lines().find(|line| !line.trim().is_empty() && !line.starts_with('#'));
-    // As in the daemon's own file, a name may come before the token.
-    let token = line.and_then(|line| line.split_whitespace().last());
-    let token = token.with_context(|| format!("no token found in {shown}"))?;
-
-    let mut header = HeaderValue::from_str(&format!("Bearer {token}"))
-        .with_context(|| format!("the token in {shown} contains invalid characters"))?;
-    header.set_sensitive(true);
-    Ok(header)
-}
-
-fn tls_client_config(ca: Option<&Path>, client_cert: Option<&Path>) -> Result<ClientConfig> {
-    let verifier = match ca {
-        Some(file) => tls::verifier(read_certificates(file)?)
-            .map_err(|error| anyhow!("cannot use the certificates in {}: {error}", file.display()))?,
-        None => tls::host_verifier().map_err(|_| {
-            anyhow!("no trusted CA certificates found: install ca-certificates, or specify a file with --ca")
-        })?,
-    };
-
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier);
-    let Some(client_cert) = client_cert else { return Ok(builder.with_no_client_auth()) };
-
-    let key = PrivateKeyDer::from_pem_file(client_cert).map_err(|error| {
-        anyhow!("cannot use the private key in {}: {}", client_cert.display(), describe_pem_error(&error))
-    })?;
-    builder
-        .with_client_auth_cert(read_certificates(client_cert)?, key)
-        .with_context(|| format!("cannot use the certificate in {}", client_cert.display()))
-}
-
-/// One event of a stream.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServerSentEvent {
-    /// The kind of event; empty for the kind that the stream is about.
-    pub kind: String,
-    pub data: String,
-}
-
-/// A stream of events. Reading it blocks until the next event.
-pub struct SseStream {
-    client: ApiClient,
-    body: ResponseBody,
-    /// The bytes after the last complete event.
-    buffer: Vec<u8>,
-    /// The number of bytes in `buffer` that have been searched for the end of an event.
-    searched: usize,
-}
-
-impl Iterator for SseStream {
-    type Item = ServerSentEvent;
-
-    /// Returns `None` when the daemon has stopped.
-    fn next(&mut self) -> Option<ServerSentEvent> {
-        loop {
-            while let Some(end) = self.buffer[self.searched..].windows(2).position(|two| two == b"\n\n") {
-                let block: Vec<_> = self.buffer.drain(..self.searched + end + 2).collect();
-                self.searched = 0;
-                if let Some(event) = parse_event(&String::from_utf8_lossy(&block)) {
-                    return Some(event);
-                }
-            }
-
-            // Search the last byte again, because it may be the first of the two line feeds.
-            self.searched = self.buffer.len().saturating_sub(1);
-            let frame = self.client.runtime.block_on(self.body.frame())?.ok()?;
-            self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
-        }
-    }
-}
-
-/// Parses an event; returns none for a comment.
-fn parse_event(block: &str) -> Option<ServerSentEvent> {
-    let mut event = ServerSentEvent::default();
-    let mut lines = Vec::new();
-    for line in block.lines() {
-        let (field, value) = line.split_once(':').unwrap_or((line, ""));
-        let value = value.strip_prefix(' ').unwrap_or(value);
-        match field {
-            "event" => event.kind = value.to_owned(),
-            "data" => lines.push(value),
-            _ => {}
-        }
-    }
-    event.data = lines.join("\n");
-    (!lines.is_empty()).then_some(event)
-}
-
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
+    use rustls::pki_types::PrivateKeyDer;
 
     use super::*;
 
@@ -513,14 +366,5 @@ mod tests {
         std::fs::write(&other, params.self_signed(&key).unwrap().pem()).unwrap();
         let Err(ClientError::NoDaemon(refused)) = ask(&["--ca", other.to_str().unwrap()]) else { panic!() };
         assert!(format!("{refused:#}").contains("the certificate is self-signed"), "{refused:#}");
-    }
-
-    #[test]
-    fn events_are_parsed_and_comments_are_skipped() {
-        let read = |kind: &str, data: &str| Some(ServerSentEvent { kind: kind.into(), data: data.into() });
-        assert_eq!(parse_event("data: {}\n\n"), read("", "{}"));
-        assert_eq!(parse_event("id: 7\nevent: lost\ndata: one\ndata:two\n\n"), read("lost", "one\ntwo"));
-        assert_eq!(parse_event(": alive\n\n"), None);
-        assert_eq!(parse_event("id: 7\n\n"), None);
     }
 }

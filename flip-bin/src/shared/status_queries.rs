@@ -5,7 +5,7 @@ use flip_core::event::ItemState;
 use flip_core::status::{HolderStatus, Status};
 
 /// Returns whether a server in this state has the item, or a part of it.
-pub const fn holds(state: ItemState) -> bool {
+pub const fn is_holding(state: ItemState) -> bool {
     matches!(state, ItemState::Acquiring | ItemState::Active | ItemState::Releasing)
 }
 
@@ -49,11 +49,12 @@ impl RemainingItems {
                 None => continue,
             };
 
+            // `wanted` lists the servers on which placement puts the item.
             if state == ItemState::Unclean {
                 left.unclean.push(item.item.clone());
-            } else if holds(state) && item.wanted.iter().all(|wanted| wanted == server) {
+            } else if is_holding(state) && item.wanted.iter().all(|wanted| wanted == server) {
                 left.staying.push(item.item.clone());
-            } else if holds(state) {
+            } else if is_holding(state) {
                 left.moving.push(format!("{}/{}", item.system, item.item));
             }
         }

@@ -1,0 +1,63 @@
+//! Stands in for the daemon while `flip hook run` runs a Lua script outside any cluster. The
+//! script's log goes to standard output, and so do its requests to the node, such as setting a fact
+//! (a key and value that gossip would spread).
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use flip_core::Node;
+use flip_core::config::Config;
+use flip_core::status::Status;
+use flip_systems::internal::clock;
+use flip_systems::lua::host::{HostFuture, ScriptLogLine};
+use flip_systems::lua::{Host, Log};
+
+/// Prints the log of the script to standard output.
+pub(super) struct StdoutLog;
+
+impl Log for StdoutLog {
+    fn line(&self, line: &ScriptLogLine<'_>) {
+        let level = format!("{:?}", line.level).to_lowercase();
+        // A closed standard output is no reason to fail.
+        let _ = writeln!(io::stdout(), "{level:5} {}", line.text);
+    }
+}
+
+/// The script's host without a cluster: a node that has no contact with any other server.
+pub(super) struct StandaloneHost {
+    config: Arc<Config>,
+    facts: Mutex<BTreeMap<String, String>>,
+}
+
+impl StandaloneHost {
+    pub(super) fn new(config: Arc<Config>) -> Self {
+        Self { config, facts: Mutex::default() }
+    }
+}
+
+impl Host for StandaloneHost {
+    fn status(&self) -> HostFuture<Arc<Status>> {
+        let now = clock::now();
+        let mut status = Node::detached(Arc::clone(&self.config), now).status(now);
+        status.members[self.config.me].facts =
+            self.facts.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Box::pin(std::future::ready(Ok(Arc::new(status))))
+    }
+
+    fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()> {
+        let shown = value.as_deref().unwrap_or("nil");
+        let _ = writeln!(io::stdout(), "fact  {key} = {shown}");
+        let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
+        match value {
+            Some(value) => facts.insert(key, value),
+            None => facts.remove(&key),
+        };
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn set_active(&self, active: bool, reason: String) -> HostFuture<()> {
+        let _ = writeln!(io::stdout(), "active {active}: {reason}");
+        Box::pin(std::future::ready(Ok(())))
+    }
+}

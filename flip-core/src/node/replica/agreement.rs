@@ -2,14 +2,15 @@
 //! config, and only says which servers should vote: the *goal*. The present voters then agree on
 //! each step towards that goal ([`crate::node::voters`]), and use this file to:
 //!
-//! - derive the goal from the catalog (`voter_goal`),
+//! - derive the goal from the catalog (the submodule `goal`),
 //! - fetch the catalogs of the former voters before a new set takes over (`fetch_catalog`),
 //! - answer the edits that wait for the change (`answer_voter_edits`),
 //! - copy the agreed set into the config's list `voters`, for older releases (`copy_voters`).
 //!
-//! A *founding* is the sequence of voter sets that began with one bootstrap, and a *founder* is a
-//! voter of its first set. A *spare* is a server that gets a vote when one is needed. Beside older
-//! releases there is no agreement, and the config's list decides (*rule R9*).
+//! A *founding* is the sequence of voter sets that began with one bootstrap. Beside older releases
+//! there is no agreement, and the config's list decides.
+
+mod goal;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,26 +18,31 @@ use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
 use crate::catalog::{self, CatalogEntry, CatalogKey};
-use crate::config::{Config, EMBEDDED};
+use crate::config::Config;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{EditRequest, EditWaiter, ReplicaManager, RequestedChange};
 use crate::rules::voters::goal::VoterGoal;
-use crate::rules::voters::spread::FailureDomain;
 
 /// The part of a replica that only the agreement needs.
 #[derive(Default)]
 pub(super) struct AgreementState {
-    /// The id of the present founding, and its voters; none under rule R9.
-    pub(super) founding: Option<(u64, Vec<ServerHash>)>,
-    /// True while this server waits for its first set.
-    pub(super) is_unfounded: bool,
+    /// None beside older releases, where the config lists the voters.
+    pub(super) agreed_voters: Option<AgreedVoters>,
+    pub(super) awaits_first_voter_set: bool,
     /// Edits that a majority has stored, and whose change of the voters is under way.
     pub(super) waiters: Vec<EditWaiter>,
     /// True if an edit with `--force` has changed the goal.
     pub(super) is_forced: bool,
-    /// For each server, the start time of the last pull from it that ran to its end. This node has,
-    /// or is storing, everything that the server's catalog had at that time.
-    pub(super) pulled_at: BTreeMap<ServerHash, Time>,
+    /// For each server, the start time of the last finished *pull*, a fetch of its entries. This
+    /// node has, or is storing, everything that the server's catalog had at that time.
+    pub(super) finished_pull_start: BTreeMap<ServerHash, Time>,
+}
+
+/// The voter set on which the voters have agreed.
+pub(super) struct AgreedVoters {
+    /// The id of the founding to which the set belongs.
+    pub(super) founding: u64,
+    pub(super) voters: Vec<ServerHash>,
 }
 
 /// How far the voters have come towards the catalog's goal.
@@ -48,95 +54,7 @@ pub(crate) enum VoterChangeProgress {
     Stuck,
 }
 
-/// Returns whether an entry may take a vote from a server, or give it one.
-pub(super) fn concerns_voters((key, record): &CatalogEntry) -> bool {
-    match key {
-        CatalogKey::Server(_) => record.value.is_none(),
-        key => *key == CatalogKey::Cluster || catalog::is_desired_vote(key),
-    }
-}
-
-pub(super) fn describe_voters(config: &Config) -> String {
-    let ids: BTreeSet<_> = config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect();
-    format!("the voters are now {}, with a quorum of {}", Vec::from_iter(ids).join(", "), config.quorum)
-}
-
 impl ReplicaManager {
-    /// Returns the voters and spares that the catalog asks for in this founding; none if the
-    /// catalog makes no valid config. For each server, the first of these rules that applies
-    /// decides:
-    ///
-    /// 1. An operator's choice of `votes` makes the server a voter, or keeps it from voting at all.
-    /// 2. A voter that the config file names, or a server that was promised a vote, is a voter.
-    /// 3. A server that is in the list `voters` or counts as a spare is a spare.
-    pub(crate) fn voter_goal(&self, founding: u64) -> Option<VoterGoal> {
-        let replica = self.replica.as_ref().filter(|replica| replica.config_error.is_none())?;
-        let catalog = &replica.catalog;
-        let wanted = &self.adoption.wanted;
-        let file_lists_voters = catalog.file_lists_voters();
-        let forgets = wanted.forget_after.is_some();
-
-        let mut goal = VoterGoal::default();
-        for (position, server) in wanted.servers.iter().enumerate() {
-            let id = &server.id;
-            if let Some(votes) = catalog.desired_vote(id, founding) {
-                if votes {
-                    goal.voters.insert(id.clone());
-                }
-                continue;
-            }
-
-            // The list `voters` is part of one entry, which concurrent edits overwrite. So being in
-            // the list makes a server a fixed voter only if the config file lists the voters, or
-            // names that server. With `forget_after`, naming the server is not enough either,
-            // because a founder may have handed its vote over.
-            let is_listed = wanted.voters.contains(&position);
-            let is_voter_of_file =
-                is_listed && (file_lists_voters || (!forgets && catalog.file_lists_server(id)));
-
-            // A program that embeds flip is a spare even without the note that says so. That note
-            // is lost if it comes from another cluster's catalog with a stamp below this catalog's
-            // floor.
-            let is_program = server.systems.iter().any(|system| wanted.systems[*system].is_embedded());
-            let is_spare = !file_lists_voters && (is_program || catalog.has_spare_vote_note(id));
-
-            if is_voter_of_file || (!is_spare && catalog.promises_vote(id)) {
-                goal.voters.insert(id.clone());
-                continue;
-            }
-
-            // A founder that `forget_after` has removed has lost its note as a spare. If the config
-            // file brings that server back, it counts as a spare again.
-            let may_be_spare_of_file = forgets && !file_lists_voters;
-            if is_listed || is_spare || (may_be_spare_of_file && catalog.file_lists_server(id)) {
-                goal.spares.insert(id.clone(), FailureDomain::of_address(server.addr.ip()));
-            }
-        }
-
-        if goal == VoterGoal::default() {
-            // Concurrent edits have taken all votes. The present voters go on, or else any server.
-            let present: Vec<_> = replica
-                .agreement
-                .founding
-                .iter()
-                .flat_map(|(_, voters)| voters)
-                .filter_map(|peer| wanted.servers.with_hash(*peer))
-                .collect();
-            for (position, server) in wanted.servers.iter().enumerate() {
-                if present.is_empty() || present.contains(&position) {
-                    goal.spares.insert(server.id.clone(), FailureDomain::of_address(server.addr.ip()));
-                }
-            }
-        }
-
-        // Only a cluster that consists of programs adapts its number of voters. A cluster of
-        // daemons keeps that number, also if programs join it.
-        let is_library = !wanted.systems.is_empty()
-            && wanted.systems.iter().all(|system| system.config.contains_key(EMBEDDED));
-        goal.is_autoscaled = is_library && forgets && !file_lists_voters;
-        Some(goal)
-    }
-
     /// Returns the voters of a set that may stay, and those of the config's list that wait for a
     /// vote.
     pub(crate) fn intended_voters(&self, set: &VoterSet, goal: &VoterGoal) -> BTreeSet<String> {
@@ -158,7 +76,7 @@ impl ReplicaManager {
 
         let is_idle = replica.storing.is_none() && !replica.apply_pending;
         if !is_current && is_idle && replica.catalog.is_complete() {
-            let change = RequestedChange::Voters(voters.into_iter().collect());
+            let change = RequestedChange::CopyVoters(voters.into_iter().collect());
             replica.queued.requests.push_back(EditRequest::internal(change, base.cx.now));
             self.write_next(base);
         }
@@ -195,7 +113,7 @@ impl ReplicaManager {
         let Some(server) = base.cx.config.servers.with_id(name) else { return false };
 
         let peer = base.cx.hash_of(server);
-        if replica.agreement.pulled_at.get(&peer).is_some_and(|began| *began >= since) {
+        if replica.agreement.finished_pull_start.get(&peer).is_some_and(|began| *began >= since) {
             return !replica.is_busy();
         }
 
@@ -223,7 +141,7 @@ impl ReplicaManager {
             return;
         }
 
-        let awaits_newcomer = !replica.pending_voters(&base.cx.config).is_empty();
+        let has_pending_voters = !replica.pending_voters(&base.cx.config).is_empty();
         let is_done = progress == VoterChangeProgress::Done;
         let due: Vec<_> = replica
             .agreement
@@ -235,7 +153,7 @@ impl ReplicaManager {
             match progress {
                 VoterChangeProgress::Done => {
                     let mut voters = describe_voters(&base.cx.config);
-                    if base.cx.config.quorum == base.cx.config.voters.len() && !awaits_newcomer {
+                    if base.cx.config.quorum == base.cx.config.voters.len() && !has_pending_voters {
                         voters += "; warning: there is no failover if a voter fails, so add servers until \
                                    three vote";
                     }
@@ -249,9 +167,22 @@ impl ReplicaManager {
                 }
                 VoterChangeProgress::Stuck => {
                     let voters = "the voters cannot agree on the change; see `flip status`";
-                    self.answer_late(base, requester, format!("{description}, but {voters}"));
+                    self.answer_unconfirmed(base, requester, format!("{description}, but {voters}"));
                 }
             }
         }
     }
+}
+
+/// Returns whether an entry may take a vote from a server, or give it one.
+pub(super) fn concerns_voters((key, record): &CatalogEntry) -> bool {
+    match key {
+        CatalogKey::Server(_) => record.value.is_none(),
+        key => *key == CatalogKey::Cluster || catalog::is_desired_vote(key),
+    }
+}
+
+pub(super) fn describe_voters(config: &Config) -> String {
+    let ids: BTreeSet<_> = config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect();
+    format!("the voters are now {}, with a quorum of {}", Vec::from_iter(ids).join(", "), config.quorum)
 }

@@ -36,40 +36,14 @@ pub(crate) enum ApplyUrgency {
     Immediate,
 }
 
-/// Returns whether changes of servers are debounced like those of items. They never are beside
-/// older releases (rule R9), because there the config itself says who votes.
-pub(super) fn has_many_servers(base: &LowerLayers) -> bool {
-    base.cx.is_large_cluster() && !base.cx.voting.is_legacy()
-}
-
-/// Returns the minimum time between two debounced configs. Applying one costs time for each item,
-/// and a datagram to each server.
-pub(super) fn min_apply_interval(base: &LowerLayers) -> Duration {
-    let items = base.cx.config.item_count();
-    let counted_items = if items > limits::MAX_SMALL_CONFIG_ITEMS { items as u32 } else { 0 };
-    let for_items = limits::PER_ITEM_ADOPTION_DELAY * counted_items;
-    if !has_many_servers(base) {
-        return for_items;
-    }
-
-    let counted_servers = base.cx.config.servers.len() as u32 * base.members.overload_factor(&base.cx);
-    let for_servers = limits::PER_SERVER_ADOPTION_DELAY * counted_servers;
-    for_items + for_servers.min(MAX_SERVER_ADOPTION_DELAY)
-}
-
-/// Returns whether an entry changes neither the voters nor a system.
-fn is_routine(entry: &CatalogEntry) -> bool {
-    !agreement::concerns_voters(entry) && !matches!(entry.0, CatalogKey::System(_))
-}
-
 impl ReplicaManager {
     /// Returns the config that follows from the catalog, if it is due. This is the only place where
     /// the catalog changes the running config. It waits for the rest of a pull in progress, and
     /// debounces changes of items, so that a series of edits does not cost a new config each.
     pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Config>> {
-        let pause = min_apply_interval(base);
+        let min_interval = min_apply_interval(base);
         let replica = self.replica.as_mut()?;
-        if replica.apply_due(pause).is_none_or(|due| base.cx.now < due) {
+        if replica.apply_due(min_interval).is_none_or(|due| base.cx.now < due) {
             return None;
         }
 
@@ -105,9 +79,10 @@ impl ReplicaManager {
 }
 
 impl Replica {
-    /// Records how the stored batch changes the config, and how urgent that is.
-    pub(super) fn track_config_change(&mut self, batch: &mut WriteBatch, has_many_servers: bool) {
+    /// Records how a batch, one write to the disk, changes the config, and how urgent that is.
+    pub(super) fn track_config_change(&mut self, batch: &mut WriteBatch, debounces_server_changes: bool) {
         let has_file = batch.file.is_some() || batch.local.is_some();
+        // A `Home` key says where an item belongs, or has other state that no config file has.
         let changes_only_items = !has_file
             && batch
                 .entries
@@ -116,7 +91,7 @@ impl Replica {
         // Only a batch with requests to this node comes with a composed config.
         let is_from_others = !has_file && batch.composed.is_none();
         let may_wait = changes_only_items
-            || (has_many_servers && is_from_others && batch.entries.iter().all(is_routine));
+            || (debounces_server_changes && is_from_others && batch.entries.iter().all(is_routine));
 
         let urgency = if may_wait && batch.former_voters.is_none() {
             ApplyUrgency::Debounced
@@ -149,14 +124,14 @@ impl Replica {
 
     /// Returns when the stored catalog must be applied; none if it is applied already, or a pull is
     /// between two pages.
-    pub(super) fn apply_due(&self, pause: Duration) -> Option<Time> {
+    pub(super) fn apply_due(&self, min_interval: Duration) -> Option<Time> {
         let awaits_pages = self.urgency < ApplyUrgency::Immediate && self.pulls.is_between_pages();
         if !self.apply_pending || awaits_pages {
             return None;
         }
 
         Some(match self.last_applied {
-            Some(last) if self.urgency == ApplyUrgency::Debounced => last + pause,
+            Some(last) if self.urgency == ApplyUrgency::Debounced => last + min_interval,
             _ => Time::ZERO,
         })
     }
@@ -178,4 +153,30 @@ impl Replica {
         answers.apply(composed.config_mut());
         (!self.apply_pending && composed.is_current()).then(|| Arc::clone(composed.config()))
     }
+}
+
+/// Returns the minimum time between two debounced configs. Applying one costs time for each item,
+/// and a datagram to each server.
+pub(super) fn min_apply_interval(base: &LowerLayers) -> Duration {
+    let items = base.cx.config.item_count();
+    let counted_items = if items > limits::MAX_SMALL_CONFIG_ITEMS { items as u32 } else { 0 };
+    let for_items = limits::PER_ITEM_ADOPTION_DELAY * counted_items;
+    if !debounces_server_changes(base) {
+        return for_items;
+    }
+
+    let counted_servers = base.cx.config.servers.len() as u32 * base.members.overload_factor(&base.cx);
+    let for_servers = limits::PER_SERVER_ADOPTION_DELAY * counted_servers;
+    for_items + for_servers.min(MAX_SERVER_ADOPTION_DELAY)
+}
+
+/// Returns whether changes of servers are debounced like those of items. They never are beside
+/// older releases (rule R9), because there the config itself says who votes.
+pub(super) fn debounces_server_changes(base: &LowerLayers) -> bool {
+    base.cx.is_large_cluster() && !base.cx.voting.is_legacy()
+}
+
+/// Returns whether an entry changes neither the voters nor a system.
+fn is_routine(entry: &CatalogEntry) -> bool {
+    !agreement::concerns_voters(entry) && !matches!(entry.0, CatalogKey::System(_))
 }

@@ -15,15 +15,15 @@ use crate::base::quorum;
 use crate::catalog::CatalogKey;
 use crate::config::Config;
 use crate::node::replica::apply::ApplyUrgency;
-use crate::node::replica::{Replica, SyncSources};
+use crate::node::replica::{CatchUpSources, Replica};
 
 impl Replica {
     /// Records that this node has caught up with these servers, whose catalogs are complete.
     ///
     /// After a full sync, this node adopts the other server's floor. Otherwise an old message, or a
     /// server that was away for long, could bring removed entries back.
-    pub(super) fn record_synced_from(&mut self, mut sources: SyncSources, config: &Config) {
-        self.has_synced |= !sources.is_empty();
+    pub(super) fn record_caught_up(&mut self, mut sources: CatchUpSources, config: &Config) {
+        self.has_caught_up |= !sources.is_empty();
         for full in sources.values_mut().filter_map(Option::take) {
             // Removed entries may have come from another server while the pages waited for the
             // disk.
@@ -32,7 +32,7 @@ impl Replica {
         }
 
         if !self.catalog.is_complete() {
-            self.synced_from.extend(sources);
+            self.caught_up_with.extend(sources);
             self.check_completeness(config, &[]);
         }
     }
@@ -49,27 +49,29 @@ impl Replica {
     ///   voter set until this server votes.
     pub(super) fn check_completeness(&mut self, config: &Config, lost: &[ServerHash]) {
         let me = config.servers.with_id(&self.local.id).map(|at| config.servers.hash_at(at));
-        let voters = match &self.agreement.founding {
-            Some((_, voters)) => voters.clone(),
+        let voters = match &self.agreement.agreed_voters {
+            Some(agreed) => agreed.voters.clone(),
             None => config.voters.iter().map(|voter| config.servers.hash_at(*voter)).collect(),
         };
 
-        let synced = voters.iter().filter(|voter| self.synced_from.contains_key(voter)).count();
+        let synced = voters.iter().filter(|voter| self.caught_up_with.contains_key(voter)).count();
         let overlaps_every_majority = if voters.len() > 1 && me.is_some_and(|me| voters.contains(&me)) {
             synced > voters.len() - quorum::majority(voters.len())
         } else {
             // This server was in no majority, or was one by itself.
-            !self.synced_from.is_empty()
+            !self.caught_up_with.is_empty()
         };
-        let is_heard = |voter: &ServerHash| {
+        // `matching_incomplete` has the servers with the same records, but no complete catalog.
+        let is_accounted_for = |voter: &ServerHash| {
             Some(*voter) == me
-                || self.synced_from.contains_key(voter)
+                || self.caught_up_with.contains_key(voter)
                 || self.matching_incomplete.contains(voter)
                 || lost.contains(voter)
         };
 
-        if overlaps_every_majority || (!self.synced_from.is_empty() && voters.iter().all(is_heard)) {
-            self.synced_from.clear();
+        if overlaps_every_majority || (!self.caught_up_with.is_empty() && voters.iter().all(is_accounted_for))
+        {
+            self.caught_up_with.clear();
             self.set_complete(true);
         }
     }
@@ -85,8 +87,8 @@ impl Replica {
 
     /// Returns the counter up to which this catalog is known to have no gaps. Before the first
     /// sync, newer records prove nothing about older ones.
-    pub(super) const fn known_count(&self) -> u64 {
-        if self.has_synced { self.catalog.count() } else { self.count_at_start }
+    pub(super) const fn gapless_count(&self) -> u64 {
+        if self.has_caught_up { self.catalog.count() } else { self.count_at_start }
     }
 
     /// Purges the records up to another catalog's `floor` whose keys are not among `theirs`, the
@@ -109,6 +111,8 @@ impl Replica {
             composed.outdate(removed);
         }
 
+        // The disk still has these records. Marking the completeness as unsaved causes a write,
+        // which then replaces the whole file.
         self.needs_compaction = true;
         self.completeness_unsaved = true;
         self.apply_pending = true;

@@ -1,11 +1,10 @@
 //! Takes requests to edit the catalog, the cluster's replicated config, into the replica's queue,
-//! and routes each answer back to its *requester*. A requester is a number. Most stand for commands
-//! of the driver. The highest numbers stand for joining servers, and for edits that this node makes
-//! by itself.
+//! and routes each answer back to its *requester*. A requester is a number that stands for a
+//! command, a joining server or this node itself ([`requesters`](super::requesters)).
 //!
 //! Queued requests form a [batch](super::batch), which is one write to the local disk. Its entries
-//! then go to the other servers as a [push](super::push). A *waiter* is a requester whose answer is
-//! due once a majority of the voters has stored them.
+//! then go to the other servers as a [push](super::push). Most requests are answered once a
+//! majority of the voters has stored these entries.
 
 use crate::base::limits;
 use crate::catalog::{FileLayer, LocalSettings, ResolvedScript};
@@ -14,9 +13,11 @@ use crate::interface::{CommandFailure, FailureKind, NodeOutput};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
-use crate::node::replica::join::FIRST_JOIN_REQUESTER;
+use crate::node::replica::requesters::{
+    FIRST_JOIN_REQUESTER, FORGET_REQUESTER, STARTUP_REQUESTER, is_joining_server,
+};
 use crate::node::replica::{
-    EditRequest, NamedStay, Replica, ReplicaManager, RequestedChange, file_merge, forgetting, join, lookups,
+    AnswerAfter, EditRequest, NamedStay, Replica, ReplicaManager, RequestedChange, forgetting, join, lookups,
     older_members,
 };
 
@@ -39,28 +40,31 @@ impl ReplicaManager {
         let (command, force) = command.split_force();
         // A server that is shutting down takes no edits. But if all members are stopping, they
         // still admit a joining server, to which they can hand their votes.
-        let admits_successor = join::is_join(requester) && join::needs_successor(base);
+        let admits_successor = is_joining_server(requester) && join::needs_successor(base);
         if !admits_successor {
             refuse_if_leaving(base)?;
         }
         self.check_editable(force)?;
 
-        let (change, local, timeout) = match command {
+        let (change, answer_after, timeout) = match command {
             Command::Edit { edits, .. } if edits.len() > limits::MAX_EDITS_PER_COMMAND => {
                 let (count, max) = (edits.len(), limits::MAX_EDITS_PER_COMMAND);
                 return Err(format!("too many edits in one request: {count}, the limit is {max}").into());
             }
             Command::Edit { edits, local, timeout, .. } => {
-                (RequestedChange::Edits(edits.clone()), *local, *timeout)
+                let answer_after = if *local { AnswerAfter::LocalWrite } else { AnswerAfter::Majority };
+                (RequestedChange::Edits(edits.clone()), answer_after, *timeout)
             }
-            Command::File { text, scripts } => {
-                (RequestedChange::File(text.clone(), scripts.clone()), true, limits::PROPOSAL_TTL)
-            }
+            Command::File { text, scripts } => (
+                RequestedChange::ReplaceFile(text.clone(), scripts.clone()),
+                AnswerAfter::LocalWrite,
+                limits::PROPOSAL_TTL,
+            ),
             _ => return Ok(()),
         };
 
         let deadline = base.cx.now + timeout;
-        let request = EditRequest { requester, change, local, force, deadline, voters_agreed: false };
+        let request = EditRequest { requester, change, answer_after, force, deadline, voters_agreed: false };
         let request = self.check_supported(base, request)?;
         if let Some(replica) = &mut self.replica {
             replica.queued.requests.push_back(request);
@@ -71,13 +75,13 @@ impl ReplicaManager {
     /// Returns the replica, or the reason why it accepts no change now. `force` allows a change of
     /// an incomplete catalog, which may lack edits that the other servers have.
     pub(super) fn check_editable(&mut self, force: bool) -> Result<&Replica, CommandFailure> {
-        let is_replaced = self.is_replaced();
+        let is_changing_cluster = self.is_replaced();
         let Some(replica) = &mut self.replica else {
             return Err(
                 "this server does not support runtime changes; edit its config file and restart it".into()
             );
         };
-        if is_replaced {
+        if is_changing_cluster {
             return Err("this server is joining another cluster; try again in a moment".into());
         }
 
@@ -112,14 +116,15 @@ impl ReplicaManager {
         base: &LowerLayers,
         request: EditRequest,
     ) -> Result<EditRequest, CommandFailure> {
-        let unsupported = lookups::dns_unsupported(base, &self.adoption.wanted, &request.change);
-        match unsupported.or_else(|| older_members::key_unsupported(base, &request.change)) {
+        let unsupported = lookups::host_name_refusal(base, &self.adoption.wanted, &request.change);
+        match unsupported.or_else(|| older_members::new_key_refusal(base, &request.change)) {
             Some(why) if !request.force => Err(why.into()),
             _ => Ok(request),
         }
     }
 
-    /// Writes into the catalog on which servers items stay instead of failing back to their homes.
+    /// Queues an edit that records on which servers items *stay* after a failover, instead of
+    /// failing back to the servers to which they belong.
     pub(crate) fn record_stays(&mut self, base: &mut LowerLayers, stays: &[StayUpdate]) {
         let config = &base.cx.config;
         let named = stays.iter().map(|(at, server)| {
@@ -148,9 +153,9 @@ impl ReplicaManager {
     ) {
         // The two special requesters are above `FIRST_JOIN_REQUESTER` too, so they are tested
         // first.
-        if requester == forgetting::FORGET_REQUESTER {
+        if requester == FORGET_REQUESTER {
             forgetting::log_removal(&mut base.cx, result.map_err(|failure| failure.message));
-        } else if requester == file_merge::STARTUP_REQUESTER {
+        } else if requester == STARTUP_REQUESTER {
             self.on_startup_merge_done(&mut base.cx, result);
         } else if requester >= FIRST_JOIN_REQUESTER {
             self.on_join_done(base, requester, result.map_err(|failure| failure.message));
@@ -160,11 +165,11 @@ impl ReplicaManager {
     }
 
     /// Answers an edit that is in effect but was not stored by a majority in time.
-    pub(crate) fn answer_late(&mut self, base: &mut LowerLayers, requester: u64, how_far: String) {
+    pub(crate) fn answer_unconfirmed(&mut self, base: &mut LowerLayers, requester: u64, progress: String) {
         if requester >= FIRST_JOIN_REQUESTER {
-            self.on_join_done(base, requester, Err(how_far));
+            self.on_join_done(base, requester, Err(progress));
         } else {
-            let result = Err(CommandFailure::new(FailureKind::Late, how_far));
+            let result = Err(CommandFailure::new(FailureKind::Late, progress));
             base.cx.emit(NodeOutput::Response { request: requester, result });
         }
     }

@@ -26,11 +26,9 @@ use crate::catalog::{self, CatalogKey, History};
 use crate::config::VOTES;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
+use crate::node::replica::requesters::FORGET_REQUESTER;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
 use crate::wire::message::CatalogExchange;
-
-/// The requester of a removal by `forget_after`, whose answer is logged.
-pub(super) const FORGET_REQUESTER: u64 = u64::MAX - 1;
 
 impl ReplicaManager {
     /// Removes the members that are overdue. A member stays if the voter set involves it, if this
@@ -67,7 +65,7 @@ impl ReplicaManager {
         );
 
         let ids = overdue.iter().map(|server| cx.server_name(*server)).collect();
-        let request = EditRequest::internal(RequestedChange::Forget(ids, forget_after), cx.now);
+        let request = EditRequest::internal(RequestedChange::RemoveAbsent(ids, forget_after), cx.now);
         replica.queued.requests.push_back(EditRequest { requester: FORGET_REQUESTER, ..request });
         self.write_next(base);
     }
@@ -99,7 +97,7 @@ impl ReplicaManager {
             && let Some(entry) = self.own_entry(cx)
         {
             members.repeat_join(cx, by, Value::Object(entry).to_string());
-        } else if members.is_removed() && replica.is_newcomer(page) {
+        } else if members.is_removed() && replica.is_only_in_own_file(page) {
             members.repeat_join(cx, by, newcomer_entry(cx).to_string());
         }
     }
@@ -166,7 +164,7 @@ impl Replica {
 
     /// Returns whether this server has started without state, and a page of another catalog shows
     /// that only its own file names it so far.
-    pub(crate) fn is_newcomer(&self, page: &CatalogExchange) -> bool {
+    pub(crate) fn is_only_in_own_file(&self, page: &CatalogExchange) -> bool {
         let key = CatalogKey::Server(self.local.id.clone());
         let is_blank = self.catalog.is_empty() && self.catalog.loaded_file().is_none();
         self.local.merges && is_blank && page.entries.iter().all(|(entry, _)| *entry != key)

@@ -22,6 +22,61 @@ use crate::report::hint::{OperatorHint, StepPrecondition};
 /// Number of hints of one kind that are shown one by one.
 const MAX_HINTS_PER_KIND: usize = 5;
 
+impl ReplicaManager {
+    /// Returns the problems of the catalog that need an operator.
+    pub(crate) fn catalog_hints(&self, base: &LowerLayers) -> Vec<OperatorHint> {
+        let Some(replica) = &self.replica else { return Vec::new() };
+        let mut hints = Vec::new();
+
+        if !replica.catalog.file_conflicts().is_empty() {
+            hints.push(file_conflict_hint(&base.cx, &replica.catalog));
+        }
+        hints.extend(unmergeable_entry_hint(&base.cx, replica));
+
+        if let Some(why) = &replica.config_error {
+            let problem =
+                format!("cannot apply the latest changes here: {why}; still running the previous config");
+            hints.push(
+                OperatorHint::new(problem).act("if a script is missing, install it and run `flip reload`"),
+            );
+        }
+        if let Some(why) = &replica.catalog.file_rejection {
+            let problem = format!("{why}; still running the previous config");
+            hints.push(
+                OperatorHint::new(problem).act("correct the file or undo the command, and run `flip reload`"),
+            );
+        }
+
+        if self.has_pending_file() && !base.members.has_quorum {
+            let problem =
+                "the changes in the config file wait for a quorum; still running the previous config";
+            let act = "if the other voters are gone for good, run `flip reload --force`";
+            hints.push(OperatorHint::new(problem).act(act));
+        }
+
+        let pending = replica.local.pending_restart();
+        if !pending.is_empty() {
+            let problem = format!("changes in the config file wait for a restart: {}", pending.join(", "));
+            hints.push(OperatorHint::new(problem).act(format!("restart the daemon on {}", replica.local.id)));
+        }
+
+        if let Some(hint) = outgrown_quorum_hint(&base.cx.config, &replica.catalog) {
+            hints.push(hint);
+        }
+        let unplaceable = base.cx.item_refs().filter(|at| base.cx.has_no_eligible_server(*at));
+        for at in unplaceable.take(MAX_HINTS_PER_KIND) {
+            let system = &base.cx.config.systems[at.system];
+            hints.push(no_eligible_server_hint(&system.name, &system.items[at.item].name));
+        }
+        hints.extend(dangling_reference_hints(replica));
+
+        if let Some(why) = &replica.write_error {
+            hints.push(OperatorHint::new(format!("edits are refused: {why}")));
+        }
+        hints
+    }
+}
+
 /// One of several config files with the same version.
 #[derive(Default)]
 struct FileVariant {
@@ -30,14 +85,6 @@ struct FileVariant {
     /// The result of [`Catalog::changes_to`] for it; none for this server's own file, and for one
     /// that has not been fetched.
     changes: Option<EntryChanges>,
-}
-
-/// Returns the id of a server, or its short id if the config does not name it.
-fn name_of(cx: &Ctx, peer: ServerHash) -> String {
-    match cx.server_with(peer) {
-        Some(server) => cx.server_name(server),
-        None => format!("{:?}", peer.first_short_id()),
-    }
 }
 
 /// Returns the hint about conflicting files of one version: which servers have which, and what this
@@ -71,6 +118,20 @@ fn file_conflict_hint(cx: &Ctx, catalog: &Catalog) -> OperatorHint {
     let has_interface =
         by_hash.values().flat_map(|variant| &variant.changes).any(|changes| changes.interface);
     if has_interface { hint.act(PER_HOST_INTERFACE_HINT) } else { hint }
+}
+
+/// Returns a hint if another server has an entry that is so old that this catalog takes it for a
+/// removed one, and refuses it.
+fn unmergeable_entry_hint(cx: &Ctx, replica: &Replica) -> Option<OperatorHint> {
+    let (peer, key) = replica.pulls.unmergeable.iter().find(|(peer, _)| cx.server_with(**peer).is_some())?;
+    let server = name_of(cx, *peer);
+    let problem = format!(
+        "{key} exists on {server} but not on this server; the configs cannot be merged automatically"
+    );
+    Some(
+        OperatorHint::new(problem)
+            .act(format!("add the missing entry on this server, or remove it on {server}")),
+    )
 }
 
 /// Returns a hint if the config file sets a `quorum` that suited its two servers, and is no
@@ -126,68 +187,10 @@ fn dangling_reference_hints(replica: &Replica) -> Vec<OperatorHint> {
     hints
 }
 
-impl ReplicaManager {
-    /// Returns the problems of the catalog that need an operator.
-    pub(crate) fn catalog_hints(&self, base: &LowerLayers) -> Vec<OperatorHint> {
-        let Some(replica) = &self.replica else { return Vec::new() };
-        let mut hints = Vec::new();
-
-        if !replica.catalog.file_conflicts().is_empty() {
-            hints.push(file_conflict_hint(&base.cx, &replica.catalog));
-        }
-        let unmergeable =
-            replica.pulls.unmergeable.iter().find(|(peer, _)| base.cx.server_with(**peer).is_some());
-        if let Some((peer, key)) = unmergeable {
-            let server = name_of(&base.cx, *peer);
-            let problem = format!(
-                "{key} exists on {server} but not on this server; the configs cannot be merged automatically"
-            );
-            hints.push(
-                OperatorHint::new(problem)
-                    .act(format!("add the missing entry on this server, or remove it on {server}")),
-            );
-        }
-
-        if let Some(why) = &replica.config_error {
-            let problem =
-                format!("cannot apply the latest changes here: {why}; still running the previous config");
-            hints.push(
-                OperatorHint::new(problem).act("if a script is missing, install it and run `flip reload`"),
-            );
-        }
-        if let Some(why) = &replica.catalog.file_rejection {
-            let problem = format!("{why}; still running the previous config");
-            hints.push(
-                OperatorHint::new(problem).act("correct the file or undo the command, and run `flip reload`"),
-            );
-        }
-
-        if self.has_pending_file() && !base.members.has_quorum {
-            let problem =
-                "the changes in the config file wait for a quorum; still running the previous config";
-            let act = "if the other voters are gone for good, run `flip reload --force`";
-            hints.push(OperatorHint::new(problem).act(act));
-        }
-
-        let pending = replica.local.pending_restart();
-        if !pending.is_empty() {
-            let problem = format!("changes in the config file wait for a restart: {}", pending.join(", "));
-            hints.push(OperatorHint::new(problem).act(format!("restart the daemon on {}", replica.local.id)));
-        }
-
-        if let Some(hint) = outgrown_quorum_hint(&base.cx.config, &replica.catalog) {
-            hints.push(hint);
-        }
-        let unplaceable = base.cx.item_refs().filter(|at| base.cx.has_no_eligible_server(*at));
-        for at in unplaceable.take(MAX_HINTS_PER_KIND) {
-            let system = &base.cx.config.systems[at.system];
-            hints.push(no_eligible_server_hint(&system.name, &system.items[at.item].name));
-        }
-        hints.extend(dangling_reference_hints(replica));
-
-        if let Some(why) = &replica.write_error {
-            hints.push(OperatorHint::new(format!("edits are refused: {why}")));
-        }
-        hints
+/// Returns the id of a server, or its short id if the config does not name it.
+fn name_of(cx: &Ctx, peer: ServerHash) -> String {
+    match cx.server_with(peer) {
+        Some(server) => cx.server_name(server),
+        None => format!("{:?}", peer.first_short_id()),
     }
 }

@@ -8,9 +8,6 @@
 //!    (`drive_proposal`, `on_propose`).
 //! 3. The edit is queued again, and written like any other (`commit_proposal`).
 //!
-//! A *promotion* is such an edit that this node makes by itself, to give a new server the vote that
-//! was promised to it.
-//!
 //! # Why this is safe
 //!
 //! Leases and verdicts rely on one thing: any two quorums share a voter. Let E0, E1 and E2 be lists
@@ -35,32 +32,24 @@
 //!   just started does not know what it accepted before, so it accepts nothing for the same time,
 //!   unless it was the only voter at its start, and the list has changed since.
 //!
-//! A server that is new gets its vote by the same rules, and only when its digest shows that it has
-//! stored the catalog ([`ReplicaManager::schedule_promotion`]): a vote that nobody can cast would
-//! cost the others their quorum. It grants leases before that, and nobody counts them yet. So with
-//! its first vote it has granted all that the others hold.
-//!
 //! One case remains. A proposer may be cut off between its own disk and all other servers for
 //! longer than that time, while another change is made. When it is back, it brings a second change.
 //! The resulting list differs by one voter from the present one, but by two from that of a server
 //! that missed the other change. `--force`, a restart with an edited file, and a file of a higher
 //! version from another server skip all this. Hence assumption A6.
 
+mod promotions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-
-use serde_json::Map;
 
 use crate::base::id::ShortId;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
-use crate::catalog::{Edit, VOTES};
-use crate::config::System;
 use crate::interface::{CommandFailure, FailureKind};
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::verdict_quorums::VerdictQuorum;
-use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
-use crate::rules::lease::{max_requested_lease, quarantine_duration};
+use crate::node::replica::{EditRequest, ReplicaManager};
 use crate::wire::message::{Message, ProposalRequest, ProposalResponse};
 
 // The values of `ProposalResponse::refused`.
@@ -70,13 +59,6 @@ const OTHER_PROPOSAL: u8 = 2;
 const JUST_STARTED: u8 = 3;
 
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Upper limit for the stagger between the servers' retries of a promotion, in multiples of
-/// [`limits::PROPOSAL_TTL`].
-const MAX_STAGGER_STEPS: u32 = 8;
-
-/// Time that a server has to grant the leases of all holders, once it may.
-const LEASE_GRANT_MARGIN: Duration = Duration::from_millis(500);
 
 /// The changes of the voters that this node accepted, and the one that it proposes.
 pub(crate) struct VoterChanges {
@@ -103,22 +85,23 @@ struct VoterProposal {
     /// When it was sent first; none before that.
     first_sent: Option<Time>,
     retransmit_at: Time,
-    accepted: BTreeSet<ShortId>,
-    refused: BTreeSet<u8>,
+    accepted_by: BTreeSet<ShortId>,
+    /// The reasons of the refusals so far, as values of `ProposalResponse::refused`.
+    refusal_codes: BTreeSet<u8>,
 }
 
 impl VoterProposal {
     /// Returns the answer to the requester if too few of the voters have accepted in time.
     fn failure(&self, voter_count: usize) -> CommandFailure {
-        let agreed = self.accepted.len();
+        let agreed = self.accepted_by.len();
         let needed = quorum::majority(voter_count);
-        let why = describe_refusals(&self.refused);
+        let why = describe_refusals(&self.refusal_codes);
         let message = format!(
             "nothing was changed: only {agreed} of {voter_count} voters accepted the voter change \
              ({needed} required): {why}"
         );
 
-        let kind = if self.refused.is_empty() { FailureKind::Refused } else { FailureKind::VotersBusy };
+        let kind = if self.refusal_codes.is_empty() { FailureKind::Refused } else { FailureKind::VotersBusy };
         CommandFailure::new(kind, message)
     }
 }
@@ -139,8 +122,8 @@ impl VoterChanges {
             request,
             first_sent: None,
             retransmit_at: Time::ZERO,
-            accepted: BTreeSet::new(),
-            refused: BTreeSet::new(),
+            accepted_by: BTreeSet::new(),
+            refusal_codes: BTreeSet::new(),
         });
     }
 
@@ -172,85 +155,6 @@ impl VoterChanges {
 }
 
 impl ReplicaManager {
-    /// Returns whether this server may have forgotten a change of the voters that it accepted.
-    fn may_have_forgotten_proposal(&self, base: &LowerLayers) -> bool {
-        let may_forget =
-            self.was_voter_at_start && self.sole_voter_hash.is_none_or(|list| list == base.cx.voters_hash);
-        may_forget && base.cx.now.since(base.cx.started) < limits::PROPOSAL_TTL
-    }
-
-    /// Schedules the promotion to voter of a server that has stored the catalog, if it was promised
-    /// a vote.
-    pub(crate) fn schedule_promotion(&mut self, base: &mut LowerLayers, server: usize) {
-        let (cx, members) = (&base.cx, &base.members);
-        let Some(replica) = &mut self.replica else { return };
-        let short = cx.config.servers[server].short;
-        if !cx.pending_voters.contains(&server)
-            || replica.voter_changes.scheduled_promotions.contains_key(&short)
-        {
-            return;
-        }
-
-        // The first server in the list proposes. The others follow later, in case it runs an older
-        // release that does not promote.
-        let ahead = (0..cx.config.me).filter(|other| *other != server && members.view.is_up(*other));
-        let turn = u32::try_from(ahead.count()).unwrap_or(u32::MAX);
-        let at = cx.now + limits::PROPOSAL_TTL.saturating_mul(turn);
-        replica.voter_changes.scheduled_promotions.insert(short, at);
-        self.schedule_catalog_timer(base);
-    }
-
-    /// Returns whether a server may get a vote now. One that has just started grants no leases, so
-    /// if a majority needed its grants, holders would lose theirs.
-    fn may_promote(&self, base: &LowerLayers, server: usize) -> bool {
-        let (cx, members) = (&base.cx, &base.members);
-        let voters = &cx.config.voters;
-        if voters.len() > 1 && self.may_have_forgotten_proposal(base) {
-            return false;
-        }
-
-        let up = voters.iter().filter(|voter| **voter == cx.config.me || members.view.is_up(**voter)).count();
-        // The new server is needed if the voters that are up would be no majority of the larger
-        // list.
-        let needs_it = up < quorum::majority(voters.len() + 1);
-        let grants_at = members.view.get(server).since
-            + quarantine_duration(max_requested_lease(&cx.config))
-            + LEASE_GRANT_MARGIN;
-        !needs_it || cx.now >= grants_at || !cx.config.systems.iter().any(System::has_leases)
-    }
-
-    /// Proposes the promotions that are due.
-    pub(crate) fn propose_due_promotions(&mut self, base: &LowerLayers) {
-        let newcomers = base.cx.pending_voters.iter().copied();
-        let ready: Vec<_> = newcomers.filter(|server| self.may_promote(base, *server)).collect();
-        let Some(replica) = &mut self.replica else { return };
-        let Replica { voter_changes, queued, storing, .. } = replica;
-        let cx = &base.cx;
-
-        voter_changes
-            .scheduled_promotions
-            .retain(|short, _| cx.pending_voters.iter().any(|at| cx.config.servers[*at].short == *short));
-
-        let mut is_busy = voter_changes.proposal.is_some() || storing.is_some();
-        for (short, at) in voter_changes.scheduled_promotions.iter_mut().filter(|(_, at)| **at <= cx.now) {
-            let server = cx.config.server_index(*short).filter(|server| base.members.view.is_up(*server));
-            let Some(server) = server.filter(|server| !is_busy && ready.contains(server)) else {
-                *at = cx.now + PROPOSAL_RETRY_INTERVAL;
-                continue;
-            };
-
-            // A refused promotion is retried, staggered by server: a proposer refuses the proposals
-            // of the others for a while.
-            let turn = u32::try_from(cx.config.me).unwrap_or(u32::MAX).min(MAX_STAGGER_STEPS);
-            *at = cx.now + limits::PROPOSAL_TTL * (2 + turn);
-            is_busy = true;
-
-            let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
-            let edit = Edit::ChangeServer { id: cx.config.servers[server].id.clone(), change };
-            queued.requests.push_back(EditRequest::internal(RequestedChange::Edits(vec![edit]), cx.now));
-        }
-    }
-
     /// Sends a new proposal to the voters, if there is one.
     pub(crate) fn propose(&mut self, base: &mut LowerLayers) {
         let proposal = self.replica.as_ref().and_then(|replica| replica.voter_changes.proposal.as_ref());
@@ -300,7 +204,7 @@ impl ReplicaManager {
 
         proposal.retransmit_at = base.cx.now + PROPOSAL_RETRY_INTERVAL;
         if !base.cx.voting.may_consent() {
-            proposal.refused.insert(JUST_STARTED);
+            proposal.refusal_codes.insert(JUST_STARTED);
             return;
         }
 
@@ -313,7 +217,7 @@ impl ReplicaManager {
             && replica.voter_changes.accept(own, me)
             && let Some(proposal) = &mut replica.voter_changes.proposal
         {
-            proposal.accepted.insert(me);
+            proposal.accepted_by.insert(me);
         }
 
         let message = Message::Propose(ProposalRequest { electorate: voters_hash, id });
@@ -337,8 +241,9 @@ impl ReplicaManager {
         let vote = AcceptedProposal { voters_hash, proposer, id: propose.id, at: base.cx.now };
         // This voter refuses if its list may be out of date: a write under way may change the
         // voters, and a node that cannot apply its catalog still runs an older list.
-        let behind = replica.storing.is_some() || replica.config_error.is_some();
-        let refused = if voters_hash != propose.electorate || behind || !base.cx.voting.may_consent() {
+        let may_be_outdated = replica.storing.is_some() || replica.config_error.is_some();
+        let refused = if voters_hash != propose.electorate || may_be_outdated || !base.cx.voting.may_consent()
+        {
             OTHER_VOTER_SET
         } else if may_have_forgotten {
             JUST_STARTED
@@ -366,10 +271,10 @@ impl ReplicaManager {
         }
 
         if response.refused == ACCEPTED {
-            proposal.accepted.insert(short);
+            proposal.accepted_by.insert(short);
             self.commit_if_accepted(base);
         } else {
-            proposal.refused.insert(response.refused);
+            proposal.refusal_codes.insert(response.refused);
         }
     }
 
@@ -378,7 +283,7 @@ impl ReplicaManager {
         let needed = quorum::majority(base.cx.config.voters.len());
         let voters = VerdictQuorum::of(&base.cx.config).voters;
         let proposal = self.replica.as_ref().and_then(|replica| replica.voter_changes.proposal.as_ref());
-        if proposal.is_some_and(|proposal| proposal.accepted.intersection(&voters).count() >= needed) {
+        if proposal.is_some_and(|proposal| proposal.accepted_by.intersection(&voters).count() >= needed) {
             self.commit_proposal(base);
         }
     }
@@ -389,6 +294,13 @@ impl ReplicaManager {
         // The consent expires, so the edit goes before all requests that wait.
         replica.queued.requests.push_front(EditRequest { voters_agreed: true, ..proposal.request });
         self.write_next(base);
+    }
+
+    /// Returns whether this server may have forgotten a change of the voters that it accepted.
+    fn may_have_forgotten_proposal(&self, base: &LowerLayers) -> bool {
+        let may_forget =
+            self.was_voter_at_start && self.sole_voter_hash.is_none_or(|list| list == base.cx.voters_hash);
+        may_forget && base.cx.now.since(base.cx.started) < limits::PROPOSAL_TTL
     }
 }
 

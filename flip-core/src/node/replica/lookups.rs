@@ -62,21 +62,23 @@ impl ReplicaManager {
     /// the node started to listen.
     pub(crate) fn start_due_lookups(&mut self, base: &LowerLayers) {
         let (cx, members) = (&base.cx, &base.members);
-        let own = cx.config.servers.get(cx.config.me).and_then(|me| me.host.as_ref()).map(|host| &host.name);
+        let own_name =
+            cx.config.servers.get(cx.config.me).and_then(|me| me.host.as_ref()).map(|host| &host.name);
 
         // Several servers may share a name. It needs a lookup if any of them does.
-        let mut names: BTreeMap<Arc<str>, bool> = BTreeMap::new();
-        for (server, host) in cx.config.hosts().filter(|(_, host)| Some(&host.name) != own) {
+        let mut needs_lookup_by_name: BTreeMap<Arc<str>, bool> = BTreeMap::new();
+        for (server, host) in cx.config.hosts().filter(|(_, host)| Some(&host.name) != own_name) {
             let is_responsive = members.is_up_and_responsive(server);
             let is_at_resolved_address = cx.config.servers[server].has_address(cx.addr_of(server));
-            *names.entry(Arc::clone(&host.name)).or_default() |= !is_responsive || !is_at_resolved_address;
+            *needs_lookup_by_name.entry(Arc::clone(&host.name)).or_default() |=
+                !is_responsive || !is_at_resolved_address;
         }
 
         let HostLookups { by_name, queued, .. } = &mut self.lookups;
-        by_name.retain(|name, _| names.contains_key(name));
+        by_name.retain(|name, _| needs_lookup_by_name.contains_key(name));
         let mut running = by_name.values().filter(|lookup| lookup.in_flight).count();
 
-        for (name, needs_lookup) in names {
+        for (name, needs_lookup) in needs_lookup_by_name {
             let lookup = by_name.entry(Arc::clone(&name)).or_default();
             // All is well. Reset the backoff, so that the next silence causes a lookup at once.
             if lookup.resolved && !needs_lookup {
@@ -124,7 +126,8 @@ impl ReplicaManager {
         let found = result.ok()?;
         lookup.resolved = true;
 
-        if !answers.set(name, found) {
+        let has_changed = answers.set(name, found);
+        if !has_changed {
             return None;
         }
 
@@ -182,7 +185,7 @@ impl ReplicaManager {
 
 /// Returns why a change cannot add host names; none if it can. A server with an older release does
 /// not read such an entry, and after its next start it would run its config file alone.
-pub(super) fn dns_unsupported(
+pub(super) fn host_name_refusal(
     base: &LowerLayers,
     wanted: &Config,
     change: &RequestedChange,
@@ -218,9 +221,11 @@ fn new_host_name(wanted: &Config, change: &RequestedChange) -> Option<String> {
                 _ => None,
             });
         }
-        RequestedChange::File(text, _) => text,
-        RequestedChange::Merge(merge) => &merge.file.text,
-        RequestedChange::Stays(_) | RequestedChange::Voters(_) | RequestedChange::Forget(..) => return None,
+        RequestedChange::ReplaceFile(text, _) => text,
+        RequestedChange::MergeFile(merge) => &merge.file.text,
+        RequestedChange::Stays(_) | RequestedChange::CopyVoters(_) | RequestedChange::RemoveAbsent(..) => {
+            return None;
+        }
     };
 
     let file = config::to_json(text)?;

@@ -24,6 +24,8 @@
 //!
 //! So no change takes effect or is acknowledged here before it is on this node's disk. Changes that
 //! come during a write wait for the next batch, and share one write and one new config.
+//!
+//! This file has the state that these steps share. The steps themselves are in `write`.
 
 pub(crate) mod adoption;
 pub(crate) mod agreement;
@@ -44,36 +46,37 @@ mod participation;
 mod privileges;
 mod push;
 mod rebalance;
+mod requesters;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tombstones;
 pub(crate) mod validation;
 mod voter_edits;
+mod write;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::event::Event;
 use crate::base::id::ServerHash;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{
-    self, Catalog, CatalogDigest, CatalogEntry, CatalogKey, ComposedConfig, Edit, FileLayer, LibrarySettings,
+    Catalog, CatalogDigest, CatalogEntry, CatalogKey, ComposedConfig, Edit, FileLayer, LibrarySettings,
     LocalSettings, ResolvedScript,
 };
 use crate::config::Config;
 use crate::config::privileges::PrivilegePlan;
-use crate::interface::{CommandFailure, StateWrite};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::adoption::ConfigAdoption;
-use crate::node::replica::apply::{ApplyUrgency, has_many_servers, min_apply_interval};
+use crate::node::replica::apply::{ApplyUrgency, min_apply_interval};
 use crate::node::replica::exchange::{FullSyncProgress, PullSchedule};
-use crate::node::replica::join::{JoinTable, NO_REQUESTER};
+use crate::node::replica::join::JoinTable;
 use crate::node::replica::lookups::HostLookups;
 use crate::node::replica::push::{EntryPush, MAX_PUSH_ATTEMPTS};
+use crate::node::replica::requesters::NO_REQUESTER;
 
 /// Manages the catalog replica, the config that follows from it, and servers that join.
 pub(crate) struct ReplicaManager {
@@ -83,7 +86,7 @@ pub(crate) struct ReplicaManager {
     pub(crate) joins: JoinTable,
     pub(crate) lookups: HostLookups,
     /// The systems in which this member of the library has taken part since its start.
-    served_systems: BTreeSet<String>,
+    declared_systems: BTreeSet<String>,
     /// True if this server had a vote when it started. Otherwise it has accepted no change of the
     /// voters recently.
     was_voter_at_start: bool,
@@ -98,7 +101,12 @@ pub(crate) struct Replica {
     pub(crate) catalog: Catalog,
     /// The settings in this server's own file that apply only to itself.
     local: LocalSettings,
+    /// The number of this server's run, which grows with each start.
+    generation: u64,
+
+    // Writing to the disk.
     queued: QueuedChanges,
+    /// The batch that is being written.
     storing: Option<WriteBatch>,
     /// The number of the next batch or push. Later generations of this server do not use it again.
     next_id: u64,
@@ -110,54 +118,63 @@ pub(crate) struct Replica {
     appended_bytes: usize,
     /// The reason why the last write failed.
     pub(crate) write_error: Option<String>,
+
+    // Applying the stored catalog as the running config.
+    /// The last config that was composed from the catalog.
+    composed: Option<ComposedConfig>,
+    /// True if the stored catalog has not been applied yet.
+    apply_pending: bool,
+    /// How urgently the stored catalog must be applied.
+    urgency: ApplyUrgency,
+    /// True if the stored catalog has another config file or other local settings than the running
+    /// config.
+    has_new_file: bool,
+    /// When a config was last applied.
+    last_applied: Option<Time>,
     /// The reason why the stored catalog cannot be applied.
     pub(crate) config_error: Option<String>,
+
+    // The exchange with other servers.
+    /// The pushes that wait for acknowledgements, by their ids.
     pub(crate) pushes: BTreeMap<u64, EntryPush>,
     /// True from the end of a write until its edits are pushed.
     push_pending: bool,
     pulls: PullSchedule,
-    /// Servers that were seen to have the same catalog since it last changed.
-    in_sync: BTreeSet<ServerHash>,
-    /// A higher floor that waits for absent servers.
-    pending_floor: Option<tombstones::PendingFloor>,
-    /// Servers whose last digest showed another catalog.
-    out_of_sync: BTreeSet<ServerHash>,
     /// When a digest of the present catalog goes to all servers.
     digest_due: Option<Time>,
+    /// Servers that were seen to have the same catalog since it last changed.
+    in_sync: BTreeSet<ServerHash>,
+    /// Servers whose last digest showed another catalog.
+    out_of_sync: BTreeSet<ServerHash>,
+    /// A higher floor that waits for absent servers.
+    pending_floor: Option<tombstones::PendingFloor>,
+    /// How often another server had a file of the same version with different content.
+    pub(crate) conflict_count: u64,
+
+    // Whether the catalog is complete.
+    /// True if this node has caught up with a complete catalog of another server since its start.
+    has_caught_up: bool,
+    /// The counter of the stored catalog at the start.
+    count_at_start: u64,
+    /// While this catalog is incomplete: the servers whose complete catalog it has caught up with.
+    caught_up_with: CatchUpSources,
+    /// Servers whose last digest showed the same records, and whose catalogs are not known to be
+    /// complete either.
+    matching_incomplete: BTreeSet<ServerHash>,
+    /// True if [`Catalog::is_complete`] has changed and is not on disk yet.
+    completeness_unsaved: bool,
+
+    // Edits that this node makes by itself, and changes of the voters.
     /// When it is this server's turn to rebalance homes.
     rebalance_due: Option<Time>,
     /// True if a voter gives new members their share of the items of programs.
     has_balancer: bool,
     balancer: balancer::Balancer,
-    /// The last config that was composed from the catalog.
-    composed: Option<ComposedConfig>,
-    /// True if the stored catalog has not been applied yet.
-    apply_pending: bool,
-    /// True if the stored catalog has another config file or other local settings than the running
-    /// config.
-    has_new_file: bool,
-    /// How urgently the stored catalog must be applied.
-    urgency: ApplyUrgency,
-    /// When a config was last applied.
-    last_applied: Option<Time>,
-    /// True if [`Catalog::is_complete`] has changed and is not on disk yet.
-    completeness_unsaved: bool,
-    /// This server's generation.
-    generation: u64,
-    /// True if this node has caught up with a complete catalog of another server since its start.
-    has_synced: bool,
-    /// The counter of the stored catalog at the start.
-    count_at_start: u64,
-    /// Servers whose last digest showed the same records, and whose catalogs are not known to be
-    /// complete either.
-    matching_incomplete: BTreeSet<ServerHash>,
-    /// While this catalog is incomplete: the servers whose complete catalog it has caught up with.
-    synced_from: SyncSources,
-    /// How often another server had a file of the same version with different content.
-    pub(crate) conflict_count: u64,
     voter_changes: legacy_voters::VoterChanges,
     agreement: agreement::AgreementState,
     file_merges: file_merge::FileMerges,
+
+    // Checks of requests.
     /// The privileges that this program kept when it started; none if it gave up nothing.
     retained_privileges: Option<PrivilegePlan>,
     /// None if the driver has no scripts. It has no effects, so a `Node` stays `UnwindSafe`, as
@@ -166,7 +183,7 @@ pub(crate) struct Replica {
 }
 
 /// Servers whose complete catalog was pulled, each with its keys and floor if that was a full sync.
-type SyncSources = BTreeMap<ServerHash, Option<FullSyncProgress>>;
+type CatchUpSources = BTreeMap<ServerHash, Option<FullSyncProgress>>;
 
 /// Changes that wait for the disk.
 #[derive(Default)]
@@ -176,7 +193,7 @@ pub(crate) struct QueuedChanges {
     file: Option<(FileLayer, ServerHash)>,
     /// Servers with a complete catalog from which this one has everything once these changes are
     /// stored.
-    synced_from: SyncSources,
+    caught_up_with: CatchUpSources,
     /// The pushes to acknowledge once these changes are stored, each as its sender and its id.
     acks: Vec<(ServerHash, u64)>,
     requests: VecDeque<EditRequest>,
@@ -194,12 +211,10 @@ impl QueuedChanges {
 
 /// A request to change the catalog.
 pub(crate) struct EditRequest {
-    /// The number to which the answer goes: that of a command of the driver, or from
-    /// `FIRST_JOIN_REQUESTER` on that of a joining server or of this node itself.
+    /// The number to which the answer goes (see `requesters`).
     requester: u64,
     change: RequestedChange,
-    /// True if the answer is due as soon as this server has stored the change.
-    local: bool,
+    answer_after: AnswerAfter,
     force: bool,
     deadline: Time,
     /// True if the voters have agreed to this change of the voters.
@@ -210,12 +225,33 @@ impl EditRequest {
     /// Returns a request that this node makes for itself.
     fn internal(change: RequestedChange, now: Time) -> Self {
         let deadline = now + limits::PROPOSAL_TTL;
-        Self { requester: NO_REQUESTER, change, local: true, force: false, deadline, voters_agreed: false }
+        Self {
+            requester: NO_REQUESTER,
+            change,
+            answer_after: AnswerAfter::LocalWrite,
+            force: false,
+            deadline,
+            voters_agreed: false,
+        }
     }
 
     const fn waiter(&self, description: String) -> EditWaiter {
-        EditWaiter { requester: self.requester, local: self.local, deadline: self.deadline, description }
+        EditWaiter {
+            requester: self.requester,
+            answer_after: self.answer_after,
+            deadline: self.deadline,
+            description,
+        }
     }
+}
+
+/// The point at which a requester gets its answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AnswerAfter {
+    /// This server has stored the change.
+    LocalWrite,
+    /// A majority of the voters has stored the change.
+    Majority,
 }
 
 enum RequestedChange {
@@ -223,17 +259,18 @@ enum RequestedChange {
     /// Items that stay away from their homes, or return there.
     Stays(Vec<NamedStay>),
     /// A file with `"reload": "replace"`.
-    File(String, Vec<ResolvedScript>),
-    Merge(Box<file_merge::MergeRequest>),
+    ReplaceFile(String, Vec<ResolvedScript>),
+    /// A file with `"reload": "merge"`.
+    MergeFile(Box<file_merge::MergeRequest>),
     /// The copy of the agreed voters for older releases.
-    Voters(Vec<String>),
+    CopyVoters(Vec<String>),
     /// The removal of servers that have been away for this long.
-    Forget(Vec<String>, Duration),
+    RemoveAbsent(Vec<String>, Duration),
 }
 
 impl RequestedChange {
     const fn is_file(&self) -> bool {
-        matches!(self, Self::File(..) | Self::Merge(_))
+        matches!(self, Self::ReplaceFile(..) | Self::MergeFile(_))
     }
 }
 
@@ -248,8 +285,7 @@ struct NamedStay {
 /// The requester of an accepted change, who waits for the answer.
 pub(crate) struct EditWaiter {
     requester: u64,
-    /// True if the answer is due as soon as this server has stored the change.
-    local: bool,
+    answer_after: AnswerAfter,
     deadline: Time,
     /// The change, described for the operator.
     description: String,
@@ -268,7 +304,7 @@ struct WriteBatch {
     local: Option<LocalSettings>,
     /// This server's own file, if its changes are among the entries.
     merged: Option<FileLayer>,
-    synced_from: SyncSources,
+    caught_up_with: CatchUpSources,
     acks: Vec<(ServerHash, u64)>,
     waiters: Vec<EditWaiter>,
     /// True if this batch stores a change of [`Catalog::is_complete`].
@@ -302,22 +338,11 @@ pub(crate) struct WrittenBatch {
     own_entries: Vec<CatalogEntry>,
     waiters: Vec<EditWaiter>,
     former_voters: Option<BTreeSet<ServerHash>>,
+    /// The highest stamp counter in the catalog, for the acknowledgements.
     count: u64,
     /// True if the node may run the resulting config without a pause.
     pub(crate) apply_now: bool,
 }
-
-/// Delay of the digest broadcast after a change, so that several changes share one.
-const DIGEST_DELAY: Duration = Duration::from_millis(100);
-
-/// More entries than this keep each member busy for some milliseconds.
-const MAX_LIGHT_BATCH_LEN: usize = 1024;
-
-/// The estimated length of a record on disk.
-const ESTIMATED_RECORD_LEN: usize = 64;
-
-/// The catalog's file is not compacted before this many bytes were appended to it.
-const MIN_COMPACTION_LEN: usize = 1 << 20;
 
 impl ReplicaManager {
     pub(crate) fn new(config: Arc<Config>) -> Self {
@@ -327,7 +352,7 @@ impl ReplicaManager {
             replica: None,
             joins: JoinTable::default(),
             lookups: HostLookups::new(&config),
-            served_systems: BTreeSet::new(),
+            declared_systems: BTreeSet::new(),
             adoption: ConfigAdoption::new(config),
         }
     }
@@ -385,160 +410,6 @@ impl ReplicaManager {
             || replica.pushes.values().any(|push| !push.waiters.is_empty())
     }
 
-    /// Begins to write the changes that wait, unless a write is under way.
-    pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
-        self.store_fetched_catalog(&mut base.cx);
-        let Some(mut replica) = self.replica.take() else { return };
-
-        let mut answers = Vec::new();
-        if replica.storing.is_none() && replica.joins_due(base).is_none_or(|due| due <= base.cx.now) {
-            replica.agreement.is_unfounded = base.cx.voting.is_unfounded();
-            replica.has_balancer = base.expects_balancer();
-            answers = replica.start_batch(&self.adoption.wanted);
-            if let Some(write) = replica.next_write() {
-                base.cx.emit(write);
-            }
-        }
-
-        // If nothing has to be written, the entries of the others are on disk already.
-        let is_idle = replica.storing.is_none();
-        let acks = if is_idle { std::mem::take(&mut replica.queued.acks) } else { Vec::new() };
-        let count = replica.catalog.count();
-        replica.save_loaded(&mut base.cx);
-        self.replica = Some(replica);
-
-        // `self.replica` must be put back before this, because `answer_edit` records there that the
-        // merge of the config file at the start was refused.
-        for (requester, result) in answers {
-            self.answer_edit(base, requester, result.map_err(CommandFailure::from));
-        }
-        self.acknowledge(base, acks, count);
-        self.propose(base);
-    }
-
-    /// Merges the batch that has been written. If the write failed, refuses its edits and returns
-    /// none.
-    pub(crate) fn on_stored(
-        &mut self,
-        base: &mut LowerLayers,
-        id: u64,
-        result: Result<(), String>,
-    ) -> Option<WrittenBatch> {
-        let replica = self.replica.as_mut()?;
-        let mut batch = replica.storing.take_if(|batch| batch.id == id)?;
-        if let Err(why) = result {
-            self.on_write_failed(base, batch, why);
-            return None;
-        }
-        if let Some(catalog) = batch.replacement {
-            return self.switch_catalog(base, *catalog);
-        }
-
-        replica.write_error = None;
-        replica.push_pending = true;
-        replica.agreement.is_forced |= batch.forces_voters;
-        replica.file_may_be_damaged = false;
-        // The catalog changes, so earlier comparisons with other servers no longer count.
-        if !batch.entries.is_empty() || batch.file.is_some() {
-            replica.in_sync.clear();
-            replica.matching_incomplete.clear();
-            replica.digest_due.get_or_insert(base.cx.now + DIGEST_DELAY);
-        }
-
-        let adopted_file =
-            batch.file.as_ref().map(|file| (file.version, replica.catalog.ended_by(file.version)));
-        replica.track_config_change(&mut batch, has_many_servers(base));
-        if let Some(file) = batch.file {
-            replica.catalog.set_file(file);
-        }
-        if batch.entries.len() > MAX_LIGHT_BATCH_LEN {
-            base.members.expect_load(base.cx.now);
-        }
-
-        let is_rumor = exchange::is_spread_by_rumor(&base.cx, batch.entries.len());
-        for (key, record) in batch.entries {
-            let is_merged = replica.catalog.merge(key.clone(), record);
-            if !is_merged && let Some(composed) = &mut replica.composed {
-                // The floor has risen during the write, so the catalog has refused the record. The
-                // config that was composed with that record must be corrected.
-                composed.outdate([key]);
-            }
-        }
-
-        if let Some(local) = batch.local {
-            replica.local = local;
-            replica.catalog.file_rejection = None;
-            if !replica.local.merges {
-                replica.forget_loaded();
-            }
-        }
-        if let Some(file) = batch.merged {
-            replica.set_loaded(file);
-            replica.save_loaded(&mut base.cx);
-        }
-        replica.record_synced_from(batch.synced_from, &self.adoption.wanted);
-
-        let count = replica.catalog.count();
-        if let Some((version, ended)) = adopted_file {
-            let from = batch.file_sender.and_then(|from| base.cx.server_with(from));
-            let ended = ended.iter().map(ToString::to_string).collect();
-            base.cx.event(Event::CatalogFile { version, from, ended });
-        }
-        let apply_now = min_apply_interval(base).is_zero() || replica.urgency > ApplyUrgency::Debounced;
-        if is_rumor {
-            self.spread_rumor(base);
-        }
-
-        let WriteBatch { acks, own_entries, waiters, former_voters, .. } = batch;
-        Some(WrittenBatch { acks, own_entries, waiters, former_voters, count, apply_now })
-    }
-
-    /// Refuses the edits of a batch that could not be written, and arranges for the rest of it to
-    /// come again.
-    fn on_write_failed(&mut self, base: &mut LowerLayers, batch: WriteBatch, why: String) {
-        let Some(replica) = &mut self.replica else { return };
-
-        // A part of the batch may be on disk.
-        replica.file_may_be_damaged = true;
-        // The batch may have had this server's new address, which then has to be recorded again.
-        base.members.removal.address_changed |= replica.local.has_moved();
-        // The batch may have had pages of a pull. The later pages do not make up for the lost ones,
-        // so no pull counts as finished, and the pulls start again.
-        replica.agreement.pulled_at.clear();
-        replica.pulls.retry_after_failed_write(&base.cx);
-        replica.queued.synced_from.clear();
-
-        let message = format!("cannot write to the state dir: {why}; nothing was changed");
-        let is_new_error = replica.write_error.as_deref() != Some(&message);
-        replica.write_error = Some(message.clone());
-        if is_new_error {
-            base.cx.event(Event::CatalogNotStored { why });
-        }
-        for waiter in batch.waiters {
-            self.answer_edit(base, waiter.requester, Err(message.as_str().into()));
-        }
-
-        self.write_next(base);
-        // The completeness is left to a later write. Starting one for it would spin on a failing
-        // disk.
-        if let Some(replica) = &mut self.replica {
-            replica.completeness_unsaved |= batch.saves_completeness;
-        }
-        self.schedule_catalog_timer(base);
-    }
-
-    /// Sends a stored batch to the others, after the config that follows from it took effect.
-    pub(crate) fn replicate_batch(&mut self, base: &mut LowerLayers, mut written: WrittenBatch) {
-        if let Some(replica) = &mut self.replica {
-            replica.push_pending = false;
-        }
-        self.acknowledge(base, std::mem::take(&mut written.acks), written.count);
-        self.push_own_entries(base, written);
-        self.drive_pull(base);
-        self.schedule_catalog_timer(base);
-        self.write_next(base);
-    }
-
     /// Continues with proposals, digests and writes that may have waited for the config.
     pub(crate) fn continue_catalog(&mut self, base: &mut LowerLayers) {
         self.drive_proposal(base);
@@ -566,7 +437,7 @@ impl ReplicaManager {
         });
         let others = [
             replica.apply_due(min_apply_interval(base)),
-            replica.joins_due(base),
+            replica.batched_joins_due(base),
             replica.pulls.due(replica.is_busy()),
             replica.voter_changes.due(),
             replica.digest_due,
@@ -626,9 +497,9 @@ impl Replica {
             last_applied: None,
             completeness_unsaved: false,
             generation,
-            has_synced: false,
+            has_caught_up: false,
             matching_incomplete: BTreeSet::new(),
-            synced_from: BTreeMap::new(),
+            caught_up_with: BTreeMap::new(),
             conflict_count: 0,
             voter_changes: legacy_voters::VoterChanges::new(next_id),
             agreement: agreement::AgreementState::default(),
@@ -641,49 +512,5 @@ impl Replica {
     /// Returns whether anything is being written to disk or waits for it.
     fn is_busy(&self) -> bool {
         self.storing.is_some() || !self.queued.entries.is_empty()
-    }
-
-    /// Returns when the queued changes are written, if they are only joins to a large cluster.
-    /// Servers that join at once then come in few batches, and each batch costs a datagram between
-    /// all members.
-    fn joins_due(&self, base: &LowerLayers) -> Option<Time> {
-        let QueuedChanges { entries, file, requests, .. } = &self.queued;
-        let has_only_joins = entries.is_empty()
-            && file.is_none()
-            && !requests.is_empty()
-            && requests.iter().all(|request| join::is_join(request.requester));
-        if !has_many_servers(base) || !has_only_joins || self.storing.is_some() {
-            return None;
-        }
-
-        let pause = limits::PER_SERVER_ADOPTION_DELAY * base.cx.config.servers.len() as u32;
-        Some(self.last_applied? + 2 * pause)
-    }
-
-    /// Returns the write for the batch that was begun. It appends to the file, or replaces the
-    /// whole file if that may be damaged, has purged records, or consists mostly of overwritten
-    /// records.
-    fn next_write(&mut self) -> Option<StateWrite> {
-        let batch = self.storing.as_ref()?;
-        let bytes = catalog::disk::frame(batch.file.as_ref(), &self.catalog, batch.entries.clone());
-
-        let live_bytes = self.catalog.len() * ESTIMATED_RECORD_LEN + self.catalog.file().text.len();
-        let is_mostly_overwritten = self.appended_bytes >= MIN_COMPACTION_LEN + 4 * live_bytes;
-        if !self.file_may_be_damaged && !self.needs_compaction && !is_mostly_overwritten {
-            self.appended_bytes += bytes.len();
-            return Some(StateWrite::Catalog { id: batch.id, bytes, whole: false });
-        }
-
-        let mut all = self.catalog.clone();
-        if let Some(file) = &batch.file {
-            all.set_file(file.clone());
-        }
-        for (key, record) in &batch.entries {
-            all.merge(key.clone(), record.clone());
-        }
-
-        self.appended_bytes = 0;
-        self.needs_compaction = false;
-        Some(StateWrite::Catalog { id: batch.id, bytes: catalog::disk::encode_file(&all), whole: true })
     }
 }

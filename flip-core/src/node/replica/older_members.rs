@@ -10,8 +10,9 @@ use crate::node::replica::RequestedChange;
 use crate::report::hint::join_names;
 
 /// Returns why a change has to wait for an upgrade; none if all members that answer can read it.
-pub(super) fn key_unsupported(base: &LowerLayers, change: &RequestedChange) -> Option<String> {
-    let mut keys = keys_in(change);
+pub(super) fn new_key_refusal(base: &LowerLayers, change: &RequestedChange) -> Option<String> {
+    let mut keys = new_keys_in(change);
+    // A local key applies to this server alone, so no other member has to read it.
     keys.retain(|key| !key.is_local);
     // A release that reads the newest key reads the others too.
     let key = keys.iter().max_by_key(|key| key.version)?;
@@ -27,22 +28,28 @@ pub(super) fn key_unsupported(base: &LowerLayers, change: &RequestedChange) -> O
     Some(format!("nothing was changed: `{path}` requires a newer release on {ids}; upgrade flip there first"))
 }
 
-fn keys_in(change: &RequestedChange) -> Vec<NewKey> {
+/// Returns the keys in a change that not every release can read, each with the version that it
+/// needs.
+fn new_keys_in(change: &RequestedChange) -> Vec<NewKey> {
     match change {
-        RequestedChange::File(text, _) => to_json(text).as_ref().map(new_keys).unwrap_or_default(),
-        RequestedChange::Merge(merge) => to_json(&merge.file.text).as_ref().map(new_keys).unwrap_or_default(),
+        RequestedChange::ReplaceFile(text, _) => to_json(text).as_ref().map(new_keys).unwrap_or_default(),
+        RequestedChange::MergeFile(merge) => {
+            to_json(&merge.file.text).as_ref().map(new_keys).unwrap_or_default()
+        }
         RequestedChange::Edits(edits) => {
             let mut found = NewKeys::default();
             for edit in edits {
-                visit_edit(&mut found, edit);
+                collect_new_keys(&mut found, edit);
             }
             found.0
         }
-        RequestedChange::Stays(_) | RequestedChange::Voters(_) | RequestedChange::Forget(..) => Vec::new(),
+        RequestedChange::Stays(_) | RequestedChange::CopyVoters(_) | RequestedChange::RemoveAbsent(..) => {
+            Vec::new()
+        }
     }
 }
 
-fn visit_edit(found: &mut NewKeys, edit: &Edit) {
+fn collect_new_keys(found: &mut NewKeys, edit: &Edit) {
     match edit {
         Edit::SetServer { value: server, .. } | Edit::ChangeServer { change: server, .. } => {
             found.visit_settings("", server);

@@ -1,4 +1,4 @@
-//! Keeps a member of the library in the systems that its program has declared.
+//! Keeps a program that embeds flip in the *systems* (named groups of items) that it has declared.
 //!
 //! A server's entry in the catalog (the cluster's replicated config) is one record, which includes
 //! its `systems`. Another member may overwrite the entry with an older copy, when it records a new
@@ -15,20 +15,20 @@ use crate::config::Config;
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
-use crate::node::replica::join::NO_REQUESTER;
+use crate::node::replica::requesters::NO_REQUESTER;
 
 impl ReplicaManager {
     /// Remembers this member's systems, before the config changes.
     pub(crate) fn note_participation(&mut self) {
         if self.library_settings().is_some() {
             let present = own_systems(&self.adoption.wanted).unwrap_or_default();
-            self.served_systems.extend(present.into_iter().map(str::to_owned));
+            self.declared_systems.extend(present.into_iter().map(str::to_owned));
         }
     }
 
     /// Adds the systems to this member's entry again that it has lost.
     pub(crate) fn restore_participation(&mut self, base: &mut LowerLayers) {
-        if self.served_systems.is_empty() || base.members.leaving.is_some() {
+        if self.declared_systems.is_empty() || base.members.leaving.is_some() {
             return;
         }
 
@@ -36,16 +36,16 @@ impl ReplicaManager {
         let Some(present) = own_systems(config) else { return };
         let mut wanted = present.clone();
         for (system, spec) in config.systems.iter().enumerate() {
-            let is_lost = self.served_systems.contains(&spec.name) && !present.contains(spec.name.as_str());
+            let is_lost = self.declared_systems.contains(&spec.name) && !present.contains(spec.name.as_str());
             if !is_lost {
                 continue;
             }
 
             // A system is not restored if this member now takes part in another version of it. An
             // earlier run under this id may have served a version that the program no longer has.
-            let is_replaced =
+            let is_in_other_version =
                 config.other_versions(system).iter().any(|version| config.takes_part(config.me, *version));
-            if !is_replaced {
+            if !is_in_other_version {
                 wanted.insert(&spec.name);
             }
         }

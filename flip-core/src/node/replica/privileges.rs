@@ -42,54 +42,56 @@ struct ServerPrivileges<'a> {
     id: &'a str,
     is_own: bool,
     /// The privileges that the running config needs.
-    before: PrivilegePlan,
-    /// The privileges that the daemon kept; for another server, the same as `before`.
+    needed_before: PrivilegePlan,
+    /// The privileges that the daemon kept; for another server, the same as `needed_before`.
     retained: PrivilegePlan,
+    /// The privileges that the new config needs.
     needed: PrivilegePlan,
 }
 
 impl ServerPrivileges<'_> {
     /// Returns the capabilities that this change newly needs and that the daemon gave up. Those
     /// that the running config needs already are not blamed on the change.
-    fn lacks(&self) -> Vec<Capability> {
-        let mut lacks = self.retained.lacks(&self.needed);
-        lacks.retain(|capability| self.before.lacks(&self.needed).contains(capability));
-        lacks
+    fn newly_missing(&self) -> Vec<Capability> {
+        let mut missing = self.retained.lacks(&self.needed);
+        missing.retain(|capability| self.needed_before.lacks(&self.needed).contains(capability));
+        missing
     }
 
     /// Returns whether the daemon has to restart, and this change is the reason.
     fn needs_restart(&self) -> bool {
-        self.retained.misses(&self.needed).is_some() && self.before.misses(&self.needed).is_some()
+        self.retained.misses(&self.needed).is_some() && self.needed_before.misses(&self.needed).is_some()
     }
 }
 
-/// Returns the privileges of the servers that both configs name. `own` is what this daemon kept.
+/// Returns the privileges of the servers that both configs name.
 fn server_privileges<'a>(
-    own: &PrivilegePlan,
+    retained_here: &PrivilegePlan,
     running: &Config,
     wanted: &'a Config,
 ) -> Vec<ServerPrivileges<'a>> {
     let mut all = Vec::new();
     for (server, spec) in wanted.servers.iter().enumerate() {
         let Some(position) = running.servers.with_id(&spec.id) else { continue };
-        let before = running.privilege_plan_of(position);
+        let needed_before = running.privilege_plan_of(position);
         let is_own = server == wanted.me;
-        let retained = if is_own { own.clone() } else { before.clone() };
+        let retained = if is_own { retained_here.clone() } else { needed_before.clone() };
         let needed = wanted.privilege_plan_of(server);
-        all.push(ServerPrivileges { id: &spec.id, is_own, before, retained, needed });
+        all.push(ServerPrivileges { id: &spec.id, is_own, needed_before, retained, needed });
     }
     all
 }
 
-fn check_privileges(own: &PrivilegePlan, running: &Config, wanted: &Config) -> Result<(), String> {
-    let all = server_privileges(own, running, wanted);
-    let lacking: Vec<_> = all.iter().filter(|server| !server.lacks().is_empty()).collect();
-    let missing: BTreeSet<_> = lacking.iter().flat_map(|server| server.lacks()).collect();
+fn check_privileges(retained_here: &PrivilegePlan, running: &Config, wanted: &Config) -> Result<(), String> {
+    let all = server_privileges(retained_here, running, wanted);
+    let lacking: Vec<_> = all.iter().filter(|server| !server.newly_missing().is_empty()).collect();
+    let missing: BTreeSet<_> = lacking.iter().flat_map(|server| server.newly_missing()).collect();
 
     let is_lacking_here = lacking.iter().any(|server| server.is_own);
     let each_is_kept_somewhere = missing.iter().all(|capability| {
-        all.iter()
-            .any(|server| server.needed.vital.contains(capability) && !server.lacks().contains(capability))
+        all.iter().any(|server| {
+            server.needed.vital.contains(capability) && !server.newly_missing().contains(capability)
+        })
     });
     if !is_lacking_here && each_is_kept_somewhere {
         return Ok(());
@@ -105,8 +107,8 @@ fn check_privileges(own: &PrivilegePlan, running: &Config, wanted: &Config) -> R
     ))
 }
 
-fn restart_warning(own: &PrivilegePlan, running: &Config, wanted: &Config) -> String {
-    let all = server_privileges(own, running, wanted);
+fn restart_warning(retained_here: &PrivilegePlan, running: &Config, wanted: &Config) -> String {
+    let all = server_privileges(retained_here, running, wanted);
     let ids: Vec<_> = all.iter().filter(|server| server.needs_restart()).map(|server| server.id).collect();
     if ids.is_empty() {
         return String::new();

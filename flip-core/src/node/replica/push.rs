@@ -1,31 +1,32 @@
-//! Sends the catalog entries that this node has made to the other servers, and acknowledges theirs.
-//! The catalog is the cluster's replicated config.
+//! Sends the catalog entries that this node has made to the other servers. The catalog is the
+//! cluster's replicated config.
 //!
 //! 1. When an edit is on this node's disk, `push_own_entries` sends its entries to the servers that
 //!    are up, as one *push*.
-//! 2. A receiver queues the entries (`on_entries`), and acknowledges them once they are on its
+//! 2. A receiver queues the entries (`receive`), and acknowledges them once they are on its
 //!    disk. If it has a later edit of the same entry, it answers that the push is *beaten* instead.
 //! 3. The *waiters*, the requesters of the edit, are answered once a majority of the voters has
-//!    acknowledged the push (`check_push`), or when their deadline has passed.
+//!    acknowledged the push (`answer_if_acknowledged`), or when their deadline has passed.
 //! 4. The push is repeated until all servers have acknowledged it, or its attempts run out. A
 //!    server that has missed it pulls the entries later (`exchange`).
+
+mod receive;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::base::id::ServerHash;
 use crate::base::time::Time;
-use crate::base::voter_set::VoterSet;
 use crate::base::{limits, quorum};
 use crate::catalog::disk::size_of_entry;
-use crate::catalog::{Catalog, CatalogEntry, CatalogKey, HomeKey};
+use crate::catalog::{CatalogEntry, HomeKey};
 use crate::interface::{CommandFailure, FailureKind};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::exchange::is_spread_by_rumor;
-use crate::node::replica::{EditWaiter, ReplicaManager, WrittenBatch, agreement, join};
+use crate::node::replica::requesters::FIRST_JOIN_REQUESTER;
+use crate::node::replica::{AnswerAfter, EditWaiter, ReplicaManager, WrittenBatch, agreement};
 use crate::wire::message::{CatalogExchange, EntriesAck, EntriesPush, Message};
-use crate::wire::voters::VoterMessage;
 
 /// First pause before a push is sent again. It grows with each repetition.
 const PUSH_BACKOFF: Duration = Duration::from_millis(100);
@@ -60,32 +61,12 @@ struct AckCounts {
 }
 
 impl ReplicaManager {
-    /// Acknowledges pushes whose entries are on this disk.
-    ///
-    /// A server that lost its catalog acknowledges nothing before it has everything again that it
-    /// may have acknowledged earlier. Otherwise, a majority with it could contradict an earlier
-    /// one. The others send their entries again.
-    pub(crate) fn acknowledge(&mut self, base: &mut LowerLayers, acks: Vec<(ServerHash, u64)>, count: u64) {
-        let Some(replica) = self.replica.as_ref().filter(|replica| replica.catalog.is_complete()) else {
-            return;
-        };
-
-        let runs = replica.config_error.is_none();
-        for (server, push) in acks {
-            let Some(server) = base.cx.server_with(server) else { continue };
-            let ack = EntriesAck { push, count, beaten: false, runs };
-            match base.cx.voting.set().map(VoterSet::id) {
-                Some(set) => base.cx.send_to_voter(server, &VoterMessage::Ack(set, ack)),
-                None => base.cx.send(server, &Message::Kept(ack)),
-            }
-        }
-    }
-
     /// Sends entries that this node made and stored to all servers that are up. Answers the
     /// requesters that wait only for the local disk.
     pub(crate) fn push_own_entries(&mut self, base: &mut LowerLayers, written: WrittenBatch) {
         let WrittenBatch { own_entries: own, waiters, former_voters, .. } = written;
-        let (local, waiters): (Vec<_>, Vec<_>) = waiters.into_iter().partition(|waiter| waiter.local);
+        let (local, waiters): (Vec<_>, Vec<_>) =
+            waiters.into_iter().partition(|waiter| waiter.answer_after == AnswerAfter::LocalWrite);
 
         // Without entries, only the file changed, and the description says where it applies.
         let suffix = if own.is_empty() { "" } else { " (saved on this server; replicating to the others)" };
@@ -115,7 +96,7 @@ impl ReplicaManager {
 
         debug_assert!(!replica.pushes.contains_key(&id), "push {id} must have an id of its own");
         replica.pushes.insert(id, push);
-        self.check_push(base, id);
+        self.answer_if_acknowledged(base, id);
         self.retransmit_pushes(base);
         self.schedule_catalog_timer(base);
     }
@@ -142,7 +123,7 @@ impl ReplicaManager {
         }
         for id in due {
             self.send_push(base, id);
-            self.check_push(base, id);
+            self.answer_if_acknowledged(base, id);
         }
 
         let Some(replica) = &mut self.replica else { return };
@@ -176,25 +157,76 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns how many voters have stored a push, and how many have to.
-    fn ack_counts(&self, base: &LowerLayers, push: &EntryPush) -> AckCounts {
-        let has_acked = |server| push.acked_by.contains(&base.cx.hash_of(server));
-        let voters = &base.cx.config.voters;
-        let acks = voters.iter().filter(|voter| has_acked(**voter)).count();
+    /// Sends a push that is too long for a datagram.
+    pub(crate) fn push_by_stream(
+        &mut self,
+        base: &mut LowerLayers,
+        server: usize,
+        push: u64,
+        entries: &[CatalogEntry],
+    ) {
+        let Some(brief) = self.catalog_digest() else { return };
 
-        // If the voters change, a majority of the previous voters has to store the push as well.
-        // Beside older releases (rule R9) the push names them, and otherwise the voter set does.
-        let missing_by_push = push.former_voters.as_ref().map_or(0, |former| {
-            let former_acks = former.intersection(&push.acked_by).count();
-            quorum::majority(former.len()).saturating_sub(former_acks)
-        });
-        let former_missing = missing_by_push.max(base.cx.voting.former_missing(has_acked));
+        // If it is also too long for a frame, the digest makes the other server fetch the records.
+        let size: usize = entries.iter().map(size_of_entry).sum();
+        if size > 2 * limits::MAX_CATALOG_PAGE_LEN {
+            return base.cx.send(server, &Message::Catalog(brief));
+        }
 
-        AckCounts { acks, needed: quorum::majority(voters.len()).max(acks + former_missing) }
+        let entries = entries.to_vec();
+        let exchange =
+            CatalogExchange { brief, sums: Vec::new(), after: None, file: None, entries, push, asker: 0 };
+        base.cx.send_long_request(server, &Message::Exchange(exchange), false);
+    }
+
+    /// Handles the acknowledgement of a push.
+    pub(crate) fn on_entries_ack(&mut self, base: &mut LowerLayers, server: usize, ack: EntriesAck) {
+        let peer = base.cx.hash_of(server);
+        let Some(replica) = &mut self.replica else { return };
+        let Some(push) = replica.pushes.get_mut(&ack.push) else { return };
+
+        if ack.beaten {
+            let waiters = std::mem::take(&mut push.waiters);
+            replica.pushes.remove(&ack.push);
+            for EditWaiter { requester, description, .. } in waiters {
+                let why = "but another server changed the same entry concurrently and overwrote this change; \
+                           check the entry and retry";
+                let failure = CommandFailure::new(FailureKind::Overwritten, format!("{description}, {why}"));
+                self.answer_edit(base, requester, Err(failure));
+            }
+        } else {
+            push.acked_by.insert(peer);
+            if !ack.runs {
+                push.not_applied_by.insert(peer);
+            }
+            self.answer_if_acknowledged(base, ack.push);
+        }
+        self.schedule_catalog_timer(base);
+    }
+
+    /// Handles a leave message. From a removed server it counts as an acknowledgement: that server
+    /// leaves because it has stored its removal, and may exit before it acknowledges.
+    pub(crate) fn on_leave(&mut self, base: &mut LowerLayers, server: usize) {
+        let Some(replica) = &mut self.replica else { return };
+        if !base.cx.config.servers[server].retired {
+            return;
+        }
+
+        let peer = base.cx.hash_of(server);
+        let mut pushes = Vec::new();
+        for (id, push) in &mut replica.pushes {
+            if push.former_voters.as_ref().is_some_and(|former| former.contains(&peer)) {
+                push.acked_by.insert(peer);
+                pushes.push(*id);
+            }
+        }
+        for id in pushes {
+            self.answer_if_acknowledged(base, id);
+        }
     }
 
     /// Answers the requesters of a push if enough voters have stored it.
-    pub(crate) fn check_push(&mut self, base: &mut LowerLayers, id: u64) {
+    pub(crate) fn answer_if_acknowledged(&mut self, base: &mut LowerLayers, id: u64) {
         let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
 
         // A server with an older release may be unable to apply the entries, and only its
@@ -202,8 +234,8 @@ impl ReplicaManager {
         // retransmission.
         let mut older = base.members.up_others(&base.cx);
         older.retain(|server| base.members.may_lack_catalog_features(*server));
-        if push.attempts <= 1 && older.iter().any(|server| !push.acked_by.contains(&base.cx.hash_of(*server)))
-        {
+        let is_missing = |server: &usize| !push.acked_by.contains(&base.cx.hash_of(*server));
+        if push.attempts <= 1 && older.iter().any(is_missing) {
             return;
         }
 
@@ -227,12 +259,29 @@ impl ReplicaManager {
             waiter.description += &format!(" (saved on a majority of {voters} voters){caveats}");
             // An operator's change of the voters is answered only when the voters have agreed on
             // it. Joining servers and this node's own requests do not wait for that.
-            if changes_voters && waiter.requester < join::FIRST_JOIN_REQUESTER {
+            if changes_voters && waiter.requester < FIRST_JOIN_REQUESTER {
                 self.await_voters(waiter);
             } else {
                 self.answer_edit(base, waiter.requester, Ok(waiter.description));
             }
         }
+    }
+
+    /// Returns how many voters have stored a push, and how many have to.
+    fn ack_counts(&self, base: &LowerLayers, push: &EntryPush) -> AckCounts {
+        let has_acked = |server| push.acked_by.contains(&base.cx.hash_of(server));
+        let voters = &base.cx.config.voters;
+        let acks = voters.iter().filter(|voter| has_acked(**voter)).count();
+
+        // If the voters change, a majority of the previous voters has to store the push as well.
+        // Beside older releases (rule R9) the push names them, and otherwise the voter set does.
+        let missing_by_push = push.former_voters.as_ref().map_or(0, |former| {
+            let former_acks = former.intersection(&push.acked_by).count();
+            quorum::majority(former.len()).saturating_sub(former_acks)
+        });
+        let former_missing = missing_by_push.max(base.cx.voting.former_missing(has_acked));
+
+        AckCounts { acks, needed: quorum::majority(voters.len()).max(acks + former_missing) }
     }
 
     /// Answers the requesters of a push whose deadline has passed.
@@ -246,146 +295,13 @@ impl ReplicaManager {
 
         let late: Vec<_> = push.waiters.extract_if(.., |waiter| waiter.deadline <= base.cx.now).collect();
         for EditWaiter { requester, description, .. } in late {
-            let how_far = format!(
+            let progress = format!(
                 "{description}, but the change is saved on only {acks} of {voters} voters ({needed} are \
                  needed); the other servers will be updated when they reconnect"
             );
-            self.answer_late(base, requester, how_far);
+            self.answer_unconfirmed(base, requester, progress);
         }
     }
-
-    /// Handles a leave message. From a removed server it counts as an acknowledgement: that server
-    /// leaves because it has stored its removal, and may exit before it acknowledges.
-    pub(crate) fn on_leave(&mut self, base: &mut LowerLayers, server: usize) {
-        let Some(replica) = &mut self.replica else { return };
-        if !base.cx.config.servers[server].retired {
-            return;
-        }
-
-        let peer = base.cx.hash_of(server);
-        let mut pushes = Vec::new();
-        for (id, push) in &mut replica.pushes {
-            if push.former_voters.as_ref().is_some_and(|former| former.contains(&peer)) {
-                push.acked_by.insert(peer);
-                pushes.push(*id);
-            }
-        }
-        for id in pushes {
-            self.check_push(base, id);
-        }
-    }
-
-    /// Handles the acknowledgement of a push.
-    pub(crate) fn on_entries_ack(&mut self, base: &mut LowerLayers, server: usize, ack: EntriesAck) {
-        let peer = base.cx.hash_of(server);
-        let Some(replica) = &mut self.replica else { return };
-        let Some(push) = replica.pushes.get_mut(&ack.push) else { return };
-
-        if ack.beaten {
-            let waiters = std::mem::take(&mut push.waiters);
-            replica.pushes.remove(&ack.push);
-            for EditWaiter { requester, description, .. } in waiters {
-                let why = "but another server changed the same entry concurrently and overwrote this change; \
-                           check the entry and retry";
-                let failure = CommandFailure::new(FailureKind::Overwritten, format!("{description}, {why}"));
-                self.answer_edit(base, requester, Err(failure));
-            }
-        } else {
-            push.acked_by.insert(peer);
-            if !ack.runs {
-                push.not_applied_by.insert(peer);
-            }
-            self.check_push(base, ack.push);
-        }
-        self.schedule_catalog_timer(base);
-    }
-
-    /// Sends a push that is too long for a datagram.
-    pub(crate) fn push_by_stream(
-        &mut self,
-        base: &mut LowerLayers,
-        server: usize,
-        push: u64,
-        entries: &[CatalogEntry],
-    ) {
-        let Some(brief) = self.catalog_digest() else { return };
-
-        // If it is also too long for a frame, the digest makes the other server fetch the records.
-        let size: usize = entries.iter().map(size_of_entry).sum();
-        if size > 2 * limits::MAX_CATALOG_PAGE_LEN {
-            return base.cx.send(server, &Message::Catalog(brief));
-        }
-
-        let entries = entries.to_vec();
-        let exchange =
-            CatalogExchange { brief, sums: Vec::new(), after: None, file: None, entries, push, asker: 0 };
-        base.cx.send_long_request(server, &Message::Exchange(exchange), false);
-    }
-
-    /// Handles pushed entries, which this server must store and acknowledge.
-    pub(crate) fn on_entries(&mut self, base: &mut LowerLayers, server: usize, pushed: EntriesPush) {
-        let EntriesPush { push, mut entries } = pushed;
-        let peer = base.cx.hash_of(server);
-        let Some(replica) = &mut self.replica else { return };
-        if !entries.iter().all(Catalog::is_sound) {
-            return;
-        }
-
-        // A removed (`retired`) server is not waited for when the others purge their records of
-        // removals. They would then refuse its entries with older stamps. So such a push is not
-        // acknowledged, unless it has the sender's own removal.
-        let catalog = &replica.catalog;
-        let sender = &base.cx.config.servers[server];
-        if sender.retired
-            && entries.iter().any(|(_, record)| Some(record.stamp.count) <= catalog.to_forget())
-            && !entries.iter().any(|(key, _)| matches!(key, CatalogKey::Server(id) if *id == sender.id))
-        {
-            return;
-        }
-
-        let beaten = is_beaten(catalog, &entries);
-        // Only the new entries are stored. The exception is a patch log (an entry's list of changed
-        // keys): even if it loses, it may have changes to merge.
-        entries.retain(|(key, record)| {
-            catalog.wants(key, record) || (key.is_patch_log() && catalog.get(key) != Some(record))
-        });
-
-        let count = catalog.count();
-        if beaten {
-            replica.queued.entries.extend(entries);
-            base.cx.send(server, &Message::Kept(EntriesAck { push, count, beaten, runs: true }));
-        } else if entries.is_empty() {
-            self.acknowledge(base, vec![(peer, push)], count);
-        } else {
-            // A repeated push is queued only once.
-            let is_being_stored =
-                replica.storing.as_ref().is_some_and(|batch| batch.acks.contains(&(peer, push)));
-            if !is_being_stored && !replica.queued.acks.contains(&(peer, push)) {
-                replica.queued.entries.extend(entries);
-                replica.queued.acks.push((peer, push));
-            }
-        }
-        self.write_next(base);
-    }
-}
-
-/// Returns whether a push has lost against a concurrent edit, so that its requesters are told.
-fn is_beaten(catalog: &Catalog, entries: &[CatalogEntry]) -> bool {
-    let mut lost: Vec<_> = entries
-        .iter()
-        .filter(|(key, record)| {
-            !catalog.wants(key, record) && catalog.get(key).is_none_or(|known| known.value != record.value)
-        })
-        .collect();
-    lost.retain(|entry| !catalog.can_merge_patch(entry, entries));
-    if lost.is_empty() {
-        return false;
-    }
-
-    // Helper entries such as an item's home (any `HomeKey`) mostly follow from the real edit. A
-    // push that loses only such entries still succeeds, unless it contains nothing else.
-    let loses_only_homes = lost.iter().all(|(key, _)| matches!(key, CatalogKey::Home(..)));
-    !loses_only_homes || lost.len() == entries.len()
 }
 
 /// Returns the pause after a push was sent. In a large cluster it doubles: an answer is more likely

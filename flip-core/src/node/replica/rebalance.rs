@@ -32,21 +32,22 @@ impl ReplicaManager {
         if !systems.any(|system| homes::needs_rebalance(config, system, &replica.catalog)) {
             replica.rebalance_due = None;
         } else if replica.rebalance_due.is_none() {
-            let ahead =
+            let earlier_servers =
                 base.members.up_others(&base.cx).into_iter().filter(|at| *at < base.cx.config.me).count();
-            replica.rebalance_due = Some(base.cx.now + REBALANCE_DELAY * (ahead as u32 + 1));
+            replica.rebalance_due = Some(base.cx.now + REBALANCE_DELAY * (earlier_servers as u32 + 1));
             self.schedule_catalog_timer(base);
         }
     }
 
-    /// Queues the new homes if a rebalance is due. If this is a bad time, the next digest schedules
-    /// another.
+    /// Queues the new homes if a rebalance is due. If this is a bad time, the next call of
+    /// `schedule_rebalance` schedules another.
     pub(crate) fn rebalance_if_due(&mut self, base: &LowerLayers) {
         let Some(replica) = &mut self.replica else { return };
         let is_due = replica.rebalance_due.take_if(|at| *at <= base.cx.now).is_some();
-        let is_current = !replica.is_busy() && !replica.apply_pending && replica.config_error.is_none();
+        let is_catalog_applied =
+            !replica.is_busy() && !replica.apply_pending && replica.config_error.is_none();
 
-        if is_due && is_current && replica.catalog.is_complete() && base.members.has_quorum {
+        if is_due && is_catalog_applied && replica.catalog.is_complete() && base.members.has_quorum {
             replica.queued.homes = homes::rebalance(&self.adoption.wanted, &replica.catalog);
         }
     }

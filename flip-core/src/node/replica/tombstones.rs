@@ -4,7 +4,8 @@
 //! whenever another server reports the same catalog.
 //!
 //! Normally the floor rises once all servers have reported the same catalog. But with
-//! `forget_after`, members come and go, and some member may be missing at any moment. Then:
+//! `forget_after`, which removes members that stay away, some member may be missing at any moment.
+//! Then:
 //!
 //! 1. When all present servers have the same catalog, the floor that would be possible is noted,
 //!    together with the absent servers (`PendingFloor`).
@@ -28,16 +29,16 @@ impl ReplicaManager {
     /// Purges the tombstones that all servers have.
     pub(crate) fn purge_tombstones(&mut self, base: &mut LowerLayers) {
         let Some(replica) = self.replica.as_ref().filter(|replica| replica.storing.is_none()) else { return };
-        let Some(newest) = replica.catalog.to_forget() else { return };
+        let Some(newest_tombstone) = replica.catalog.to_forget() else { return };
         let Some(absent) = self.absent_servers(base, &replica.in_sync) else { return };
         let Some(replica) = &mut self.replica else { return };
 
         let floor = if absent.is_empty() {
-            newest
+            newest_tombstone
         } else {
             let pending = replica
                 .pending_floor
-                .get_or_insert_with(|| PendingFloor { floor: newest, absent: absent.clone() });
+                .get_or_insert_with(|| PendingFloor { floor: newest_tombstone, absent: absent.clone() });
             // The floor waits for those that have been absent ever since it was noted.
             if !pending.absent.is_disjoint(&absent) {
                 pending.absent.retain(|server| absent.contains(server));

@@ -5,7 +5,7 @@
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use crate::config::{Config, System};
+use crate::config::{Config, Item, System};
 use crate::node::replica::{Replica, ReplicaManager};
 
 /// Returns why the scripts of a system refuse it. It must have no effect, and depend on nothing but
@@ -32,12 +32,13 @@ impl Replica {
             }
 
             let before = running.systems.iter().find(|before| before.name == system.name);
-            if before.is_some_and(|before| !has_news_for_scripts(before, system)) {
+            if before.is_some_and(|before| !needs_validation(before, system)) {
                 continue;
             }
 
             let Err(why) = validate(system) else { continue };
-            if before.is_none_or(|before| validate(before).err().as_ref() != Some(&why)) {
+            let is_new_error = before.is_none_or(|before| validate(before).err().as_ref() != Some(&why));
+            if is_new_error {
                 return Err(format!("nothing was changed: system {}: {why}", system.name));
             }
         }
@@ -45,19 +46,22 @@ impl Replica {
     }
 }
 
-/// Returns whether scripts see anything in `after` that `before` lacks. A removal is always
-/// allowed.
-fn has_news_for_scripts(before: &System, after: &System) -> bool {
-    if !before.looks_like(after) || before.config != after.config || before.hooks != after.hooks {
+/// Returns whether a change of a system shows its scripts anything new: other settings, or an added
+/// or changed item. The removal of an item is always allowed.
+fn needs_validation(before: &System, after: &System) -> bool {
+    let has_same_settings =
+        before.looks_like(after) && before.config == after.config && before.hooks == after.hooks;
+    if !has_same_settings {
         return true;
     }
 
     // Both systems have their common items in the same order. So one iterator over the old items
     // serves all searches, and each `any` continues where the previous one stopped.
-    let mut earlier = before.items.iter();
-    let are_all_known = after
-        .items
-        .iter()
-        .all(|item| earlier.any(|old| old.name == item.name && old.own == item.own && old.ip == item.ip));
-    !are_all_known
+    let mut old_items = before.items.iter();
+    !after.items.iter().all(|item| old_items.any(|old| is_same_for_scripts(old, item)))
+}
+
+fn is_same_for_scripts(old: &Item, new: &Item) -> bool {
+    // `own` has the settings of the item itself, as opposed to those of its system.
+    old.name == new.name && old.own == new.own && old.ip == new.ip
 }

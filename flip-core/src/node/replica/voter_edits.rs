@@ -1,9 +1,12 @@
 //! Tells what an edit of the config means for the voters: which of them it changes, and whether it
 //! has to wait for their consent. `batch` asks this for each request.
 //!
-//! A cluster changes its voters in one of two ways. Normally the voters agree on each new set, and
-//! `agreement.founding` identifies that sequence of sets. Beside older releases there is no
-//! founding: the config lists the voters, and may change only one vote at a time (`legacy_voters`).
+//! A cluster changes its voters in one of two ways:
+//!
+//! - Normally the voters agree on each new set, which is then in `agreement.agreed_voters`. A
+//!   *founding* is the sequence of such sets that began with one bootstrap.
+//! - Beside older releases there is no agreed set. The config lists the voters, and may change only
+//!   one vote at a time (`legacy_voters`).
 
 use std::collections::BTreeSet;
 
@@ -14,8 +17,87 @@ use crate::config::Config;
 use crate::node::channel::ctx::Ctx;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, agreement};
 
-fn voter_ids(config: &Config) -> BTreeSet<&str> {
-    config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect()
+impl Replica {
+    /// Returns whether the voters have to agree before a request is carried out. `after` is the
+    /// resulting config.
+    ///
+    /// # Errors
+    /// If the request changes more than one vote, or another such change is under way.
+    pub(crate) fn needs_voter_consent(
+        &self,
+        before: &Config,
+        after: &Config,
+        request: &EditRequest,
+    ) -> Result<bool, String> {
+        let changed = changed_voters(before, after);
+        let needs_no_consent = request.force || matches!(request.change, RequestedChange::CopyVoters(_));
+        if needs_no_consent || (changed.is_empty() && !self.needs_first_voter_set(&request.change, after)) {
+            return Ok(false);
+        }
+
+        if changed.len() > 1 && self.agreement.agreed_voters.is_none() {
+            let (count, ids) = (changed.len(), changed.join(", "));
+            return Err(format!(
+                "cannot change {count} voters at once ({ids}); change one at a time, or use --force"
+            ));
+        }
+        if self.voter_changes.is_proposing() || self.storing.is_some() {
+            return Err("a voter change is already in progress on this server; wait for it to finish".into());
+        }
+        Ok(!request.voters_agreed)
+    }
+
+    /// Returns whether a change has to wait for the first voter set. `after` is the resulting
+    /// config.
+    fn needs_first_voter_set(&self, change: &RequestedChange, after: &Config) -> bool {
+        if !self.agreement.awaits_first_voter_set {
+            return false;
+        }
+
+        match change {
+            // An operator's choice of a vote is recorded with the id of the founding, so it has to
+            // wait until there is one. The entry of a new server has no such record.
+            RequestedChange::Edits(edits) => edits.iter().any(|edit| {
+                !matches!(edit, Edit::SetServer { new: true, .. }) && self.catalog.vote_set_by(edit).is_some()
+            }),
+            // A new file is replicated separately from the list that says which members vote. A
+            // server that has received only the file would count all members as initial voters.
+            RequestedChange::ReplaceFile(..) => {
+                after.voters.len() < after.servers.len() && !self.catalog.file().lists_voters()
+            }
+            RequestedChange::MergeFile(_)
+            | RequestedChange::Stays(_)
+            | RequestedChange::CopyVoters(_)
+            | RequestedChange::RemoveAbsent(..) => false,
+        }
+    }
+
+    /// Returns the positions of the servers that are to get a vote, ascending: those that were
+    /// promised a vote when they were added, and, if too few servers vote, the *spares*, which
+    /// joined when enough others voted.
+    pub(crate) fn pending_voters(&self, config: &Config) -> Vec<usize> {
+        let too_few = config.voters.len() < limits::AUTO_VOTER_TARGET;
+        let mut pending = Vec::new();
+        for (server, spec) in config.servers.iter().enumerate() {
+            if spec.retired || config.voters.contains(&server) {
+                continue;
+            }
+            if self.catalog.promises_vote(&spec.id) || (too_few && self.catalog.is_spare_voter(&spec.id)) {
+                pending.push(server);
+            }
+        }
+        pending
+    }
+}
+
+impl ReplicaManager {
+    /// Returns the servers that are to get a vote, ascending.
+    pub(crate) fn pending_voters(&self, cx: &Ctx) -> Vec<usize> {
+        match &self.replica {
+            Some(replica) if !cx.voting.is_legacy() => replica.pending_voters(&cx.config),
+            _ => cx.pending_voters.clone(),
+        }
+    }
 }
 
 /// Returns the ids of the servers that vote in only one of two configs. If the voters stay and only
@@ -32,6 +114,10 @@ pub(crate) fn changed_voters(before: &Config, after: &Config) -> Vec<String> {
     old.symmetric_difference(&new).map(|id| (*id).to_owned()).collect()
 }
 
+fn voter_ids(config: &Config) -> BTreeSet<&str> {
+    config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect()
+}
+
 /// Returns a note on the new voters for the operator; empty if they do not change.
 pub(crate) fn describe_new_voters(before: &Config, after: &Config) -> String {
     if changed_voters(before, after).is_empty() {
@@ -44,86 +130,4 @@ pub(crate) fn describe_new_voters(before: &Config, after: &Config) -> String {
 pub(crate) fn former_voters(before: &Config, after: &Config) -> Option<BTreeSet<ServerHash>> {
     let voters = before.voters.iter().map(|voter| before.servers.hash_at(*voter));
     (!changed_voters(before, after).is_empty()).then(|| voters.collect())
-}
-
-impl Replica {
-    /// Returns the positions of the servers that are to get a vote, ascending: those that were
-    /// promised a vote, and the spare voters if too few servers vote.
-    pub(crate) fn pending_voters(&self, config: &Config) -> Vec<usize> {
-        let too_few = config.voters.len() < limits::AUTO_VOTER_TARGET;
-        let mut pending = Vec::new();
-        for (server, spec) in config.servers.iter().enumerate() {
-            if spec.retired || config.voters.contains(&server) {
-                continue;
-            }
-            if self.catalog.promises_vote(&spec.id) || (too_few && self.catalog.is_spare_voter(&spec.id)) {
-                pending.push(server);
-            }
-        }
-        pending
-    }
-
-    /// Returns whether the voters have to agree before a request is carried out. `after` is the
-    /// resulting config.
-    ///
-    /// # Errors
-    /// If the request changes more than one vote, or another such change is under way.
-    pub(crate) fn needs_voter_consent(
-        &self,
-        before: &Config,
-        after: &Config,
-        request: &EditRequest,
-    ) -> Result<bool, String> {
-        let changed = changed_voters(before, after);
-        let needs_no_consent = request.force || matches!(request.change, RequestedChange::Voters(_));
-        if needs_no_consent || (changed.is_empty() && !self.awaits_founding(&request.change, after)) {
-            return Ok(false);
-        }
-
-        if changed.len() > 1 && self.agreement.founding.is_none() {
-            let (count, ids) = (changed.len(), changed.join(", "));
-            return Err(format!(
-                "cannot change {count} voters at once ({ids}); change one at a time, or use --force"
-            ));
-        }
-        if self.voter_changes.is_proposing() || self.storing.is_some() {
-            return Err("a voter change is already in progress on this server; wait for it to finish".into());
-        }
-        Ok(!request.voters_agreed)
-    }
-
-    /// Returns whether a change has to wait for the first voter set. `after` is the resulting
-    /// config.
-    fn awaits_founding(&self, change: &RequestedChange, after: &Config) -> bool {
-        if !self.agreement.is_unfounded {
-            return false;
-        }
-
-        match change {
-            // An operator's choice of a vote is recorded with the id of the founding, so it has to
-            // wait until there is one. The entry of a new server has no such record.
-            RequestedChange::Edits(edits) => edits.iter().any(|edit| {
-                !matches!(edit, Edit::SetServer { new: true, .. }) && self.catalog.vote_in(edit).is_some()
-            }),
-            // A new file is replicated separately from the list that says which members vote. A
-            // server that has received only the file would count all members as initial voters.
-            RequestedChange::File(..) => {
-                after.voters.len() < after.servers.len() && !self.catalog.file().lists_voters()
-            }
-            RequestedChange::Merge(_)
-            | RequestedChange::Stays(_)
-            | RequestedChange::Voters(_)
-            | RequestedChange::Forget(..) => false,
-        }
-    }
-}
-
-impl ReplicaManager {
-    /// Returns the servers that are to get a vote, ascending.
-    pub(crate) fn pending_voters(&self, cx: &Ctx) -> Vec<usize> {
-        match &self.replica {
-            Some(replica) if !cx.voting.is_legacy() => replica.pending_voters(&cx.config),
-            _ => cx.pending_voters.clone(),
-        }
-    }
 }

@@ -12,7 +12,7 @@
 //! Members greet about every two seconds, so this ends while a voter that has just started still
 //! grants no leases (rule R4). The datagram may be a replay from any address. To rule out
 //! amplification, this server never sends more bytes of requests for a challenge than it has
-//! received from unknown senders (`credit`).
+//! received from unknown senders (`received_bytes`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -47,8 +47,8 @@ const MAX_FETCHES: usize = 8;
 pub(super) struct Recovery {
     fetches: BTreeMap<SocketAddr, CatalogFetch>,
     /// Bytes that unknown senders have sent since the last request, up to the length of a request.
-    /// A greeting of release a547dcd is shorter than that, so a request takes two greetings.
-    credit: usize,
+    /// A greeting of an older release is shorter than that, so a request takes two of those.
+    received_bytes: usize,
     /// The highest floor of the catalogs that were merged. A floor is the stamp counter up to which
     /// a catalog has purged its records of removals.
     floor: Option<u64>,
@@ -56,37 +56,46 @@ pub(super) struct Recovery {
 
 struct CatalogFetch {
     sender: ShortId,
-    /// None once the catalog is here.
+    /// The client of the join protocol; none once the fetch has ended.
     joiner: Option<Joiner>,
     /// True once the address has answered, which no replay can do.
-    answered: bool,
+    has_answered: bool,
     expires: Time,
 }
 
-impl Recovery {
-    /// Asks an address for its catalog, unless that was done recently. Returns true if it did.
-    fn start_fetch(&mut self, cx: &mut Ctx, to: SocketAddr, sender: ShortId) -> bool {
-        self.fetches.retain(|_, fetch| cx.now < fetch.expires);
-        let running = self.fetches.values().filter(|fetch| fetch.joiner.is_some()).count();
-        // Most unknown senders of a large cluster have just joined it, and have the same catalog.
-        let max_fetches = if cx.is_large_cluster() { 1 } else { MAX_FETCHES };
-        if running >= max_fetches || self.fetches.contains_key(&to) {
-            return false;
-        }
-
-        let joiner = Joiner::of_member(&cx.config, cx.rng.random());
-        let data = joiner.question(cx.rng.random());
-        cx.emit(NodeOutput::Stream { to, data });
-        let expires = cx.now + CHALLENGE_TIMEOUT;
-        self.fetches.insert(to, CatalogFetch { sender, joiner: Some(joiner), answered: false, expires });
-        true
-    }
+/// The catalog of an unknown sender, with that sender's address and short id.
+struct FetchedCatalog {
+    from: SocketAddr,
+    short_id: ShortId,
+    theirs: Box<Catalog>,
 }
 
 impl ReplicaManager {
+    /// Handles a datagram with a valid header MAC whose sender is not in the config.
+    pub(crate) fn on_unknown_sender(&mut self, base: &mut LowerLayers, from: SocketAddr, data: &[u8]) {
+        // The sender has most likely just joined, and the pulls from the other members bring its
+        // entry.
+        if base.cx.is_large_cluster() && base.members.has_quorum {
+            return;
+        }
+
+        if self.replica_if_recovering(base).is_none() {
+            return;
+        }
+        let Some(head) = data.first_chunk() else { return };
+
+        let recovery = &mut self.joins.recovery;
+        recovery.received_bytes = (recovery.received_bytes + data.len()).min(FIRST_PAGE_REQUEST_LEN);
+        if recovery.received_bytes == FIRST_PAGE_REQUEST_LEN
+            && recovery.start_fetch(&mut base.cx, from, sender_of(head))
+        {
+            recovery.received_bytes = 0;
+        }
+    }
+
     /// Returns the replica if it may lack members: its disk may have been lost, or the members that
     /// it knows and reaches are no quorum.
-    fn recovering_replica(&self, base: &LowerLayers) -> Option<&Replica> {
+    fn replica_if_recovering(&self, base: &LowerLayers) -> Option<&Replica> {
         let replica = self.replica.as_ref()?;
         if base.cx.is_federation || base.members.leaving.is_some() || self.is_replaced() {
             return None;
@@ -102,82 +111,14 @@ impl ReplicaManager {
         (may_be_lost || is_isolated).then_some(replica)
     }
 
-    /// Returns whether this server is alone, but may be about to find its cluster. If it admitted
-    /// a server now, its list of voters would replace that of the cluster.
-    pub(super) fn awaits_greetings(&self, base: &LowerLayers) -> bool {
-        let is_alone = self.adoption.wanted.servers.len() == 1;
-        if !is_alone || self.recovering_replica(base).is_none_or(|replica| replica.has_synced) {
-            return false;
-        }
-
-        let Recovery { fetches, credit, .. } = &self.joins.recovery;
-        let now = base.cx.now;
-        // With some credit, a short greeting has come, and it takes a second one to start a fetch.
-        let delay = if *credit > 0 { 2 * FOUNDING_DELAY } else { FOUNDING_DELAY };
-        now.since(base.cx.started) < delay
-            || fetches.values().any(|fetch| fetch.answered && now < fetch.expires)
-    }
-
-    /// Handles a datagram with a valid header MAC whose sender is not in the config.
-    pub(crate) fn on_unknown_sender(&mut self, base: &mut LowerLayers, from: SocketAddr, data: &[u8]) {
-        // The sender has most likely just joined, and the pulls from the other members bring its
-        // entry.
-        if base.cx.is_large_cluster() && base.members.has_quorum {
-            return;
-        }
-
-        if self.recovering_replica(base).is_none() {
-            return;
-        }
-        let Some(head) = data.first_chunk() else { return };
-
-        let recovery = &mut self.joins.recovery;
-        recovery.credit = (recovery.credit + data.len()).min(FIRST_PAGE_REQUEST_LEN);
-        if recovery.credit == FIRST_PAGE_REQUEST_LEN
-            && recovery.start_fetch(&mut base.cx, from, sender_of(head))
-        {
-            recovery.credit = 0;
-        }
-    }
-
-    /// Fetches the catalog of a member whose floor is higher than that of the recovered catalog.
-    /// The recovered catalog may have come from a removed server, and have entries that were
-    /// removed since.
-    pub(crate) fn verify_recovery(&mut self, cx: &mut Ctx, server: usize, theirs: CatalogDigest) {
-        if self.joins.recovery.floor.is_some_and(|floor| theirs.complete && theirs.floor > floor)
-            && self.replica.as_ref().is_some_and(|replica| !replica.catalog.is_complete())
-        {
-            self.joins.recovery.start_fetch(cx, cx.addr_of(server), cx.short_of(server));
-        }
-    }
-
     /// Handles a frame of the join protocol if it answers a fetch.
     pub(crate) fn on_recovery_response(&mut self, base: &mut LowerLayers, frame: &[u8]) {
         let cx = &mut base.cx;
 
-        let mut fetched = None;
-        for (to, fetch) in &mut self.joins.recovery.fetches {
-            let Some(joiner) = &mut fetch.joiner else { continue };
-            let Ok(step) = joiner.answer(frame) else { continue };
-            fetch.answered = true;
-            fetch.expires = cx.now + limits::STREAM_TIMEOUT;
-
-            match step {
-                JoinStep::Ask => {
-                    let data = joiner.question(cx.rng.random());
-                    cx.emit(NodeOutput::Stream { to: *to, data });
-                }
-                JoinStep::Joined(theirs) => {
-                    fetch.joiner = None;
-                    fetched = Some((*to, fetch.sender, theirs));
-                }
-                JoinStep::Wait | JoinStep::Refused { .. } => {
-                    fetch.joiner = None;
-                    fetch.answered = false;
-                }
-            }
-        }
-        let Some((from, short_id, theirs)) = fetched else { return };
+        let Some(FetchedCatalog { from, short_id, theirs }) = self.joins.recovery.advance_fetches(cx, frame)
+        else {
+            return;
+        };
         let Some(replica) = &self.replica else { return };
 
         // The sender is looked up in its own catalog, because this node's config may give it
@@ -190,7 +131,7 @@ impl ReplicaManager {
         } else if let Some(sender) = sender.filter(|sender| replica.shares_cluster_with(sender, &theirs)) {
             self.merge_recovered(base, &sender, &theirs);
         } else if let Some(fetch) = self.joins.recovery.fetches.get_mut(&from) {
-            fetch.answered = false;
+            fetch.has_answered = false;
             fetch.expires = cx.now + REMOVED_SENDER_TTL;
         }
     }
@@ -201,8 +142,8 @@ impl ReplicaManager {
 
         // The catalog becomes incomplete if it is blank, or too old to have seen all removals.
         // Otherwise this server has only missed a join, and a complete catalog stays complete.
-        let is_blank = replica.count_at_start == 0 && !replica.has_synced;
-        if is_blank || !replica.catalog.is_complete() || theirs.floor() > replica.known_count() {
+        let is_blank = replica.count_at_start == 0 && !replica.has_caught_up;
+        if is_blank || !replica.catalog.is_complete() || theirs.floor() > replica.gapless_count() {
             replica.set_complete(false);
             // This server was not the only voter after all, so it may have accepted a change of the
             // voters before its start.
@@ -220,6 +161,81 @@ impl ReplicaManager {
         let new = theirs.records().filter(|(key, record)| replica.catalog.wants(key, record));
         replica.queued.entries.extend(new.map(|(key, record)| (key.clone(), record.clone())));
         self.write_next(base);
+    }
+
+    /// Returns whether this server is alone, but may be about to find its cluster. If it admitted
+    /// a server now, its list of voters would replace that of the cluster.
+    pub(super) fn may_still_find_cluster(&self, base: &LowerLayers) -> bool {
+        let is_alone = self.adoption.wanted.servers.len() == 1;
+        if !is_alone || self.replica_if_recovering(base).is_none_or(|replica| replica.has_caught_up) {
+            return false;
+        }
+
+        let Recovery { fetches, received_bytes, .. } = &self.joins.recovery;
+        let now = base.cx.now;
+        // If some bytes were received, a short greeting has come, and it takes a second one to
+        // start a fetch.
+        let delay = if *received_bytes > 0 { 2 * FOUNDING_DELAY } else { FOUNDING_DELAY };
+        now.since(base.cx.started) < delay
+            || fetches.values().any(|fetch| fetch.has_answered && now < fetch.expires)
+    }
+
+    /// Fetches the catalog of a member whose floor is higher than that of the recovered catalog.
+    /// The recovered catalog may have come from a removed server, and have entries that were
+    /// removed since.
+    pub(crate) fn verify_recovery(&mut self, cx: &mut Ctx, server: usize, theirs: CatalogDigest) {
+        if self.joins.recovery.floor.is_some_and(|floor| theirs.complete && theirs.floor > floor)
+            && self.replica.as_ref().is_some_and(|replica| !replica.catalog.is_complete())
+        {
+            self.joins.recovery.start_fetch(cx, cx.addr_of(server), cx.short_of(server));
+        }
+    }
+}
+
+impl Recovery {
+    /// Asks an address for its catalog, unless that was done recently. Returns true if it did.
+    fn start_fetch(&mut self, cx: &mut Ctx, to: SocketAddr, sender: ShortId) -> bool {
+        self.fetches.retain(|_, fetch| cx.now < fetch.expires);
+        let running = self.fetches.values().filter(|fetch| fetch.joiner.is_some()).count();
+        // Most unknown senders of a large cluster have just joined it, and have the same catalog.
+        let max_fetches = if cx.is_large_cluster() { 1 } else { MAX_FETCHES };
+        if running >= max_fetches || self.fetches.contains_key(&to) {
+            return false;
+        }
+
+        let joiner = Joiner::of_member(&cx.config, cx.rng.random());
+        let data = joiner.question(cx.rng.random());
+        cx.emit(NodeOutput::Stream { to, data });
+        let expires = cx.now + CHALLENGE_TIMEOUT;
+        self.fetches.insert(to, CatalogFetch { sender, joiner: Some(joiner), has_answered: false, expires });
+        true
+    }
+
+    /// Passes a frame to the fetch that it answers. Returns the catalog if that was its last page.
+    fn advance_fetches(&mut self, cx: &mut Ctx, frame: &[u8]) -> Option<FetchedCatalog> {
+        let mut fetched = None;
+        for (to, fetch) in &mut self.fetches {
+            let Some(joiner) = &mut fetch.joiner else { continue };
+            let Ok(step) = joiner.answer(frame) else { continue };
+            fetch.has_answered = true;
+            fetch.expires = cx.now + limits::STREAM_TIMEOUT;
+
+            match step {
+                JoinStep::Ask => {
+                    let data = joiner.question(cx.rng.random());
+                    cx.emit(NodeOutput::Stream { to: *to, data });
+                }
+                JoinStep::Joined(theirs) => {
+                    fetch.joiner = None;
+                    fetched = Some(FetchedCatalog { from: *to, short_id: fetch.sender, theirs });
+                }
+                JoinStep::Wait | JoinStep::Refused { .. } => {
+                    fetch.joiner = None;
+                    fetch.has_answered = false;
+                }
+            }
+        }
+        fetched
     }
 }
 

@@ -12,6 +12,8 @@
 //! voters. A *founding* is the sequence of voter sets that began with one bootstrap, and identifies
 //! a cluster here.
 
+mod standing;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -35,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(in crate::node::replica) struct Rejoin {
     /// True from the moment that this server's cluster has yielded until this server has the other
     /// cluster's catalog.
-    is_replaced: bool,
+    has_yielded: bool,
     /// The founding to which the catalog belongs, if that has yielded.
     yielded_founding: Option<u64>,
     /// True from the moment that other members may have recovered a lost quorum without this
@@ -47,18 +49,20 @@ pub(in crate::node::replica) struct Rejoin {
     last_refusal: Option<String>,
 }
 
+/// A request to join that is under way.
 struct Attempt {
+    /// The client of the join protocol.
     joiner: Joiner,
     member: SocketAddr,
     /// When the request is repeated; none while it waits for its answer.
-    ask_at: Option<Time>,
+    retry_at: Option<Time>,
     /// When another member may be asked instead.
     expires: Time,
 }
 
 impl Attempt {
-    fn ask(&mut self, cx: &mut Ctx) {
-        self.ask_at = None;
+    fn send_request(&mut self, cx: &mut Ctx) {
+        self.retry_at = None;
         self.expires = cx.now + limits::STREAM_TIMEOUT;
         let data = self.joiner.question(cx.rng.random());
         cx.emit(NodeOutput::Stream { to: self.member, data });
@@ -66,72 +70,10 @@ impl Attempt {
 }
 
 impl ReplicaManager {
-    /// Records that this server's cluster has yielded to another one. A server that its own file
-    /// lists keeps its catalog, because only an operator can say where it belongs.
-    pub(crate) fn note_replaced(&mut self, own_founding: Option<u64>) {
-        let rejoin = &mut self.joins.rejoin;
-        if !rejoin.is_replaced && self.replica.as_ref().is_some_and(|replica| replica.local.joins) {
-            rejoin.is_replaced = true;
-            rejoin.yielded_founding = own_founding;
-        }
-    }
-
-    /// Ends the rejoin if this server has come back to the founding of its catalog. All members may
-    /// have done so, and then none could admit another.
-    pub(crate) fn note_founding(&mut self, founding: u64) {
-        if self.joins.rejoin.yielded_founding == Some(founding) {
-            self.joins.rejoin = Rejoin::default();
-        }
-    }
-
-    /// Records whether the others may have recovered a lost quorum without this member of the
-    /// library. They may then lack edits that this member has acknowledged. In a rejoin, these
-    /// edits must be carried over, and not be taken for removed entries.
-    pub(crate) fn set_missed_recovery(&mut self, has_missed: bool) {
-        self.joins.rejoin.has_missed_recovery = has_missed && self.library_settings().is_some();
-    }
-
-    /// Returns whether this server's catalog is only behind the cluster's (`Shared`), or may have
-    /// edits that the cluster has never seen (`Separate`).
-    pub(in crate::node::replica) const fn history(&self) -> History {
-        let Rejoin { is_replaced, has_missed_recovery, .. } = self.joins.rejoin;
-        if is_replaced || has_missed_recovery { History::Separate } else { History::Shared }
-    }
-
-    /// Returns whether the catalog belongs to a cluster that has yielded. It is exchanged with
-    /// nobody then.
-    pub(crate) const fn is_replaced(&self) -> bool {
-        self.joins.rejoin.is_replaced
-    }
-
-    /// Returns whether this node exchanges catalog entries with a server. After a rejoin, its
-    /// config still has the members of its former cluster for a while, whose catalog has another
-    /// history.
-    pub(crate) fn shares_catalog_with(&self, base: &LowerLayers, server: usize) -> bool {
-        let LowerLayers { cx, members, .. } = base;
-        let is_left_behind = cx.config.servers[server].retired && members.has_other_founding(cx, server);
-        !self.is_replaced() && !is_left_behind
-    }
-
-    /// Makes this catalog the cluster's, because no better one is to be had.
-    pub(crate) fn trust_own_catalog(&mut self, base: &mut LowerLayers) {
-        self.joins.rejoin = Rejoin::default();
-        if let Some(replica) = &mut self.replica {
-            replica.set_complete(true);
-        }
-        self.write_next(base);
-    }
-
-    /// Returns whether this server enters a cluster by itself that does not know it.
-    pub(crate) fn may_rejoin(&self, cx: &Ctx) -> bool {
-        let joins = self.replica.as_ref().is_some_and(|replica| replica.local.joins);
-        self.is_replaced() || (joins && cx.config.forget_after.is_some())
-    }
-
     /// Asks the member at an address to admit this server, unless another one is being asked.
     pub(crate) fn rejoin(&mut self, cx: &mut Ctx, member: SocketAddr) {
         let Rejoin { attempt, fetched, .. } = &self.joins.rejoin;
-        let is_storing = self.replica.as_ref().is_some_and(Replica::is_being_replaced);
+        let is_storing = self.replica.as_ref().is_some_and(Replica::is_storing_fetched_catalog);
         let is_asking = attempt.as_ref().is_some_and(|attempt| cx.now < attempt.expires);
         if is_asking || fetched.is_some() || is_storing {
             return;
@@ -139,8 +81,8 @@ impl ReplicaManager {
 
         let Some(mut entry) = self.own_entry(cx) else { return };
         if self.history() == History::Separate {
-            // The other cluster may not have these systems yet. Step 3 adds them to the entry
-            // again.
+            // This server's catalog has edits that the other cluster has never seen, so that
+            // cluster may lack these systems. Step 3 adds them to the entry again.
             entry.remove("systems");
         }
 
@@ -148,16 +90,16 @@ impl ReplicaManager {
         // Once this server is admitted, the members send it entries of their catalog. With a
         // separate history, those must not be merged into the present catalog, so the exchange
         // stops.
-        self.joins.rejoin.is_replaced = self.history() == History::Separate;
-        let attempt = Attempt { joiner, member, ask_at: None, expires: cx.now };
-        self.joins.rejoin.attempt.insert(attempt).ask(cx);
+        self.joins.rejoin.has_yielded = self.history() == History::Separate;
+        let attempt = Attempt { joiner, member, retry_at: None, expires: cx.now };
+        self.joins.rejoin.attempt.insert(attempt).send_request(cx);
     }
 
     /// Repeats the request, if that is due.
     pub(crate) fn poll_rejoin(&mut self, cx: &mut Ctx) {
         let Some(attempt) = &mut self.joins.rejoin.attempt else { return };
-        match attempt.ask_at {
-            Some(at) if at <= cx.now => attempt.ask(cx),
+        match attempt.retry_at {
+            Some(at) if at <= cx.now => attempt.send_request(cx),
             Some(at) => cx.timers.set_earlier(NodeTimer::Discovery, at),
             None => {}
         }
@@ -170,9 +112,9 @@ impl ReplicaManager {
         let Ok(step) = attempt.joiner.answer(frame) else { return };
 
         match step {
-            JoinStep::Ask => attempt.ask(cx),
+            JoinStep::Ask => attempt.send_request(cx),
             JoinStep::Wait => {
-                attempt.ask_at = Some(cx.now + POLL_INTERVAL);
+                attempt.retry_at = Some(cx.now + POLL_INTERVAL);
                 self.poll_rejoin(cx);
             }
             JoinStep::Refused { why, .. } => {
@@ -199,15 +141,15 @@ impl ReplicaManager {
         let Some(mut catalog) = self.joins.rejoin.fetched.take() else { return };
 
         catalog.set_file(catalog.file().localized(&replica.local));
-        let systems = catalog.carry_over(&replica.catalog, history, &replica.local);
+        let left_out = catalog.carry_over(&replica.catalog, history, &replica.local);
 
         // This server may have been removed again while it fetched the catalog.
         let config = catalog::config(&catalog, &replica.local);
         if !config.is_ok_and(|config| config.me < config.servers.len()) {
             return;
         }
-        if !systems.is_empty() {
-            cx.emit(Alert::SystemsNotMerged { systems });
+        if !left_out.is_empty() {
+            cx.emit(Alert::SystemsNotMerged { systems: left_out });
         }
 
         let id = replica.next_id;
@@ -229,7 +171,7 @@ impl ReplicaManager {
         replica.validator = former.validator;
         replica.queued.requests = former.queued.requests;
         replica.agreement = former.agreement;
-        replica.agreement.pulled_at.clear();
+        replica.agreement.finished_pull_start.clear();
         replica.apply_pending = true;
         replica.urgency = ApplyUrgency::Immediate;
         replica.digest_due = Some(base.cx.now);
@@ -240,19 +182,19 @@ impl ReplicaManager {
         base.members.forget_removal(&mut base.cx);
 
         for waiter in former.pushes.into_values().flat_map(|push| push.waiters) {
-            let how_far = format!(
+            let progress = format!(
                 "{}, but this server had to rejoin its cluster; check the config, and repeat the edit \
                  if it is missing",
                 waiter.description
             );
-            self.answer_late(base, waiter.requester, how_far);
+            self.answer_unconfirmed(base, waiter.requester, progress);
         }
         Some(WrittenBatch { count, apply_now: true, ..WrittenBatch::default() })
     }
 }
 
 impl Replica {
-    fn is_being_replaced(&self) -> bool {
+    fn is_storing_fetched_catalog(&self) -> bool {
         self.storing.as_ref().is_some_and(|batch| batch.replacement.is_some())
     }
 }

@@ -1,0 +1,113 @@
+//! Carries the state of a running node over to a new config. The node knows servers, items and
+//! health checks by their positions in the config, and an [`IndexMap`] translates the old positions
+//! to the new ones. `apply_config` calls `reindex`, which passes that map to each part of the node:
+//! the channel, the membership, the gossip, the leases, the items and the timers.
+//!
+//! Every node changes its config at its own moment, and some may keep the previous one
+//! ([`crate::node::items::config_skew`]). That matters beside older releases (`is_legacy`, rule
+//! R9), where the config itself lists the voters. If that list changes, a voter promises no new
+//! lease until all leases that a former quorum may have granted are over. So the voters must change
+//! one server at a time, and the next only when a quorum of the previous voters has changed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::coverage::reached;
+use crate::config::Config;
+use crate::config::index_map::IndexMap;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::paths::PATH_REPORT_INTERVAL;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::membership::verdict_quorums::VerdictQuorum;
+use crate::node::replica::ReplicaManager;
+use crate::node::replica::agreement::AgreedVoters;
+use crate::rules::lease::ItemIndex;
+
+impl ReplicaManager {
+    /// Translates all positions in the state of this node from the config `old` to the new config,
+    /// which is in `base.cx` already. Returns the health checks that are new.
+    pub(crate) fn reindex(
+        &mut self,
+        base: &mut LowerLayers,
+        items: &mut Items,
+        index_map: &IndexMap,
+        old: &Config,
+    ) -> Vec<usize> {
+        let config = Arc::clone(&base.cx.config);
+        let LowerLayers { cx, members, gossip, leases } = base;
+        // The pending changes contain positions in the old config.
+        debug_assert!(
+            cx.changes.fact_changes.is_empty()
+                && cx.changes.step_servers.is_empty()
+                && cx.changes.confirmed.is_empty()
+                && cx.changes.servers_down.is_empty(),
+            "pending changes must be applied before positions change"
+        );
+
+        let old_voters_hash =
+            std::mem::replace(&mut cx.voters_hash, cx.voting.voters_hash(&self.adoption.wanted));
+        // The second hash is computed as an older release does it.
+        (cx.content_hash, cx.content_hash_of_a7e94e9) = self.adoption.wanted.content_hashes();
+        cx.config_changed_at = cx.now;
+        cx.pending_voters.clear();
+
+        self.update_replica_voters(cx, &config);
+
+        let old_index = if index_map.keeps_items() {
+            None
+        } else {
+            Some(std::mem::replace(&mut cx.item_index, ItemIndex::new(&config)))
+        };
+        if cx.voting.is_legacy() && VerdictQuorum::of(old) != VerdictQuorum::of(&config) {
+            reached!("config: the voter set changed");
+            leases.voter_set_changed(&config, cx.now);
+        }
+
+        // A server that is up only by gossip may have moved meanwhile.
+        let is_heard = |server| members.view.is_up(server) && members.last_heard(server).is_some();
+        cx.channel.reindex(index_map, old, &config, is_heard);
+        cx.timers.set_earlier(NodeTimer::PathReport, cx.now + PATH_REPORT_INTERVAL);
+
+        members.reindex(cx, index_map);
+        // Ballots are counted against one voter set, so those for the old set are dropped.
+        if cx.voters_hash != old_voters_hash {
+            members.former_voter_sets.add(old_voters_hash, VerdictQuorum::of(old));
+            members.discard_ballots(cx);
+        }
+        if index_map.changes_short_ids() {
+            members.renumber(cx, index_map);
+        }
+
+        gossip.reindex(index_map, &config, &cx.item_index);
+        let old_index = old_index.as_ref().unwrap_or(&cx.item_index);
+        leases.reindex(index_map, (old_index, &cx.item_index), (&config, &cx.lease_granters()), cx.now);
+        leases.follow_voters(cx);
+        leases.track_addresses(cx, old, &self.adoption.wanted);
+        leases.extend_quarantine(cx, config.lease);
+
+        let (checks, new_checks) = items.reindex(index_map, (old, &config), cx.now);
+        cx.has_health_checks = items.health.has_checks;
+        cx.timers.rename(|timer| timer.reindex(index_map, &checks));
+
+        // Look at the leases at once. If the new config has a longer lease, those that were granted
+        // for the shorter time must be renewed before the new interval is over. Addresses may also
+        // need another kernel lifetime, the time for which they outlive this daemon.
+        cx.timers.set_earlier(NodeTimer::Lease, cx.now + Duration::from_millis(1));
+        new_checks
+    }
+
+    /// Tells the replica of the catalog who votes. Beside older releases, also notes which servers
+    /// wait for a vote.
+    fn update_replica_voters(&mut self, cx: &mut Ctx, config: &Config) {
+        let Some(replica) = &mut self.replica else { return };
+
+        replica.agreement.agreed_voters = cx.voting.set().map(|set| {
+            let voters = config.voters.iter().map(|voter| config.servers.hash_at(*voter));
+            AgreedVoters { founding: set.founding.id, voters: voters.collect() }
+        });
+        if cx.voting.is_legacy() {
+            cx.pending_voters = replica.pending_voters(config);
+        }
+    }
+}

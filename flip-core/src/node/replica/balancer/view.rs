@@ -1,0 +1,180 @@
+//! This node's view of the cluster, as the balancer needs it: where the items are, which members
+//! may get more, and whether the next *round* (one write of new homes) should wait. An item's
+//! *home* is the server to which it belongs when all is well.
+//!
+//! The balancer handles the items of *programs*, applications that embed flip. In a *warm-up*, a
+//! program's handler prepares before it serves an item.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::event::ItemState;
+use crate::base::id::{ItemId, ItemRef, ServerHash};
+use crate::catalog::balance::{BalanceSource, is_balanced_in_rounds};
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::rules::member_fact::{MEMBER_FACT, parse_warm_up};
+use crate::rules::view::Liveness;
+
+/// How long a round waits for moves and joins that are under way, besides warm-ups. By default, a
+/// handler has 10 s to return.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a large cluster counts as unsettled after a stall of this node's event loop, or after a
+/// change of the config.
+const CALM_PERIOD: Duration = Duration::from_secs(2);
+
+/// How long before the end of the writer's quarantine a new system gets its homes. The quarantine
+/// is the time after its start in which a voter grants no leases.
+const FIRST_ROUND_LEAD_TIME: Duration = Duration::from_millis(500);
+
+pub(super) struct NodeBalanceSource<'a> {
+    pub(super) base: &'a LowerLayers,
+    pub(super) items: &'a Items,
+    pub(super) former_homes: &'a BTreeMap<ItemId, ServerHash>,
+    /// The longest warm-up of any member.
+    pub(super) warm_up: Option<Duration>,
+}
+
+impl BalanceSource for NodeBalanceSource<'_> {
+    fn is_available(&self, server: usize) -> bool {
+        is_available(self.base, server)
+    }
+
+    fn former_home(&self, at: ItemRef) -> Option<usize> {
+        let cx = &self.base.cx;
+        cx.server_with(*self.former_homes.get(&cx.item_id(at))?)
+    }
+
+    fn assignee(&self, at: ItemRef) -> Option<usize> {
+        let holder = self.holder(at);
+
+        // An item that fails at its home still counts there. Otherwise a member whose handlers all
+        // fail would get other items instead, again and again.
+        if let Some(home) = self.items.table.home(at)
+            && Some(home) != holder
+            && self.is_available(home)
+            && self.base.published_state(home, at) == Some(ItemState::Failing)
+        {
+            return Some(home);
+        }
+        holder
+    }
+
+    fn has_warm_ups(&self) -> bool {
+        self.warm_up.is_some()
+    }
+
+    fn was_never_held(&self, at: ItemRef) -> bool {
+        !self.items.table.slot(at).was_held
+    }
+}
+
+impl NodeBalanceSource<'_> {
+    /// Returns how long a round may wait for the moves, joins and warm-ups that are under way; zero
+    /// if there are none.
+    pub(super) fn max_wait(&self) -> Duration {
+        // No member serves a system that waits for its first round, so that round does not wait for
+        // warm-ups.
+        let is_urgent = self.items.table.awaits_homes.contains(&true);
+
+        match self.warm_up {
+            Some(warm_up) if !is_urgent && self.has_warm_up_under_way() => MOVE_TIMEOUT + warm_up,
+            _ if self.has_move_under_way() || self.expects_more_changes() => MOVE_TIMEOUT,
+            _ => Duration::ZERO,
+        }
+    }
+
+    fn holder(&self, at: ItemRef) -> Option<usize> {
+        self.items.table.holders(at).first().copied()
+    }
+
+    /// Returns whether an item is assigned to a member that warms up, and is not ready there.
+    fn has_warm_up_under_way(&self) -> bool {
+        let mut in_use =
+            self.base.cx.item_refs().filter(|at| !self.items.waiting_versions.contains(&at.system));
+        in_use.any(|at| {
+            self.holder(at).is_some_and(|holder| {
+                self.base.published_state(holder, at) != Some(ItemState::Active)
+                    && warm_up_of(self.base, holder).is_some()
+            })
+        })
+    }
+
+    /// Returns whether a round had better wait, because it would add to the load, or be outdated at
+    /// once.
+    fn expects_more_changes(&self) -> bool {
+        let (cx, table) = (&self.base.cx, &self.items.table);
+        let mut without_stored_home = cx.item_refs().filter(|at| {
+            cx.config.item_at(*at).home.is_none() && is_balanced_in_rounds(&cx.config.systems[at.system])
+        });
+
+        // An item that is in use without a stored home would move with each join, so the round that
+        // stores its home cannot wait.
+        if without_stored_home.any(|at| !table.awaits_homes[at.system] || !self.was_never_held(at)) {
+            return false;
+        }
+        is_large_cluster_unsettled(self.base)
+            || (table.awaits_homes.contains(&true) && should_delay_first_round(self.base))
+    }
+
+    /// Returns whether a server that is up still has an item of a program that placement assigns to
+    /// another server.
+    fn has_move_under_way(&self) -> bool {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let systems = cx.config.systems.iter().enumerate().filter(|(_, spec)| is_balanced_in_rounds(spec));
+        let mut items = systems
+            .flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }));
+
+        items.any(|at| {
+            gossip
+                .facts
+                .reporters(cx.item_id(at))
+                .filter(|server| Some(*server) != self.holder(at) && members.view.is_up(*server))
+                .map(|server| self.base.published_state(server, at))
+                .any(|state| matches!(state, Some(ItemState::Active | ItemState::Releasing)))
+        })
+    }
+}
+
+/// Returns whether a server may get items: it is up, need not release all that it has, and is past
+/// any hold-down.
+pub(super) fn is_available(base: &LowerLayers, server: usize) -> bool {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    members.view.is_up(server)
+        && !gossip.must_release_all(cx, members, server)
+        && members.hold_down_end(cx, server, cx.now) <= cx.now
+}
+
+/// Returns whether a large cluster is overloaded, or about to be by servers that are joining.
+fn is_large_cluster_unsettled(base: &LowerLayers) -> bool {
+    let LowerLayers { cx, members, .. } = base;
+    if !cx.is_large_cluster() {
+        return false;
+    }
+
+    members.has_stalled_within(CALM_PERIOD, cx.now)
+        || cx.others().any(|server| {
+            members.view.get(server).life == Liveness::Unknown && !cx.config.servers[server].retired
+        })
+}
+
+/// Returns whether more members may be about to join a new system, or no lease could be granted
+/// anyway. If the system's first round waits for that to end, it places all items only once.
+fn should_delay_first_round(base: &LowerLayers) -> bool {
+    let LowerLayers { cx, leases, .. } = base;
+    let is_changing = cx.is_large_cluster() && cx.now.since(cx.config_changed_at) < CALM_PERIOD;
+
+    is_changing || leases.quarantine_remaining(cx.now) > FIRST_ROUND_LEAD_TIME
+}
+
+pub(super) fn longest_warm_up(base: &LowerLayers) -> Option<Duration> {
+    let up = (0..base.cx.config.servers.len()).filter(|server| base.members.view.is_up(*server));
+    up.filter_map(|server| warm_up_of(base, server)).max()
+}
+
+/// Returns the time that a member has announced for the warm-up of its handlers.
+fn warm_up_of(base: &LowerLayers, server: usize) -> Option<Duration> {
+    let published = base.gossip.script_facts_of(&base.members, server)?;
+    parse_warm_up(published.facts.get(MEMBER_FACT)?)
+}

@@ -1,0 +1,182 @@
+//! Applies one request to the catalog (the cluster's replicated config), and words its effect for
+//! the operator. The changes are made in a transaction, which the caller checks and may roll back.
+//! A config file is not part of that transaction, so it is *staged* beside it.
+
+use super::{MAX_WARNINGS, StagedFile};
+use crate::catalog::{
+    self, Catalog, CatalogTransaction, Edit, LamportStamp, ReplaceWarning, ResolvedScript, VoterSnapshot,
+};
+use crate::node::items::host_items::abbreviated_list;
+use crate::node::replica::edits::read_file;
+use crate::node::replica::requesters::FIRST_JOIN_REQUESTER;
+use crate::node::replica::{EditRequest, NamedStay, Replica, RequestedChange};
+
+impl Replica {
+    /// Applies one request to the tentative catalog, and describes it for the operator.
+    pub(super) fn apply_request(
+        &mut self,
+        request: &EditRequest,
+        changes: &mut CatalogTransaction,
+        staged: &mut StagedFile,
+    ) -> Result<String, String> {
+        match &request.change {
+            RequestedChange::Edits(edits) => {
+                self.apply_edits(edits, request.requester, changes)?;
+                Ok(describe_edits(edits, &self.catalog))
+            }
+            RequestedChange::Stays(stays) => {
+                for NamedStay { system, item, server } in stays {
+                    let stamp = self.next_stamp(changes);
+                    changes.stay(&mut self.catalog, (system, item), server.as_deref(), stamp);
+                }
+                Ok(String::new())
+            }
+            RequestedChange::CopyVoters(voters) => {
+                let stamp = self.next_stamp(changes);
+                changes.copy_voters(&mut self.catalog, voters, stamp);
+                Ok(String::new())
+            }
+            RequestedChange::RemoveAbsent(ids, after) => {
+                let stamp = LamportStamp { writer: catalog::AUTOMATIC_WRITER, ..self.next_stamp(changes) };
+                let removals: Vec<_> = ids.iter().map(|id| Edit::RemoveServer { id: id.clone() }).collect();
+                changes.apply_removals(&mut self.catalog, &removals, stamp)?;
+                Ok(format!(
+                    "removed {}: stopped or down for more than {after:?} (forget_after)",
+                    ids.join(", ")
+                ))
+            }
+            RequestedChange::MergeFile(merge) => self.apply_merge(merge, changes, staged),
+            RequestedChange::ReplaceFile(text, scripts) => self.replace_file(text, scripts, changes, staged),
+        }
+    }
+
+    /// Applies the edits of one request, each with a stamp of its own.
+    fn apply_edits(
+        &mut self,
+        edits: &[Edit],
+        requester: u64,
+        changes: &mut CatalogTransaction,
+    ) -> Result<(), String> {
+        let is_join = requester >= FIRST_JOIN_REQUESTER;
+        let has_forget_after =
+            self.composed.as_ref().is_some_and(|composed| composed.config().forget_after.is_some());
+
+        for edit in edits {
+            let mut stamp = self.next_stamp(changes);
+            if is_join && has_forget_after && matches!(edit, Edit::RemoveServer { .. }) {
+                // The removed server has only lost its address to the joining one. This writer
+                // marks the removal as automatic, so that the server may join again at another
+                // address.
+                stamp.writer = catalog::AUTOMATIC_WRITER;
+            }
+
+            let vote = self.catalog.vote_set_by(edit);
+            changes.apply(&mut self.catalog, edit, stamp)?;
+            if let Some(agreed) = &self.agreement.agreed_voters
+                && let Some((id, votes)) = vote
+            {
+                changes.set_desired_vote(&mut self.catalog, id, votes, agreed.founding, stamp);
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies a config file with `"reload": "replace"`, and adapts the edits that outlast the
+    /// previous file to it.
+    fn replace_file(
+        &mut self,
+        text: &str,
+        scripts: &[ResolvedScript],
+        changes: &mut CatalogTransaction,
+        staged: &mut StagedFile,
+    ) -> Result<String, String> {
+        let snapshot = VoterSnapshot::of(&self.catalog);
+        let description = self.stage_file(text, scripts, staged)?;
+        let stamp = self.next_stamp(changes);
+        changes.preserve_voters(&mut self.catalog, &snapshot, stamp);
+
+        let start = changes.len();
+        let cleaned = changes.remove_dangling_references(&mut self.catalog, snapshot.servers(), start, stamp);
+        if cleaned.is_empty() {
+            return Ok(description);
+        }
+        let named: Vec<_> = cleaned.iter().map(ToString::to_string).collect();
+        let list = abbreviated_list(&named, MAX_WARNINGS);
+        Ok(format!("{description}; removed dangling references from {list}"))
+    }
+
+    /// Applies this server's config file: its settings for the cluster, and those for this server.
+    /// Returns a description for the operator.
+    fn stage_file(
+        &mut self,
+        text: &str,
+        scripts: &[ResolvedScript],
+        staged: &mut StagedFile,
+    ) -> Result<String, String> {
+        let local = staged.local.as_ref().unwrap_or(&self.local).clone().with_scripts(scripts.to_vec());
+        let (file, new_local) = read_file(&local, text, scripts)?;
+
+        let current = self.catalog.file();
+        let (version, before) = (file.version, current.version);
+        if !file.is_empty() && file.rank() < current.rank() {
+            let older = format!("the file has version {version}, but the cluster runs version {before}");
+            if local.resolved_scripts() == self.local.resolved_scripts() {
+                return Err(format!("nothing was changed: {older}; increase `version` in the config file"));
+            }
+            // The cluster may wait for a script that is here now, so the scripts are adopted
+            // without the file.
+            staged.local = Some(local);
+            return Ok(format!("the config file is ignored: {older}"));
+        }
+
+        let restart_note = new_local.restart_note();
+        let mismatch = new_local.bootstrap().and_then(|settings| settings.mismatch(current));
+        staged.local = Some(new_local);
+        if let Some(mismatch) = mismatch {
+            return Ok(format!("{mismatch}{restart_note}"));
+        }
+        if file.is_empty() {
+            return Ok(format!("config file applied; it contains only local settings{restart_note}"));
+        }
+        if file.hash == current.hash && file.text == current.text {
+            return Ok(format!(
+                "the local config file is identical to the cluster's config file{restart_note}"
+            ));
+        }
+
+        let mut description = if version > before {
+            format!("version {version} of the config file now applies to the whole cluster{restart_note}")
+        } else {
+            format!(
+                "the config file applies to this server only, because its version is still {version}; \
+                 increase `version` to apply the file to all servers{restart_note}"
+            )
+        };
+        for warning in ReplaceWarning::about_commands(&file, &self.catalog) {
+            description += &format!("; warning: {}", warning.message);
+        }
+
+        self.catalog.set_file_tentatively(file.clone());
+        staged.file = Some(file);
+        Ok(description)
+    }
+}
+
+/// Describes the edits of one request for the operator, after they were applied to the catalog.
+fn describe_edits(edits: &[Edit], catalog: &Catalog) -> String {
+    match edits {
+        [edit @ Edit::SetServer { id, .. }] if catalog.promises_vote(id) => {
+            format!("{}; it becomes a voter once it is running", edit.describe_done())
+        }
+        [edit, notes @ ..] if notes.iter().all(|note| matches!(note, Edit::SetNote { .. })) => {
+            edit.describe_done()
+        }
+        // The earlier edits only prepare for the one item, so only the item is mentioned.
+        [before @ .., edit @ Edit::SetItem { .. }]
+            if !before.iter().any(|edit| matches!(edit, Edit::SetItem { .. })) =>
+        {
+            edit.describe_done()
+        }
+        more => format!("{} changes made", more.len()),
+    }
+}

@@ -1,0 +1,99 @@
+//! Answers another server's *pull*, its request for the records that its catalog (the cluster's
+//! replicated config) lacks.
+//!
+//! The keys of a catalog are hashed into *buckets*, and the request has a checksum (*sum*) for
+//! each. The answer has the records of the buckets whose sums differ here. If they are too many for
+//! one *page*, its field `after` tells the requester where the next page begins.
+
+use super::is_spread_by_rumor;
+use crate::base::limits;
+use crate::catalog::disk::size_of_entry;
+use crate::catalog::{BUCKETS, CatalogEntry, CatalogKey, bucket};
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::{Replica, ReplicaManager};
+use crate::wire::message::{CatalogExchange, EntriesPush, Message};
+
+impl ReplicaManager {
+    /// Answers a pull request with a page of records. The same message also carries a push that is
+    /// too long for a datagram, in which case `exchange.push` is not zero.
+    pub(crate) fn on_exchange_request(
+        &mut self,
+        base: &mut LowerLayers,
+        conn: u64,
+        server: usize,
+        exchange: CatalogExchange,
+    ) {
+        if exchange.push > 0 {
+            let entries = EntriesPush { push: exchange.push, entries: exchange.entries };
+            return self.on_entries(base, server, entries);
+        }
+
+        let Some(replica) = &self.replica else { return };
+        if exchange.sums.len() != BUCKETS {
+            return;
+        }
+
+        let page = replica.build_page(&exchange);
+        // The limit that makes a batch too large to send to all members also serves here.
+        let is_far_behind = is_spread_by_rumor(&base.cx, page.entries.len());
+        base.cx.send_long_response(conn, server, &Message::Exchange(page));
+
+        // A request also carries the requester's digest. That digest is ignored if the requester is
+        // far behind, because a pull in return would bring most of its catalog. The requester sends
+        // a new digest once it has caught up.
+        if !is_far_behind {
+            self.on_catalog_digest(base, server, exchange.brief);
+        }
+    }
+}
+
+impl Replica {
+    /// Returns the records that the requester does not have, up to the length of a page.
+    pub(crate) fn build_page(&self, request: &CatalogExchange) -> CatalogExchange {
+        debug_assert_eq!(request.sums.len(), BUCKETS, "the caller must check the number of sums");
+        let file = self.catalog.file();
+        let theirs = &request.brief;
+
+        // A different file of the same version is sent too, so that the requester can show its
+        // operator how the two differ.
+        let sends_file = file.rank() >= (theirs.version, theirs.file != 0) && file.hash != theirs.file;
+        let mut page = CatalogExchange {
+            brief: self.catalog.digest(),
+            sums: Vec::new(),
+            after: None,
+            file: (sends_file && request.after.is_none()).then(|| (file.version, file.text.to_string())),
+            entries: Vec::new(),
+            push: 0,
+            asker: request.asker,
+        };
+
+        // The file takes a part of the frame.
+        let max_size =
+            limits::MAX_CATALOG_RESPONSE_LEN - page.file.as_ref().map_or(0, |(_, text)| text.len());
+        let (first_bucket, mut after_key) = request.after.clone().unwrap_or_default();
+        let mut size = 0;
+
+        for number in (first_bucket..).take(BUCKETS.saturating_sub(usize::from(first_bucket))) {
+            let their_sum = request.sums[usize::from(number)];
+            // A bucket that was begun is finished, even if its sums agree by now.
+            let was_begun = number == first_bucket && request.after.is_some();
+            if self.catalog.sums()[usize::from(number)] == their_sum && !was_begun {
+                continue;
+            }
+
+            for (key, record) in self.catalog.bucket_from(number, their_sum, after_key.take().as_ref()) {
+                let entry = (key.clone(), record.clone());
+                // The receiver limits the decoded length, so that is what counts here.
+                size += size_of_entry(&entry) + size_of::<CatalogEntry>();
+                if size > max_size
+                    && let Some((last, _)) = page.entries.last()
+                {
+                    page.after = Some((bucket(last.hash()), Some(CatalogKey::clone(last))));
+                    return page;
+                }
+                page.entries.push(entry);
+            }
+        }
+        page
+    }
+}

@@ -1,0 +1,117 @@
+//! Handles `flip reload` of a config file with `"reload": "merge"`, whose changes become an edit of
+//! the catalog, the cluster's replicated config. The reload first waits until this server has
+//! pulled the latest edits from the voters, because the file is compared with those. Then it is
+//! queued like any other edit. It fails if too few voters answer before its deadline.
+//!
+//! A file with `"reload": "replace"` needs no comparison, and is queued at once.
+
+use super::MergeRequest;
+use crate::base::limits;
+use crate::catalog::{FileRefusal, MergeScope, ResolvedScript};
+use crate::config::ReloadMode;
+use crate::interface::CommandFailure;
+use crate::io::Command;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::edits::{read_file, refuse_if_leaving};
+use crate::node::replica::{AnswerAfter, EditRequest, ReplicaManager, RequestedChange};
+
+impl ReplicaManager {
+    /// Handles a reload: queues its file, or refuses it.
+    pub(crate) fn on_file_command(
+        &mut self,
+        base: &mut LowerLayers,
+        requester: u64,
+        command: &Command,
+        scope: MergeScope,
+    ) {
+        let (Command::File { text, scripts }, force) = command.split_force() else {
+            return self.answer_edit(base, requester, Err("the command has no config file".into()));
+        };
+
+        if ReloadMode::of_text(text) == ReloadMode::Replace {
+            if scope == MergeScope::Everything {
+                let why = format!("nothing was changed: {}", FileRefusal::NotMerged);
+                return self.answer_edit(base, requester, Err(why.into()));
+            }
+            return self.on_edit_command(base, requester, command);
+        }
+
+        let request = self.read_reload(base, text, scripts, scope).and_then(|change| {
+            let request = EditRequest { requester, force, ..EditRequest::internal(change, base.cx.now) };
+            self.check_supported(base, request)
+        });
+        match request {
+            Ok(request) => self.queue_reload(base, request),
+            Err(why) => self.answer_edit(base, requester, Err(why)),
+        }
+    }
+
+    fn read_reload(
+        &mut self,
+        base: &LowerLayers,
+        text: &str,
+        scripts: &[ResolvedScript],
+        scope: MergeScope,
+    ) -> Result<RequestedChange, CommandFailure> {
+        refuse_if_leaving(base)?;
+        // An incomplete catalog is no reason to refuse, because the reload waits for the latest
+        // edits.
+        let allows_incomplete = true;
+        let replica = self.check_editable(allows_incomplete)?;
+        let (file, local) = read_file(&replica.local, text, scripts)?;
+        Ok(RequestedChange::MergeFile(Box::new(MergeRequest { file, local: Some(local), scope })))
+    }
+
+    /// Keeps a reload until this server has the latest edits.
+    fn queue_reload(&mut self, base: &mut LowerLayers, request: EditRequest) {
+        let Some(replica) = &mut self.replica else { return };
+
+        // The file with which this server has started may be unmerged yet. It is outdated now, and
+        // must not be merged later if this reload fails.
+        // But if that file was refused, it stays, because the server counts as degraded until some
+        // file works.
+        if let RequestedChange::MergeFile(merge) = &request.change
+            && replica.catalog.file_rejection.is_none()
+        {
+            replica.catalog.own_files.unmerged.take_if(|file| file.text != merge.file.text);
+        }
+
+        replica.file_merges.reloads.push((request, base.cx.now));
+        replica.file_merges.next_poll = base.cx.now;
+        self.poll_file_merges(base);
+        self.write_next(base);
+        self.schedule_catalog_timer(base);
+    }
+
+    pub(super) fn poll_reloads(&mut self, base: &mut LowerLayers) {
+        let Some(replica) = &mut self.replica else { return };
+        for (request, since) in std::mem::take(&mut replica.file_merges.reloads) {
+            let is_ready =
+                request.force || self.reloads_same_file(&request) || self.has_latest_edits(base, since);
+            let Some(replica) = &mut self.replica else { return };
+
+            if is_ready {
+                let deadline = base.cx.now + limits::PROPOSAL_TTL;
+                replica.queued.requests.push_back(EditRequest {
+                    deadline,
+                    answer_after: AnswerAfter::Majority,
+                    ..request
+                });
+            } else if base.cx.now < request.deadline {
+                replica.file_merges.reloads.push((request, since));
+            } else {
+                let why = "nothing was changed: this server cannot reach enough voters to learn the latest \
+                           config; try again when they are back. If they are gone for good, use --force";
+                self.answer_edit(base, request.requester, Err(why.into()));
+            }
+        }
+    }
+
+    /// Returns whether a reload is only for scripts or local settings, which needs no other server.
+    fn reloads_same_file(&self, request: &EditRequest) -> bool {
+        let (Some(replica), RequestedChange::MergeFile(merge)) = (&self.replica, &request.change) else {
+            return false;
+        };
+        merge.scope == MergeScope::Changes && replica.catalog.has_loaded(&merge.file)
+    }
+}

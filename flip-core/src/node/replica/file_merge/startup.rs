@@ -1,0 +1,130 @@
+//! Merges the config file with which this server has started (`"reload": "merge"`) into the
+//! catalog, the cluster's replicated config. The server runs its stored config meanwhile. The file
+//! is *unmerged* until its changes are stored, and then counts as *loaded*.
+//!
+//! ```text
+//! Due --> Pulling --(has the voters' latest edits)--> Queued --(stored)--> loaded
+//!            ^                                           |
+//!            +-------------- RetryAt <---(refused)-------+
+//! ```
+//!
+//! The *base* is the cluster's first file, into which all later files are merged. An *old copy* is
+//! a file that the cluster has seen before and has since moved past.
+
+use std::time::Duration;
+
+use super::{MergeRequest, StartupMerge};
+use crate::base::event::Event;
+use crate::catalog::{FileRefusal, MergePlan, MergeScope};
+use crate::interface::CommandFailure;
+use crate::node::channel::ctx::Ctx;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::requesters::STARTUP_REQUESTER;
+use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, older_members};
+
+/// The pause after a start has failed to merge its file. The cause may pass, or a command may end
+/// it.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+impl ReplicaManager {
+    /// Schedules the merge of the file with which this server has started. If that file has
+    /// `"reload": "replace"`, forgets the file that an earlier run has loaded instead.
+    pub(crate) fn start_file_merge(&mut self, base: &mut LowerLayers) {
+        let Some(replica) = &mut self.replica else { return };
+        if replica.local.merges {
+            self.schedule_catalog_timer(base);
+        } else {
+            replica.forget_loaded();
+            replica.save_loaded(&mut base.cx);
+        }
+    }
+
+    pub(super) fn poll_startup_merge(&mut self, base: &mut LowerLayers) {
+        let now = base.cx.now;
+        let Some(replica) = self.replica.as_mut().filter(|replica| replica.catalog.is_complete()) else {
+            return;
+        };
+        let Some(file) = replica.catalog.own_files.unmerged.clone() else { return };
+
+        // The file is the base itself. The base is either the latest file or an old copy, so it
+        // changes nothing whatever the voters have, and no pull is needed.
+        if replica.catalog.loaded_file().is_none() && replica.is_base(&file) {
+            return replica.set_loaded(file);
+        }
+
+        let since = match replica.file_merges.startup {
+            StartupMerge::Queued => return,
+            StartupMerge::RetryAt(at) if now < at => return,
+            StartupMerge::Due | StartupMerge::RetryAt(_) => now,
+            StartupMerge::Pulling(since) => since,
+        };
+
+        replica.file_merges.startup = StartupMerge::Pulling(since);
+        if !self.has_latest_edits(base, since) || base.members.leaving.is_some() {
+            return;
+        }
+
+        let merge = MergeRequest { file, local: None, scope: MergeScope::Changes };
+        let change = RequestedChange::MergeFile(Box::new(merge));
+        if let Some(why) = older_members::new_key_refusal(base, &change) {
+            return self.on_startup_merge_done(&mut base.cx, Err(why.into()));
+        }
+        if let Some(replica) = &mut self.replica {
+            replica.queue_startup_merge(&mut base.cx, change);
+        }
+    }
+
+    /// Logs the result of the merge at a start. After a failure, the server is degraded and tries
+    /// again.
+    pub(in crate::node::replica) fn on_startup_merge_done(
+        &mut self,
+        cx: &mut Ctx,
+        result: Result<String, CommandFailure>,
+    ) {
+        let Some(replica) = &mut self.replica else { return };
+        replica.file_merges.startup = StartupMerge::Due;
+
+        match result {
+            Ok(done) => cx.event(Event::Reloaded { result: Ok(done) }),
+            // A reload has replaced the file, or it has turned out to be an old copy.
+            Err(_) if replica.catalog.own_files.unmerged.is_none() => {}
+            Err(failure) => {
+                replica.file_merges.startup = StartupMerge::RetryAt(cx.now + RETRY_DELAY);
+                let why = failure.message;
+                if replica.catalog.file_rejection.as_ref() != Some(&why) {
+                    replica.catalog.file_rejection = Some(why.clone());
+                    cx.event(Event::Reloaded { result: Err(why) });
+                }
+            }
+        }
+    }
+
+    /// Returns whether the file of the start has changes that have been neither merged nor refused.
+    pub(crate) fn has_pending_file(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| {
+            let unmerged = replica.catalog.own_files.unmerged.as_ref();
+            replica.catalog.file_rejection.is_none() && unmerged.is_some_and(|file| !replica.is_base(file))
+        })
+    }
+}
+
+impl Replica {
+    fn queue_startup_merge(&mut self, cx: &mut Ctx, change: RequestedChange) {
+        let RequestedChange::MergeFile(merge) = &change else { return };
+        let file = merge.file.clone();
+
+        // An empty plan and an old copy write nothing to the catalog, so they work on a full disk.
+        match MergePlan::new(&self.catalog, &file, &self.local.id, merge.scope).map(|plan| plan.is_empty()) {
+            Ok(true) => self.set_loaded(file),
+            Err(refusal @ FileRefusal::OldCopy(_)) => {
+                cx.event(Event::Reloaded { result: Err(format!("nothing was changed: {refusal}")) });
+                self.set_loaded(file);
+            }
+            Ok(false) | Err(_) => {
+                self.file_merges.startup = StartupMerge::Queued;
+                let request = EditRequest::internal(change, cx.now);
+                self.queued.requests.push_back(EditRequest { requester: STARTUP_REQUESTER, ..request });
+            }
+        }
+    }
+}

@@ -1,0 +1,311 @@
+//! Decides whether a server that asks to join is let in, and makes the edit that adds it to the
+//! catalog, the cluster's replicated config. The server repeats its request under one random id,
+//! the *attempt*, until a majority has stored that edit. An attempt makes only one edit.
+//!
+//! The config may know the server's id or its address already:
+//!
+//! | the id | the address | result |
+//! | --- | --- | --- |
+//! | is new | is new | the server is added |
+//! | is known | is that server's | no edit is needed |
+//! | is known | is another one | the entry gets the new address, unless the server still runs |
+//! | any | is another server's | that server is replaced if it is gone, else the join fails |
+//!
+//! A *retired* server has been removed from the config, and does not count here.
+
+use std::net::SocketAddr;
+
+use serde_json::{Map, Value};
+
+use super::{
+    AttemptId, CHALLENGE_PERIOD, JoinAttempt, JoinTable, MAX_REMEMBERED_REQUESTS, REQUEST_TTL, entry_address,
+};
+use crate::base::event::Event;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::catalog::{self, CatalogKey, Edit, VOTES};
+use crate::config::{Config, Server};
+use crate::io::Command;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::node::replica::requesters::FIRST_JOIN_REQUESTER;
+use crate::rules::loss::PingPurpose;
+use crate::wire::join::JoinResponse;
+
+impl ReplicaManager {
+    /// Lets a server into the cluster, or returns how far its attempt has come. In a refusal,
+    /// `again` is true if a new attempt may succeed later.
+    pub(super) fn admit_server(
+        &mut self,
+        base: &mut LowerLayers,
+        attempt: AttemptId,
+        id: String,
+        entry: &str,
+    ) -> JoinResponse {
+        if let Some(response) = self.joins.answer_repeated_attempt(attempt, base.cx.now) {
+            return response;
+        }
+
+        let Ok(Value::Object(settings)) = serde_json::from_str(entry) else {
+            return JoinResponse::Refused { why: "the request has no server entry".into(), again: false };
+        };
+        let Some(addr) = entry_address(&settings) else {
+            return JoinResponse::Refused { why: "the request has no server address".into(), again: false };
+        };
+
+        if self.may_still_find_cluster(base) || self.must_wait_for_rival(base, attempt, &id, addr) {
+            return JoinResponse::Wait;
+        }
+
+        let servers = &self.adoption.wanted.servers;
+        let known = servers.iter().find(|server| server.id == id && !server.retired);
+        if let Some(known) = known
+            && let Some(response) = answer_known_server(base, known, addr)
+        {
+            return response;
+        }
+
+        if self.joins.has_too_many_attempts() {
+            return JoinResponse::Refused { why: "too many servers are joining at once".into(), again: true };
+        }
+
+        self.joins.last_id += 1;
+        let requester = FIRST_JOIN_REQUESTER + self.joins.last_id;
+        let mut progress = JoinAttempt {
+            since: base.cx.now,
+            id: id.clone(),
+            addr: addr.to_string(),
+            requester,
+            result: None,
+        };
+
+        // Another entry may have this address. If its server has moved, the entry is corrected.
+        // Otherwise the joining server replaces that one, or is refused.
+        let at_address = servers.iter().find(|server| server.addr == addr && !server.retired);
+        let correction = at_address.and_then(|server| address_correction(base, server));
+        let replaced = if correction.is_none() { at_address } else { None };
+        if let Some(replaced) = replaced
+            && let AddressClaim::InUse { may_become_free } = address_claim(base, replaced)
+        {
+            // The refusal is remembered, or a replay would replace that server once it has left.
+            let why = format!("address {addr} is already used by server {}", replaced.id);
+            progress.result = Some(Err(why.clone()));
+            self.joins.attempts.insert(attempt, progress);
+            return JoinResponse::Refused { why, again: may_become_free };
+        }
+
+        let mut edits = if known.is_some() {
+            // The server has moved, and its other settings stay.
+            let change = settings.into_iter().filter(|(key, _)| key == "ip" || key == "port").collect();
+            vec![Edit::ChangeServer { id: id.clone(), change }]
+        } else {
+            self.join_edits(base, &id, settings, replaced)
+        };
+        // If the replaced server votes, the other voters have to agree to its removal.
+        edits.extend(replaced.map(|server| Edit::RemoveServer { id: server.id.clone() }));
+        edits.extend(correction);
+
+        self.joins.attempts.insert(attempt, progress);
+        let command = Command::Edit { edits, local: false, force: false, timeout: limits::PROPOSAL_TTL };
+        self.on_edit_command(base, requester, &command);
+        JoinResponse::Wait
+    }
+
+    /// Returns whether a join has to wait for a *rival*: a member that seems to run, and has either
+    /// the id or the address of the joining server. The rival may have died a moment ago. So it is
+    /// pinged, and the join is refused for good only if the rival answers after the attempt began.
+    fn must_wait_for_rival(
+        &mut self,
+        base: &mut LowerLayers,
+        attempt: AttemptId,
+        id: &str,
+        addr: SocketAddr,
+    ) -> bool {
+        let LowerLayers { cx, members, .. } = base;
+        let by_id = cx.config.servers.with_id(id);
+        let by_addr = cx.config.servers.with_addr(addr);
+        if by_id == by_addr {
+            // The server is new, or has both its id and its address already.
+            return false;
+        }
+        let mut candidates = by_id.into_iter().chain(by_addr);
+        // `Some(false)` means that the server seems to be up, and that this is not about to change.
+        let rival = candidates
+            .find(|server| *server != cx.config.me && members.may_be_up(cx, *server) == Some(false));
+        let Some(rival) = rival else { return false };
+
+        let contested = &mut self.joins.contested;
+        contested.retain(|_, since| cx.now.since(*since) < CHALLENGE_PERIOD);
+        if contested.len() >= MAX_REMEMBERED_REQUESTS {
+            return true;
+        }
+
+        let since = *contested.entry(attempt).or_insert(cx.now);
+        let has_answered = members.last_proven_alive(rival).is_some_and(|at| at >= since);
+        if !has_answered {
+            members.ping(cx, rival, PingPurpose::Probe);
+        }
+        !has_answered
+    }
+
+    /// Returns the edits that add a joining server. Unless its entry sets `votes`, it gets a vote
+    /// if there are fewer than three voters and the config file does not list them. So servers that
+    /// come and go do not cost the others their quorum. If it replaces a voter, it
+    /// gets that vote, unless spare voters fill the gap anyway.
+    fn join_edits(
+        &self,
+        base: &LowerLayers,
+        id: &str,
+        mut settings: Map<String, Value>,
+        replaced: Option<&Server>,
+    ) -> Vec<Edit> {
+        // A request has a single address. If the config file gives this server a host name or
+        // several addresses, the file's `ip` is kept.
+        let key = CatalogKey::Server(id.into());
+        if let Some(replica) = &self.replica
+            && let Some(text) = replica.catalog.file().value(&key)
+            && let Ok(mut in_file) = serde_json::from_str::<Map<String, Value>>(&text)
+            && entry_address(&in_file).is_none()
+            && let Some(ip) = in_file.remove("ip")
+        {
+            settings.insert("ip".into(), ip);
+        }
+
+        let mut edits = Vec::new();
+        if !settings.contains_key(VOTES) {
+            let file_lists_voters =
+                self.replica.as_ref().is_some_and(|replica| replica.catalog.file_lists_voters());
+            let Config { servers, voters, .. } = &*base.cx.config;
+            let replaces_voter =
+                replaced.is_some_and(|old| voters.iter().any(|at| servers[*at].id == old.id));
+            let inherits_vote =
+                replaces_voter && (file_lists_voters || voters.len() > limits::AUTO_VOTER_TARGET);
+            let has_room = voters.len() + self.pending_voters(&base.cx).len() < limits::AUTO_VOTER_TARGET;
+            let votes = inherits_vote || (!file_lists_voters && has_room);
+            settings.insert(VOTES.into(), votes.into());
+
+            // Mark the server as a spare, which gets a vote when one is needed. Other members may
+            // admit servers at the same time, and each may see room for a voter. So where the
+            // voters agree on their set, even a server that is to vote is only a spare, and they
+            // take as many spares as they need.
+            if !file_lists_voters && !inherits_vote && (!votes || !base.cx.voting.is_legacy()) {
+                edits.push(Edit::SetNote { name: catalog::spare_vote_note(id), text: Some("true".into()) });
+            }
+        }
+        edits.insert(0, Edit::SetServer { id: id.to_owned(), value: settings, new: true });
+        edits
+    }
+
+    /// Records the result of the edit for an attempt to join.
+    pub(in crate::node::replica) fn on_join_done(
+        &mut self,
+        base: &mut LowerLayers,
+        requester: u64,
+        result: Result<String, String>,
+    ) {
+        let mut attempts = self.joins.attempts.values_mut();
+        let Some(attempt) = attempts.find(|attempt| attempt.requester == requester) else { return };
+
+        attempt.result = Some(result.clone().map(drop));
+        if let Some(leaving) = &mut base.members.leaving
+            && result.is_ok()
+        {
+            leaving.admitted_at = Some(base.cx.now);
+        }
+
+        let by = format!("server {}", attempt.id);
+        let from = attempt.addr.clone();
+        base.cx.event(Event::Asked { by, from, what: "join".into(), result });
+    }
+}
+
+impl JoinTable {
+    /// Returns how far an attempt has come; none if it is new. Drops the expired attempts first.
+    fn answer_repeated_attempt(&mut self, attempt: AttemptId, now: Time) -> Option<JoinResponse> {
+        self.attempts.retain(|_, known| known.result.is_none() || now.since(known.since) <= REQUEST_TTL);
+
+        Some(match &self.attempts.get(&attempt)?.result {
+            None => JoinResponse::Wait,
+            Some(Ok(())) => JoinResponse::Entered,
+            Some(Err(why)) => JoinResponse::Refused { why: why.clone(), again: true },
+        })
+    }
+
+    fn has_too_many_attempts(&self) -> bool {
+        let unfinished = self.attempts.values().filter(|attempt| attempt.result.is_none()).count();
+        unfinished >= limits::MAX_CONCURRENT_JOINS || self.attempts.len() >= MAX_REMEMBERED_REQUESTS
+    }
+}
+
+/// Answers a joining server that the config names already, because an operator has added it, or it
+/// has lost its state dir. Returns none if the server has moved, so that its entry has to get the
+/// new address.
+fn answer_known_server(base: &LowerLayers, known: &Server, addr: SocketAddr) -> Option<JoinResponse> {
+    let LowerLayers { cx, members, .. } = base;
+    let id = &known.id;
+    let position = cx.config.servers.with_id(id);
+
+    // A member that rejoins may answer from a new address, which its entry does not have yet.
+    let answers_there = position.is_some_and(|at| members.is_up_and_responsive(at) && cx.addr_of(at) == addr);
+    if known.addr == addr || answers_there {
+        // Without a quorum, only a server that has really been a member is let in. Any other entry
+        // may be from an earlier attempt that no majority has stored.
+        let was_voter = cx.voting.set().is_some_and(|set| set.involves(id));
+        let is_member = position.is_some_and(|at| {
+            was_voter || cx.config.voters.contains(&at) || members.view.get(at).generation > 0
+        });
+        if !members.has_quorum && !is_member {
+            return Some(JoinResponse::Refused { why: "this member has no quorum".into(), again: true });
+        }
+        return Some(JoinResponse::Entered);
+    }
+
+    if let Some(again) = position.and_then(|server| members.may_be_up(cx, server)) {
+        let at = known.addr;
+        let why = format!(
+            "server {id} is already running at {at}, so it cannot join from {addr}; stop the running \
+             server, or choose another id"
+        );
+        return Some(JoinResponse::Refused { why, again });
+    }
+
+    // With a host name, the others find it where it is, and the name stays in the config.
+    known.host.is_some().then_some(JoinResponse::Entered)
+}
+
+/// Returns the edit that corrects the entry of a server which answers from another address. That
+/// server normally makes this edit itself, but may be unable to, for example with a full disk.
+fn address_correction(base: &LowerLayers, server: &Server) -> Option<Edit> {
+    let at = base.cx.config.servers.with_id(&server.id)?;
+    let addr = base.cx.addr_of(at);
+    let has_moved = addr != server.addr && server.host.is_none() && base.members.is_up_and_responsive(at);
+    has_moved.then(|| Edit::set_server_address(&server.id, addr))
+}
+
+/// Whether a server of the config still needs the address that a joining server wants.
+enum AddressClaim {
+    /// A quorum knows that the server has left or is down, so the joining server may replace it.
+    Abandoned,
+    InUse {
+        may_become_free: bool,
+    },
+}
+
+fn address_claim(base: &LowerLayers, server: &Server) -> AddressClaim {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    let Some(at) = cx.config.servers.with_id(&server.id) else {
+        return AddressClaim::InUse { may_become_free: true };
+    };
+
+    // A server with a host name is not replaced, because the name may soon resolve to another
+    // address. Nor is a server with an unclean item (its `down` hook failed), which needs an
+    // operator.
+    let is_replaceable = members.is_gone(at)
+        && members.has_quorum
+        && server.host.is_none()
+        && !gossip.has_unclean_item(cx, at);
+    if is_replaceable {
+        return AddressClaim::Abandoned;
+    }
+    AddressClaim::InUse { may_become_free: members.may_be_up(cx, at).unwrap_or(true) }
+}

@@ -1,0 +1,103 @@
+//! Gives a new server the vote that was promised to it when it was added. This *promotion* is
+//! needed only beside older releases, where the config lists the voters. It is an edit that this
+//! node makes by itself, and needs the consent of the present voters like any other change of that
+//! list.
+//!
+//! A server is promoted only when it reports that it has stored the catalog, the cluster's
+//! replicated config: a vote that nobody can cast would cost the others their quorum. It grants
+//! leases before that, and nobody counts them yet. So with its first vote it has granted all that
+//! the others hold.
+
+use std::time::Duration;
+
+use serde_json::Map;
+
+use super::PROPOSAL_RETRY_INTERVAL;
+use crate::base::{limits, quorum};
+use crate::catalog::{Edit, VOTES};
+use crate::config::System;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
+use crate::rules::lease::{max_requested_lease, quarantine_duration};
+
+/// Upper limit for the stagger between the servers' retries of a promotion, in multiples of
+/// [`limits::PROPOSAL_TTL`].
+const MAX_STAGGER_STEPS: u32 = 8;
+
+/// Time that a server has to grant the leases of all holders, once it may.
+const LEASE_GRANT_MARGIN: Duration = Duration::from_millis(500);
+
+impl ReplicaManager {
+    /// Schedules the promotion to voter of a server that has stored the catalog, if it was promised
+    /// a vote.
+    pub(crate) fn schedule_promotion(&mut self, base: &mut LowerLayers, server: usize) {
+        let (cx, members) = (&base.cx, &base.members);
+        let Some(replica) = &mut self.replica else { return };
+        let short = cx.config.servers[server].short;
+        if !cx.pending_voters.contains(&server)
+            || replica.voter_changes.scheduled_promotions.contains_key(&short)
+        {
+            return;
+        }
+
+        // The first server in the list proposes. The others follow later, in case it runs an older
+        // release that does not promote.
+        let earlier_servers =
+            (0..cx.config.me).filter(|other| *other != server && members.view.is_up(*other));
+        let turn = u32::try_from(earlier_servers.count()).unwrap_or(u32::MAX);
+        let at = cx.now + limits::PROPOSAL_TTL.saturating_mul(turn);
+        replica.voter_changes.scheduled_promotions.insert(short, at);
+        self.schedule_catalog_timer(base);
+    }
+
+    /// Proposes the promotions that are due.
+    pub(crate) fn propose_due_promotions(&mut self, base: &LowerLayers) {
+        let newcomers = base.cx.pending_voters.iter().copied();
+        let ready: Vec<_> = newcomers.filter(|server| self.may_promote(base, *server)).collect();
+        let Some(replica) = &mut self.replica else { return };
+        let Replica { voter_changes, queued, storing, .. } = replica;
+        let cx = &base.cx;
+
+        voter_changes
+            .scheduled_promotions
+            .retain(|short, _| cx.pending_voters.iter().any(|at| cx.config.servers[*at].short == *short));
+
+        let mut is_busy = voter_changes.proposal.is_some() || storing.is_some();
+        for (short, at) in voter_changes.scheduled_promotions.iter_mut().filter(|(_, at)| **at <= cx.now) {
+            let server = cx.config.server_index(*short).filter(|server| base.members.view.is_up(*server));
+            let Some(server) = server.filter(|server| !is_busy && ready.contains(server)) else {
+                *at = cx.now + PROPOSAL_RETRY_INTERVAL;
+                continue;
+            };
+
+            // A refused promotion is retried, staggered by server: a proposer refuses the proposals
+            // of the others for a while.
+            let turn = u32::try_from(cx.config.me).unwrap_or(u32::MAX).min(MAX_STAGGER_STEPS);
+            *at = cx.now + limits::PROPOSAL_TTL * (2 + turn);
+            is_busy = true;
+
+            let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
+            let edit = Edit::ChangeServer { id: cx.config.servers[server].id.clone(), change };
+            queued.requests.push_back(EditRequest::internal(RequestedChange::Edits(vec![edit]), cx.now));
+        }
+    }
+
+    /// Returns whether a server may get a vote now. One that has just started grants no leases, so
+    /// if a majority needed its grants, holders would lose theirs.
+    fn may_promote(&self, base: &LowerLayers, server: usize) -> bool {
+        let (cx, members) = (&base.cx, &base.members);
+        let voters = &cx.config.voters;
+        if voters.len() > 1 && self.may_have_forgotten_proposal(base) {
+            return false;
+        }
+
+        let up = voters.iter().filter(|voter| **voter == cx.config.me || members.view.is_up(**voter)).count();
+        // The new server is needed if the voters that are up would be no majority of the larger
+        // list.
+        let is_needed_for_majority = up < quorum::majority(voters.len() + 1);
+        let grants_at = members.view.get(server).since
+            + quarantine_duration(max_requested_lease(&cx.config))
+            + LEASE_GRANT_MARGIN;
+        !is_needed_for_majority || cx.now >= grants_at || !cx.config.systems.iter().any(System::has_leases)
+    }
+}

@@ -1,0 +1,247 @@
+//! Writes the queued changes of the catalog (the cluster's replicated config) to the local disk,
+//! and acts on the result. The core does no I/O, so a write has three steps:
+//!
+//! 1. `write_next` turns all queued changes into one *batch*, and emits the write for the driver.
+//!    Only one batch is written at a time.
+//! 2. `on_stored` gets the result, and merges the batch into the catalog in memory.
+//! 3. After the node has adopted the resulting config, `replicate_batch` acknowledges the entries
+//!    that other servers have *pushed* here, and pushes this node's own entries to them.
+//!
+//! A *pull* fetches the entries that this node lacks from another server. A *digest* is a hash of
+//! the catalog, by which the servers notice that they differ.
+
+use std::time::Duration;
+
+use super::apply::{ApplyUrgency, debounces_server_changes, min_apply_interval};
+use super::requesters::is_joining_server;
+use super::{QueuedChanges, Replica, ReplicaManager, WriteBatch, WrittenBatch, exchange};
+use crate::base::event::Event;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::catalog::{self, CatalogEntry, LocalSettings};
+use crate::interface::{CommandFailure, StateWrite};
+use crate::node::items::base::LowerLayers;
+
+/// Delay of the digest broadcast after a change, so that several changes share one.
+const DIGEST_DELAY: Duration = Duration::from_millis(100);
+
+/// More entries than this keep each member busy for some milliseconds.
+const MAX_LIGHT_BATCH_LEN: usize = 1024;
+
+/// The estimated length of a record on disk.
+const ESTIMATED_RECORD_LEN: usize = 64;
+
+/// The catalog's file is not compacted before this many bytes were appended to it.
+const MIN_COMPACTION_LEN: usize = 1 << 20;
+
+impl ReplicaManager {
+    /// Begins to write the changes that wait, unless a write is under way.
+    pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
+        self.store_fetched_catalog(&mut base.cx);
+        let Some(mut replica) = self.replica.take() else { return };
+
+        let mut answers = Vec::new();
+        if replica.storing.is_none() && replica.batched_joins_due(base).is_none_or(|due| due <= base.cx.now) {
+            replica.agreement.awaits_first_voter_set = base.cx.voting.is_unfounded();
+            replica.has_balancer = base.expects_balancer();
+            answers = replica.start_batch(&self.adoption.wanted);
+            if let Some(write) = replica.next_write() {
+                base.cx.emit(write);
+            }
+        }
+
+        // If nothing has to be written, the entries of the others are on disk already.
+        let is_idle = replica.storing.is_none();
+        let acks = if is_idle { std::mem::take(&mut replica.queued.acks) } else { Vec::new() };
+        let count = replica.catalog.count();
+        replica.save_loaded(&mut base.cx);
+        self.replica = Some(replica);
+
+        // `self.replica` must be put back before this, because `answer_edit` records there that the
+        // merge of the config file at the start was refused.
+        for (requester, result) in answers {
+            self.answer_edit(base, requester, result.map_err(CommandFailure::from));
+        }
+        self.acknowledge(base, acks, count);
+        self.propose(base);
+    }
+
+    /// Merges the batch that has been written. If the write failed, refuses its edits and returns
+    /// none.
+    pub(crate) fn on_stored(
+        &mut self,
+        base: &mut LowerLayers,
+        id: u64,
+        result: Result<(), String>,
+    ) -> Option<WrittenBatch> {
+        let replica = self.replica.as_mut()?;
+        let mut batch = replica.storing.take_if(|batch| batch.id == id)?;
+        if let Err(why) = result {
+            self.on_write_failed(base, batch, why);
+            return None;
+        }
+        if let Some(catalog) = batch.replacement {
+            return self.switch_catalog(base, *catalog);
+        }
+
+        replica.write_error = None;
+        replica.push_pending = true;
+        replica.agreement.is_forced |= batch.forces_voters;
+        replica.file_may_be_damaged = false;
+        // The catalog changes, so earlier comparisons with other servers no longer count.
+        if !batch.entries.is_empty() || batch.file.is_some() {
+            replica.in_sync.clear();
+            replica.matching_incomplete.clear();
+            replica.digest_due.get_or_insert(base.cx.now + DIGEST_DELAY);
+        }
+
+        // The edits that a new file ends must be listed before the file is set.
+        let adopted_file =
+            batch.file.as_ref().map(|file| (file.version, replica.catalog.ended_by(file.version)));
+        replica.track_config_change(&mut batch, debounces_server_changes(base));
+        if let Some(file) = batch.file {
+            replica.catalog.set_file(file);
+        }
+
+        if batch.entries.len() > MAX_LIGHT_BATCH_LEN {
+            base.members.expect_load(base.cx.now);
+        }
+        let is_rumor = exchange::is_spread_by_rumor(&base.cx, batch.entries.len());
+        replica.merge_stored_entries(batch.entries);
+
+        if let Some(local) = batch.local {
+            replica.adopt_local_settings(local);
+        }
+        if let Some(file) = batch.merged {
+            replica.set_loaded(file);
+            replica.save_loaded(&mut base.cx);
+        }
+        replica.record_caught_up(batch.caught_up_with, &self.adoption.wanted);
+
+        let count = replica.catalog.count();
+        if let Some((version, ended)) = adopted_file {
+            let from = batch.file_sender.and_then(|from| base.cx.server_with(from));
+            let ended = ended.iter().map(ToString::to_string).collect();
+            base.cx.event(Event::CatalogFile { version, from, ended });
+        }
+        let apply_now = min_apply_interval(base).is_zero() || replica.urgency > ApplyUrgency::Debounced;
+        if is_rumor {
+            self.spread_rumor(base);
+        }
+
+        let WriteBatch { acks, own_entries, waiters, former_voters, .. } = batch;
+        Some(WrittenBatch { acks, own_entries, waiters, former_voters, count, apply_now })
+    }
+
+    /// Refuses the edits of a batch that could not be written, and arranges for the rest of it to
+    /// come again.
+    fn on_write_failed(&mut self, base: &mut LowerLayers, batch: WriteBatch, why: String) {
+        let Some(replica) = &mut self.replica else { return };
+
+        // A part of the batch may be on disk.
+        replica.file_may_be_damaged = true;
+        // The batch may have had this server's new address, which then has to be recorded again.
+        base.members.removal.address_changed |= replica.local.has_moved();
+        // The batch may have had pages of a pull. The later pages do not make up for the lost ones,
+        // so no pull counts as finished, and the pulls start again.
+        replica.agreement.finished_pull_start.clear();
+        replica.pulls.retry_after_failed_write(&base.cx);
+        replica.queued.caught_up_with.clear();
+
+        let message = format!("cannot write to the state dir: {why}; nothing was changed");
+        let is_new_error = replica.write_error.as_deref() != Some(&message);
+        replica.write_error = Some(message.clone());
+        if is_new_error {
+            base.cx.event(Event::CatalogNotStored { why });
+        }
+        for waiter in batch.waiters {
+            self.answer_edit(base, waiter.requester, Err(message.as_str().into()));
+        }
+
+        self.write_next(base);
+        // The completeness is left to a later write. Starting one for it would spin on a failing
+        // disk.
+        if let Some(replica) = &mut self.replica {
+            replica.completeness_unsaved |= batch.saves_completeness;
+        }
+        self.schedule_catalog_timer(base);
+    }
+
+    /// Sends a stored batch to the others, after the config that follows from it took effect.
+    pub(crate) fn replicate_batch(&mut self, base: &mut LowerLayers, mut written: WrittenBatch) {
+        if let Some(replica) = &mut self.replica {
+            replica.push_pending = false;
+        }
+        self.acknowledge(base, std::mem::take(&mut written.acks), written.count);
+        self.push_own_entries(base, written);
+        self.drive_pull(base);
+        self.schedule_catalog_timer(base);
+        self.write_next(base);
+    }
+}
+
+impl Replica {
+    /// Returns when the queued changes are written, if they are only joins to a large cluster.
+    /// Servers that join at once then come in few batches, and each batch costs a datagram between
+    /// all members.
+    pub(super) fn batched_joins_due(&self, base: &LowerLayers) -> Option<Time> {
+        let QueuedChanges { entries, file, requests, .. } = &self.queued;
+        let has_only_joins = entries.is_empty()
+            && file.is_none()
+            && !requests.is_empty()
+            && requests.iter().all(|request| is_joining_server(request.requester));
+        if !debounces_server_changes(base) || !has_only_joins || self.storing.is_some() {
+            return None;
+        }
+
+        let pause = limits::PER_SERVER_ADOPTION_DELAY * base.cx.config.servers.len() as u32;
+        Some(self.last_applied? + 2 * pause)
+    }
+
+    /// Returns the write for the batch that was begun. It appends to the file, or replaces the
+    /// whole file if that may be damaged, has purged records, or consists mostly of overwritten
+    /// records.
+    fn next_write(&mut self) -> Option<StateWrite> {
+        let batch = self.storing.as_ref()?;
+        let bytes = catalog::disk::frame(batch.file.as_ref(), &self.catalog, batch.entries.clone());
+
+        let live_bytes = self.catalog.len() * ESTIMATED_RECORD_LEN + self.catalog.file().text.len();
+        let is_mostly_overwritten = self.appended_bytes >= MIN_COMPACTION_LEN + 4 * live_bytes;
+        if !self.file_may_be_damaged && !self.needs_compaction && !is_mostly_overwritten {
+            self.appended_bytes += bytes.len();
+            return Some(StateWrite::Catalog { id: batch.id, bytes, whole: false });
+        }
+
+        let mut all = self.catalog.clone();
+        if let Some(file) = &batch.file {
+            all.set_file(file.clone());
+        }
+        for (key, record) in &batch.entries {
+            all.merge(key.clone(), record.clone());
+        }
+
+        self.appended_bytes = 0;
+        self.needs_compaction = false;
+        Some(StateWrite::Catalog { id: batch.id, bytes: catalog::disk::encode_file(&all), whole: true })
+    }
+
+    fn merge_stored_entries(&mut self, entries: Vec<CatalogEntry>) {
+        for (key, record) in entries {
+            let is_merged = self.catalog.merge(key.clone(), record);
+            if !is_merged && let Some(composed) = &mut self.composed {
+                // The catalog has purged old removals during the write, and now refuses a record of
+                // that age. The config that was composed with the record must be corrected.
+                composed.outdate([key]);
+            }
+        }
+    }
+
+    /// Adopts the settings that a reloaded config file has for this server alone.
+    fn adopt_local_settings(&mut self, local: LocalSettings) {
+        self.local = local;
+        self.catalog.file_rejection = None;
+        if !self.local.merges {
+            self.forget_loaded();
+        }
+    }
+}

@@ -157,7 +157,8 @@ impl Node {
     #[doc(hidden)]
     #[must_use]
     pub fn detached(config: Arc<Config>, now: Time) -> Self {
-        Self { parts: NodeParts::new(config, 1, [0; 32], None, now) }
+        let (generation, seed, stored_keys) = (1, [0; 32], None);
+        Self { parts: NodeParts::new(config, generation, seed, stored_keys, now) }
     }
 }
 
@@ -189,7 +190,7 @@ impl NodeParts {
 
         cx.has_health_checks = items.health.has_checks;
         members.start(&mut cx, full_mesh);
-        cx.drop_former_secret(false);
+        cx.drop_former_secret(members.has_quorum);
         if stored_keys.is_none_or(|stored| stored != keys) {
             // The next start needs this key if the config has another one by then.
             cx.emit(StateWrite::Keys(keys));

@@ -1,25 +1,22 @@
 //! Finds a cluster that has gone on without this member, or a second cluster with the same name and
-//! key (a split brain), and merges the two.
+//! key (a split brain).
 //!
 //! Members of different clusters refuse each other's datagrams. So once a second, `advance` sends a
-//! *greeting* by TCP to addresses at which no peer answers: seeds (the addresses at which a server
-//! looks for its cluster), silent servers, and *strangers*, which have greeted this node with other
-//! voters. The sender of a datagram that is not in the config is greeted too.
+//! *greeting* by TCP to addresses at which no peer answers:
 //!
-//! The reply shows the other side's *voter set*: the numbered list of voters, which descends from a
-//! *founding* (a bootstrap of the cluster). `compare_clusters` acts on the *encounter*:
+//! - *seeds*, the addresses at which a server looks for its cluster
+//! - members that are silent
+//! - servers that have greeted this node with other voters, or sent datagrams under an unknown id
 //!
-//! - `Harmless`: nothing is to be done.
-//! - `Outdated`: the other set has followed this node's set, so this node adopts it.
-//! - `Yields`: the other cluster wins, so this node adopts its set.
-//! - `Prevails`: this cluster wins. Its holders draw fencing tokens above those of the other one.
-//!
-//! If this server then lacks the other cluster's *catalog* (its replicated config), or is not
-//! listed in it, it joins again. If no quorum is found anywhere, `recovery` may bootstrap anew.
+//! The reply shows the other side's *voter set*, its numbered list of voters. `merge` compares that
+//! with this node's set. If no quorum is found anywhere, `recovery` may bootstrap the cluster anew.
 //!
 //! While the cluster has its quorum, only three members (the *greeters*) greet, so the cost does
-//! not grow with its size. Numbers such as V17 are the rules in `rules::voters`.
+//! not grow with its size. The *catalog* is the replicated config, and numbers such as V17 are the
+//! rules in `rules::voters`.
 
+mod merge;
+mod outage;
 mod recovery;
 
 use std::collections::BTreeMap;
@@ -34,7 +31,7 @@ use self::recovery::QuorumRecovery;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
-use crate::interface::{Alert, NodeOutput};
+use crate::interface::NodeOutput;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
@@ -49,10 +46,7 @@ const FIRST_ROUND_DELAY: Duration = Duration::from_millis(400);
 /// How many addresses of one kind are greeted in a round.
 const MAX_GREETINGS: usize = 16;
 /// For how long an address is greeted at which another cluster may be.
-const STRANGER_TTL: Duration = Duration::from_secs(4);
-/// For how long the comparison with another cluster must have the same outcome before it counts.
-/// Right after a partition heals, a side may be about to get its quorum.
-const CONFIRMATION_PERIOD: Duration = Duration::from_millis(900);
+const SUSPECTED_CLUSTER_TTL: Duration = Duration::from_secs(4);
 /// How long a member must hear no majority before it believes that the others have removed it. A
 /// reply that does not know it is not enough, because a member that has just joined is unknown to
 /// some, too.
@@ -71,11 +65,12 @@ pub(crate) struct ClusterParts<'a> {
 pub(crate) struct Discovery {
     rng: StdRng,
     next_round: Time,
-    /// By nonce, the greetings without a reply: where each went, and when.
-    pending: BTreeMap<u64, (SocketAddr, Time)>,
+    /// The greetings without a reply, by nonce.
+    pending: BTreeMap<u64, PendingGreeting>,
     /// Addresses at which another cluster may be, and until when each is greeted.
-    strangers: BTreeMap<SocketAddr, Time>,
-    /// By founding and outcome, the encounters that wait for their confirmation.
+    suspected_clusters: BTreeMap<SocketAddr, Time>,
+    /// The comparisons with other clusters that wait for their confirmation (see `merge`), by the
+    /// other cluster's id and the outcome.
     encounters: BTreeMap<(u64, Encounter), Period>,
     /// The bytes that unknown senders have sent since one of them was last greeted.
     unknown_sender_credit: usize,
@@ -83,6 +78,11 @@ pub(crate) struct Discovery {
     /// When this node last heard a majority of its voters, or started.
     majority_heard_at: Time,
     recovery: QuorumRecovery,
+}
+
+struct PendingGreeting {
+    to: SocketAddr,
+    sent_at: Time,
 }
 
 /// The first and the last time at which something was observed.
@@ -100,7 +100,7 @@ impl Discovery {
             rng: StdRng::from_seed(blake3::derive_key("flip greetings v1", seed)),
             next_round: now + FIRST_ROUND_DELAY,
             pending: BTreeMap::new(),
-            strangers: BTreeMap::new(),
+            suspected_clusters: BTreeMap::new(),
             encounters: BTreeMap::new(),
             unknown_sender_credit: 0,
             unknown_sender_greeted_at: None,
@@ -114,7 +114,7 @@ impl Discovery {
     pub(crate) fn advance(&mut self, parts: &mut ClusterParts<'_>) {
         let now = parts.base.cx.now;
         parts.replica.poll_rejoin(&mut parts.base.cx);
-        self.recovery.answer_forced(parts);
+        self.recovery.run_forced_recoveries(parts);
         if !may_merge(parts) {
             return;
         }
@@ -129,7 +129,7 @@ impl Discovery {
         }
 
         let is_at_rest = has_majority
-            && self.strangers.is_empty()
+            && self.suspected_clusters.is_empty()
             && !self.recovery.is_under_way()
             && !parts.replica.is_replaced()
             && !parts.voters.is_listening(parts.base);
@@ -141,9 +141,9 @@ impl Discovery {
     /// Forgets what has expired, and sends one round of greetings.
     fn run_round(&mut self, parts: &mut ClusterParts<'_>) {
         let now = parts.base.cx.now;
-        self.pending.retain(|_, (_, sent)| now.since(*sent) <= limits::STREAM_TIMEOUT);
-        self.strangers.retain(|_, until| now < *until);
-        self.encounters.retain(|_, period| now.since(period.last) < STRANGER_TTL);
+        self.pending.retain(|_, greeting| now.since(greeting.sent_at) <= limits::STREAM_TIMEOUT);
+        self.suspected_clusters.retain(|_, until| now < *until);
+        self.encounters.retain(|_, period| now.since(period.last) < SUSPECTED_CLUSTER_TTL);
 
         let mut addresses = self.addresses_to_greet(parts);
         addresses.extend(self.recovery.advance(parts));
@@ -156,7 +156,7 @@ impl Discovery {
 
     fn addresses_to_greet(&mut self, parts: &ClusterParts<'_>) -> Vec<SocketAddr> {
         let LowerLayers { cx, members, .. } = &*parts.base;
-        let mut addresses: Vec<_> = self.strangers.keys().copied().collect();
+        let mut addresses: Vec<_> = self.suspected_clusters.keys().copied().collect();
 
         if members.is_greeter(cx) {
             addresses.extend(members.absent_seeds(cx).into_iter().sample(&mut self.rng, MAX_GREETINGS));
@@ -200,16 +200,16 @@ impl Discovery {
             has_majority: parts.voters.sees_majority(parts.base),
         };
         let cx = &mut parts.base.cx;
-        self.pending.insert(greeting.nonce, (to, cx.now));
+        self.pending.insert(greeting.nonce, PendingGreeting { to, sent_at: cx.now });
 
         let random = self.rng.random();
-        let data = greeting.seal(cx.key_for_stranger(random), &cx.config.cluster_id, random);
+        let data = greeting.seal(cx.key_for_non_member(random), &cx.config.cluster_id, random);
         cx.emit(NodeOutput::Stream { to, data });
     }
 
     /// Handles a datagram with a valid header MAC whose sender is not in the config. It may be a
     /// replay from any address, so a greeting is never longer than the datagrams that have caused
-    /// it (P10).
+    /// it. That prevents traffic amplification.
     pub(crate) fn on_unknown_sender(&mut self, parts: &mut ClusterParts<'_>, from: SocketAddr, len: usize) {
         let LowerLayers { cx, members, .. } = &*parts.base;
         self.unknown_sender_credit = (self.unknown_sender_credit + len).min(MAX_GREETING_LEN);
@@ -240,15 +240,15 @@ impl Discovery {
 
         let summary = self.summary(parts, &greeting.id);
         let is_other_set = greeting.set.is_some() && greeting.set != summary.set.as_ref().map(VoterSet::id);
-        let may_matter = is_other_set && (greeting.has_majority || !summary.has_majority);
+        let may_be_other_cluster = is_other_set && (greeting.has_majority || !summary.has_majority);
 
         let reply = GreetingReply { nonce: greeting.nonce, member: Some(summary) };
         let data = reply.seal(key, &cx.config.cluster_id, self.rng.random());
         parts.base.cx.emit(NodeOutput::StreamReply { conn, data });
 
         // A greeting may be a replay, so this node acts only on the reply to a greeting of its own.
-        if may_matter {
-            let is_new = self.note_stranger(&mut parts.base.cx, greeting.addr);
+        if may_be_other_cluster {
+            let is_new = self.keep_greeting(&mut parts.base.cx, greeting.addr);
             if is_new {
                 self.greet(parts, greeting.addr);
             }
@@ -256,7 +256,7 @@ impl Discovery {
         true
     }
 
-    fn summary(&self, parts: &ClusterParts<'_>, asker: &str) -> MemberSummary {
+    fn summary(&self, parts: &ClusterParts<'_>, sender_id: &str) -> MemberSummary {
         let ClusterParts { base, replica, voters } = parts;
         let can_admit = base.members.leaving.is_none() && !replica.is_replaced();
         let servers = &replica.adoption.wanted.servers;
@@ -265,20 +265,20 @@ impl Discovery {
             disk: voters.disk(),
             set: voters.set().cloned(),
             has_majority: can_admit && voters.sees_majority(base),
-            knows_sender: servers.with_id(asker).is_some_and(|server| !servers[server].retired),
+            knows_sender: servers.with_id(sender_id).is_some_and(|server| !servers[server].retired),
             catalog_count: replica.catalog_count(),
-            agrees_to_recover: self.recovery.is_due(),
+            agrees_to_recover: self.recovery.has_evidence(),
         }
     }
 
     /// Has an address greeted in the next rounds, if there is room for it. Returns true if it is
     /// new.
-    fn note_stranger(&mut self, cx: &mut Ctx, addr: SocketAddr) -> bool {
-        if self.strangers.len() >= MAX_GREETINGS && !self.strangers.contains_key(&addr) {
+    fn keep_greeting(&mut self, cx: &mut Ctx, addr: SocketAddr) -> bool {
+        if self.suspected_clusters.len() >= MAX_GREETINGS && !self.suspected_clusters.contains_key(&addr) {
             return false;
         }
         cx.timers.set_earlier(NodeTimer::Discovery, self.next_round.max(cx.now));
-        self.strangers.insert(addr, cx.now + STRANGER_TTL).is_none()
+        self.suspected_clusters.insert(addr, cx.now + SUSPECTED_CLUSTER_TTL).is_none()
     }
 
     /// Handles a frame, if it is the reply to a greeting. Returns whether it is one.
@@ -286,7 +286,7 @@ impl Discovery {
         let cx = &parts.base.cx;
         let opened = GreetingReply::open(cx.channel.seals.opening_keys(), &cx.config.cluster_id, frame);
         let Some(reply) = opened else { return false };
-        let Some((from, _)) = self.pending.remove(&reply.nonce) else { return true };
+        let Some(PendingGreeting { to: from, .. }) = self.pending.remove(&reply.nonce) else { return true };
 
         self.recovery.on_reply(from, reply.member.as_ref(), cx.now);
         if let Some(member) = &reply.member
@@ -297,82 +297,6 @@ impl Discovery {
             self.rejoin_if_needed(parts, from, member);
         }
         true
-    }
-
-    /// Compares this node's cluster with the one at `from`, and prevails or yields once that is
-    /// certain.
-    fn compare_clusters(&mut self, parts: &mut ClusterParts<'_>, from: SocketAddr, theirs: Side<'_>) {
-        let ClusterParts { base, replica, voters } = parts;
-        if voters.set().is_none() && theirs.has_majority {
-            voters.postpone_founding(base);
-        }
-
-        let encounter = match voters.set() {
-            Some(set) => Side { set, has_majority: voters.knows_majority(base) }.meet(theirs),
-            // This node has no set although its listening period after the start is over: its
-            // initial voters have failed to choose one. So it follows any cluster with a majority.
-            None if theirs.has_majority && !voters.is_listening(base) => Encounter::Yields,
-            None => Encounter::Harmless,
-        };
-
-        let is_certain = match encounter {
-            Encounter::Harmless => false,
-            Encounter::Outdated => true,
-            Encounter::Prevails | Encounter::Yields => {
-                self.confirm(&mut base.cx, from, theirs.set, encounter)
-            }
-        };
-
-        // Against another founding, this node raises its tokens without waiting for the
-        // confirmation: the other cluster may yield, or be cut off again, before that.
-        let is_other_founding = voters.set().is_some_and(|set| set.founding != theirs.set.founding);
-        if encounter == Encounter::Prevails && (is_certain || is_other_founding) {
-            if voters.note_rival(theirs.set) {
-                base.cx.emit(Alert::SplitBrain { other: from, prevails: true });
-            }
-            voters.outdo_tokens_of(base, replica, theirs.set);
-        } else if is_certain {
-            voters.adopt_set(base, replica, from, theirs);
-            voters.broadcast_set(base);
-            self.note_stranger(&mut base.cx, from);
-        }
-    }
-
-    /// Records an encounter. Returns whether it has had this outcome for long enough.
-    fn confirm(&mut self, cx: &mut Ctx, from: SocketAddr, theirs: &VoterSet, encounter: Encounter) -> bool {
-        self.note_stranger(cx, from);
-
-        let founding = theirs.founding.id;
-        self.encounters.retain(|(other, outcome), _| *other != founding || *outcome == encounter);
-        let period =
-            self.encounters.entry((founding, encounter)).or_insert(Period { first: cx.now, last: cx.now });
-        period.last = cx.now;
-        cx.now.since(period.first) >= CONFIRMATION_PERIOD
-    }
-
-    /// Asks a member of the same founding to let this server in again, if it needs the catalog or
-    /// was forgotten.
-    fn rejoin_if_needed(&self, parts: &mut ClusterParts<'_>, from: SocketAddr, member: &MemberSummary) {
-        let ClusterParts { base, replica, voters } = parts;
-        let (Some(own), Some(theirs)) = (voters.set(), &member.set) else { return };
-        if own.founding != theirs.founding {
-            return;
-        }
-
-        // The reported majority counts only if it is one of the same voters as this node's.
-        if member.has_majority && own.voters == theirs.voters {
-            voters.note_reported_majority(base);
-        }
-
-        // A member that knows this server is asked even without a majority, because it may get its
-        // majority only once this server has the catalog.
-        let needs_catalog = replica.is_replaced() && (member.has_majority || member.knows_sender);
-        let is_forgotten = member.has_majority
-            && !member.knows_sender
-            && self.majority_heard_at + REJOIN_DELAY <= base.cx.now;
-        if needs_catalog || (is_forgotten && replica.may_rejoin(&base.cx)) {
-            replica.rejoin(&mut base.cx, from);
-        }
     }
 }
 

@@ -51,17 +51,188 @@ pub(crate) struct SyncState {
     pub(crate) knows_flags: bool,
 }
 
+impl Gossip {
+    /// Returns the server that gets a digest now, and schedules the next one. If SWIM probes the
+    /// servers, the digest is piggybacked on its next datagram instead.
+    pub(crate) fn on_digest_timer(&mut self, cx: &mut Ctx, members: &Membership) -> Option<usize> {
+        let jitter = cx.rng.random_range(0.8..1.2);
+        cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval.mul_f64(jitter));
+
+        if members.is_full_mesh(cx) {
+            return members.up_others(cx).choose(&mut cx.rng).copied();
+        }
+        // SWIM sends something to a random member several times a second.
+        self.sync.digest_due = true;
+        None
+    }
+
+    /// Returns true if a digest is due and can be piggybacked on a datagram to this member. It then
+    /// counts as sent.
+    pub(crate) fn take_piggyback_digest(&mut self, members: &Membership, to: usize) -> bool {
+        members.view.is_up(to) && std::mem::take(&mut self.sync.digest_due)
+    }
+
+    /// Sends a server the digest of what this node knows, and the versions of the script facts.
+    pub(crate) fn send_digest(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
+        cx.send(to, &Message::Digest(self.digest(cx, members, to)));
+        self.send_script_versions(cx, to);
+    }
+
+    /// Returns hashes of everything that this node knows, for another server.
+    pub(crate) fn digest(&self, cx: &Ctx, members: &Membership, to: usize) -> StateDigest {
+        StateDigest {
+            members: members.view.digest(),
+            facts: self.facts.digest(),
+            electorate: cx.voters_hash,
+            content: members.content_hash_for(cx, to),
+            marks: self.flags.digest(),
+        }
+    }
+
+    /// Compares a server's digest with this node's. Reports a different config, and requests the
+    /// whole state if anything else differs. `is_replicating` is true while a change of the config
+    /// is still on its way between the two.
+    pub(crate) fn on_digest(
+        &mut self,
+        cx: &mut Ctx,
+        members: &mut Membership,
+        server: usize,
+        digest: StateDigest,
+        is_replicating: bool,
+    ) {
+        let own = self.digest(cx, members, server);
+        members.on_config_hashes(cx, server, digest.electorate, digest.content, is_replicating);
+
+        let differs = digest.members != own.members || digest.facts != own.facts || digest.marks != own.marks;
+        self.sync.knows_flags |= digest.marks == own.marks;
+        cx.history.record_digest_comparison(cx.hash_of(server), differs, cx.now);
+
+        // In a large cluster some news is nearly always on its way, and the whole state is long.
+        let min_duration = if cx.is_large_cluster() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
+        let keeps_differing = self.sync.has_differed_for(differs, min_duration, cx.now);
+
+        // No digest covers *flaps*, the recent verdicts that keep items away from a server for a
+        // while (its hold-down). A server that has missed this node's flaps would leave items to
+        // this node, which does not take them yet. So the state is sent even if the digests are
+        // equal.
+        let is_held_down =
+            members.is_full_mesh(cx) && cx.now < members.hold_down_end(cx, cx.config.me, cx.now);
+        if keeps_differing || is_held_down {
+            self.request_state(cx, members, server);
+        }
+    }
+
+    /// Exchanges the whole state with a server. Does nothing if the last exchange with any server
+    /// began less than half a digest interval ago.
+    pub(crate) fn request_state(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
+        let pause = cx.config.timing.digest_interval / 2 * members.overload_factor(cx);
+        if self.sync.state_requested_at.is_some_and(|last| cx.now.since(last) < pause) {
+            return;
+        }
+
+        self.sync.state_requested_at = Some(cx.now);
+        self.sync.state_requested_from = Some(server);
+        self.send_state_request(cx, members, server);
+    }
+
+    /// Repeats a request for the state at once: `server` may have refused the last one because it
+    /// did not know this session.
+    pub(crate) fn retry_state_request(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
+        if self.sync.state_requested_from == Some(server) {
+            self.sync.state_requested_at = None;
+            self.request_state(cx, members, server);
+        }
+    }
+
+    /// Repeats an unanswered request for the state, once after the start. The request may have
+    /// arrived before the handshake was done, and been ignored. It is urgent, because only the
+    /// state says which of the unseen servers have left before this node started.
+    pub(crate) fn repeat_first_state_request(&mut self, cx: &mut Ctx, members: &Membership) {
+        let Some(server) = self.sync.state_requested_from else { return };
+        let is_overdue =
+            self.sync.state_requested_at.is_some_and(|at| cx.now.since(at) >= FIRST_STATE_TIMEOUT);
+        if !is_overdue || self.sync.has_repeated_request || !members.is_in_startup_grace(cx) {
+            return;
+        }
+
+        if cx.others().any(|other| members.view.get(other).life == Liveness::Unknown) {
+            self.sync.has_repeated_request = true;
+            self.retry_state_request(cx, members, server);
+        }
+    }
+
+    /// Sends a server everything that this node knows, and asks for the same in return.
+    fn send_state_request(&self, cx: &mut Ctx, members: &Membership, server: usize) {
+        let state = FullState { answer: true, ..self.full_state(cx, members, cx.now) };
+        let expects_response = state.answer;
+        cx.send_long_request(server, &Message::State(state), expects_response);
+    }
+
+    /// Returns everything that this node knows, in a form that asks for no answer.
+    pub(crate) fn full_state(&self, cx: &Ctx, members: &Membership, now: Time) -> FullState {
+        let servers = 0..cx.config.servers.len();
+        let by_stream = true;
+        FullState {
+            answer: false,
+            generation: cx.generation,
+            members: servers.clone().map(|server| members.member_snapshot(cx, server, now)).collect(),
+            facts: servers
+                .filter(|server| self.facts.of(*server).generation > 0)
+                .map(|server| (cx.config.servers[server].short.0, self.facts.to_wire(server, now, by_stream)))
+                .collect(),
+            marks: self.flags.all(),
+        }
+    }
+
+    /// Sends a digest to all servers that are up, so that they learn which config this node runs.
+    pub(crate) fn send_digest_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
+        let servers = members.up_others(cx);
+        self.send_digest_to(cx, members, servers);
+    }
+
+    /// Tells the other servers that this node runs another config. `is_announced_to_few` is the
+    /// result of [`Membership::expect_shared_change`].
+    pub(crate) fn announce_config(
+        &mut self,
+        cx: &mut Ctx,
+        members: &mut Membership,
+        is_announced_to_few: bool,
+    ) {
+        let servers =
+            if is_announced_to_few { members.finish_shared_change(cx) } else { members.up_others(cx) };
+        self.send_digest_to(cx, members, servers);
+    }
+
+    fn send_digest_to(&mut self, cx: &mut Ctx, members: &Membership, servers: Vec<usize>) {
+        let digest = self.digest(cx, members, cx.config.me);
+        for server in servers {
+            let content = members.content_hash_for(cx, server);
+            cx.send(server, &Message::Digest(StateDigest { content, ..digest }));
+        }
+    }
+
+    /// Retries failed or doubtful paths to other servers, and reports changes. The retry is an
+    /// exchange of the whole state, which is why it is in this file.
+    pub(crate) fn on_transport_probe_timer(&mut self, cx: &mut Ctx, members: &mut Membership) {
+        let Some(failing) = members.probe_transports(cx) else { return };
+        for server in failing {
+            self.send_state_request(cx, members, server);
+        }
+        members.report_all_transports(cx);
+    }
+}
+
 impl SyncState {
     /// Records the comparison of a digest. Returns true if all digests have differed for
-    /// `patience`. The period then starts anew.
-    fn has_differed_for(&mut self, differs: bool, patience: Duration, now: Time) -> bool {
+    /// `min_duration`. The period then starts anew.
+    fn has_differed_for(&mut self, differs: bool, min_duration: Duration, now: Time) -> bool {
         if !differs {
             self.differs_since = None;
             return false;
         }
 
         let since = *self.differs_since.get_or_insert(now);
-        if now.since(since) < patience {
+        if now.since(since) < min_duration {
             return false;
         }
         self.differs_since = None;
@@ -99,162 +270,5 @@ impl SyncState {
     /// Resets the first contact for a new generation.
     pub(crate) fn reset_first_contact(&mut self) {
         self.contacted = false;
-    }
-}
-
-impl Gossip {
-    /// Sends a digest to all servers that are up, so that they learn which config this node runs.
-    pub(crate) fn send_digest_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
-        let servers = members.up_others(cx);
-        self.send_digest_to(cx, members, servers);
-    }
-
-    /// Tells the other servers that this node runs another config. `tells_few` is what
-    /// [`Membership::expect_shared_change`] has returned.
-    pub(crate) fn announce_config(&mut self, cx: &mut Ctx, members: &mut Membership, tells_few: bool) {
-        let servers = if tells_few { members.finish_shared_change(cx) } else { members.up_others(cx) };
-        self.send_digest_to(cx, members, servers);
-    }
-
-    fn send_digest_to(&mut self, cx: &mut Ctx, members: &Membership, servers: Vec<usize>) {
-        let digest = self.digest(cx, members, cx.config.me);
-        for server in servers {
-            let content = members.content_hash_for(cx, server);
-            cx.send(server, &Message::Digest(StateDigest { content, ..digest }));
-        }
-    }
-
-    /// Returns hashes of everything that this node knows, for another server.
-    pub(crate) fn digest(&self, cx: &Ctx, members: &Membership, to: usize) -> StateDigest {
-        StateDigest {
-            members: members.view.digest(),
-            facts: self.facts.digest(),
-            electorate: cx.voters_hash,
-            content: members.content_hash_for(cx, to),
-            marks: self.flags.digest(),
-        }
-    }
-
-    /// Compares a server's digest with this node's. Reports a different config, and requests the
-    /// whole state if anything else differs. `changing` is true while a change of the config is
-    /// still being replicated between the two.
-    pub(crate) fn on_digest(
-        &mut self,
-        cx: &mut Ctx,
-        members: &mut Membership,
-        server: usize,
-        digest: StateDigest,
-        changing: bool,
-    ) {
-        let own = self.digest(cx, members, server);
-        members.on_config_hashes(cx, server, digest.electorate, digest.content, changing);
-
-        let differs = digest.members != own.members || digest.facts != own.facts || digest.marks != own.marks;
-        self.sync.knows_flags |= digest.marks == own.marks;
-        cx.history.record_digest_comparison(cx.hash_of(server), differs, cx.now);
-
-        // In a large cluster some news is nearly always on its way, and the whole state is long.
-        let patience = if cx.is_large_cluster() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
-        let keeps_differing = self.sync.has_differed_for(differs, patience, cx.now);
-
-        // No digest covers *flaps*, the recent verdicts that keep items away from a server for a
-        // while (its hold-down). A server that has missed this node's flaps would leave items to
-        // this node, which does not take them yet. So the state is sent even if the digests are
-        // equal.
-        let is_held_down =
-            members.is_full_mesh(cx) && cx.now < members.hold_down_end(cx, cx.config.me, cx.now);
-        if keeps_differing || is_held_down {
-            self.request_state(cx, members, server);
-        }
-    }
-
-    /// Exchanges the whole state with a server. Does nothing if the last exchange with any server
-    /// began less than half a digest interval ago.
-    pub(crate) fn request_state(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
-        let pause = cx.config.timing.digest_interval / 2 * members.overload_factor(cx);
-        if self.sync.state_requested_at.is_some_and(|last| cx.now.since(last) < pause) {
-            return;
-        }
-
-        self.sync.state_requested_at = Some(cx.now);
-        self.sync.state_requested_from = Some(server);
-        cx.send_long_request(server, &self.full_state(cx, members, true, cx.now), true);
-    }
-
-    /// Repeats a request for the state at once: `server` may have refused the last one because it
-    /// did not know this session.
-    pub(crate) fn retry_state_request(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
-        if self.sync.state_requested_from == Some(server) {
-            self.sync.state_requested_at = None;
-            self.request_state(cx, members, server);
-        }
-    }
-
-    /// Repeats an unanswered request for the state, once after the start. The request may have
-    /// arrived before the handshake was done, and been ignored. It is urgent, because only the
-    /// state says which of the unseen servers have left before this node started.
-    pub(crate) fn repeat_first_state_request(&mut self, cx: &mut Ctx, members: &Membership) {
-        let Some(server) = self.sync.state_requested_from else { return };
-        let is_overdue =
-            self.sync.state_requested_at.is_some_and(|at| cx.now.since(at) >= FIRST_STATE_TIMEOUT);
-        if !is_overdue || self.sync.has_repeated_request || !members.is_in_startup_grace(cx) {
-            return;
-        }
-
-        if cx.others().any(|other| members.view.get(other).life == Liveness::Unknown) {
-            self.sync.has_repeated_request = true;
-            self.retry_state_request(cx, members, server);
-        }
-    }
-
-    /// Returns everything that this node knows. `answer` asks the receiver for its own state.
-    pub(crate) fn full_state(&self, cx: &Ctx, members: &Membership, answer: bool, now: Time) -> Message {
-        let servers = 0..cx.config.servers.len();
-        Message::State(FullState {
-            answer,
-            generation: cx.generation,
-            members: servers.clone().map(|server| members.member_record(cx, server, now)).collect(),
-            facts: servers
-                .filter(|server| self.facts.of(*server).generation > 0)
-                .map(|server| (cx.config.servers[server].short.0, self.facts.to_wire(server, now, true)))
-                .collect(),
-            marks: self.flags.all(),
-        })
-    }
-
-    /// Returns the server that gets a digest now, and schedules the next one. If SWIM probes the
-    /// servers, the digest is piggybacked on its next datagram instead.
-    pub(crate) fn on_digest_timer(&mut self, cx: &mut Ctx, members: &Membership) -> Option<usize> {
-        let jitter = cx.rng.random_range(0.8..1.2);
-        cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval.mul_f64(jitter));
-
-        if members.is_full_mesh(cx) {
-            return members.up_others(cx).choose(&mut cx.rng).copied();
-        }
-        // SWIM sends something to a random member several times a second.
-        self.sync.digest_due = true;
-        None
-    }
-
-    /// Returns true if a digest is due and can be piggybacked on a datagram to this member. It then
-    /// counts as sent.
-    pub(crate) fn take_piggyback_digest(&mut self, members: &Membership, to: usize) -> bool {
-        members.view.is_up(to) && std::mem::take(&mut self.sync.digest_due)
-    }
-
-    /// Sends a server the digest of what this node knows, and the versions of the script facts.
-    pub(crate) fn send_digest(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
-        cx.send(to, &Message::Digest(self.digest(cx, members, to)));
-        self.send_script_versions(cx, to);
-    }
-
-    /// Retries failed or doubtful paths to other servers, and reports changes. The retry is an
-    /// exchange of the whole state, which is why it is in this file.
-    pub(crate) fn run_path_timer(&mut self, cx: &mut Ctx, members: &mut Membership) {
-        let Some(doubtful) = members.probe_transports(cx) else { return };
-        for server in doubtful {
-            cx.send_long_request(server, &self.full_state(cx, members, true, cx.now), true);
-        }
-        members.report_all_transports(cx);
     }
 }

@@ -28,8 +28,7 @@ use crate::wire::stored::StoredFlags;
 /// All flags.
 #[derive(Debug, Default)]
 pub(crate) struct FlagStore {
-    /// The flags by the server's short id and, for unclean, the item.
-    by_subject: BTreeMap<(u16, Option<u64>), FlagValue>,
+    by_subject: BTreeMap<FlagSubject, FlagValue>,
     /// The items that are unclean on any server. This is an index of `by_subject`, because the
     /// placement looks up every item.
     unclean: BTreeSet<u64>,
@@ -39,6 +38,15 @@ pub(crate) struct FlagStore {
     dirty: bool,
 }
 
+/// The server or item that a flag is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct FlagSubject {
+    /// The server's short id.
+    server: u16,
+    /// The item of an unclean flag; none for the drained flag.
+    item: Option<u64>,
+}
+
 /// The value of a flag. Of two values the higher version wins, and then the one that is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct FlagValue {
@@ -46,130 +54,9 @@ struct FlagValue {
     set: bool,
 }
 
-impl FlagStore {
-    fn is_set(&self, server: u16, item: Option<u64>) -> bool {
-        self.by_subject.get(&(server, item)).is_some_and(|value| value.set)
-    }
-
-    /// Merges a flag, unless a newer version is known. Returns true if this changes its value.
-    pub(crate) fn merge(&mut self, flag: &Flag) -> bool {
-        let known = self.by_subject.entry((flag.server, flag.item)).or_default();
-        let was_set = known.set;
-        *known = (*known).max(FlagValue { version: flag.version, set: flag.set });
-        if known.set == was_set {
-            return false;
-        }
-
-        if let Some(item) = flag.item {
-            if is_unclean_anywhere(&self.by_subject, item) {
-                self.unclean.insert(item);
-            } else {
-                self.unclean.remove(&item);
-            }
-        }
-        true
-    }
-
-    /// Returns all flags as they are sent and stored.
-    pub(crate) fn all(&self) -> Vec<Flag> {
-        let flags = self.by_subject.iter();
-        flags
-            .map(|(&(server, item), &FlagValue { version, set })| Flag { server, item, version, set })
-            .collect()
-    }
-
-    /// Gives the flags the short ids of another config.
-    pub(crate) fn renumber(&mut self, to: &IndexMap) {
-        if !to.changes_short_ids() {
-            return;
-        }
-
-        let mut of_dropped_servers = Vec::new();
-        for ((before, item), value) in std::mem::take(&mut self.by_subject) {
-            match to.short_id(ShortId(before)) {
-                Some(after) => {
-                    self.by_subject.insert((after.0, item), value);
-                }
-                None if value.set => of_dropped_servers.push(((before, item), value.version)),
-                None => {}
-            }
-        }
-
-        // These flags belong to removed servers whose short ids now stand for other servers. Nodes
-        // with the previous config still send them, so the new owner's flag gets a higher version,
-        // which overrides them.
-        for (subject, version) in of_dropped_servers {
-            let own = self.by_subject.entry(subject).or_default();
-            own.version = version.saturating_add(1).max(own.version);
-        }
-        self.dirty |= !self.by_subject.is_empty();
-    }
-
-    /// Forgets the flags of servers and items that are not `known`.
-    pub(crate) fn retain(&mut self, known: impl Fn(ShortId, Option<ItemId>) -> bool) {
-        self.by_subject.retain(|(server, item), _| known(ShortId(*server), item.map(ItemId)));
-        self.unclean.retain(|item| is_unclean_anywhere(&self.by_subject, *item));
-    }
-
-    /// Returns a hash of all flags, to compare them with those of other servers.
-    pub(crate) fn digest(&self) -> u64 {
-        let mut hasher = blake3::Hasher::new_derive_key("flip marks v1");
-        for ((server, item), FlagValue { version, set }) in &self.by_subject {
-            hasher.update(&server.to_be_bytes());
-            hasher.update(&item.unwrap_or_default().to_be_bytes());
-            hasher.update(&[u8::from(item.is_some()), u8::from(*set)]);
-            hasher.update(&version.to_be_bytes());
-        }
-        finalize_u64(&hasher)
-    }
-}
-
-/// Returns whether the unclean flag of an item is set for any server.
-fn is_unclean_anywhere(flags: &BTreeMap<(u16, Option<u64>), FlagValue>, item: u64) -> bool {
-    flags.iter().any(|((_, flagged), value)| *flagged == Some(item) && value.set)
-}
-
 impl Gossip {
-    /// True while an operator keeps items away from a server.
-    pub(crate) fn is_drained(&self, cx: &Ctx, server: usize) -> bool {
-        self.flags.is_set(cx.config.servers[server].short.0, None)
-    }
-
-    /// Returns the server on which an item may still be, though it should not. Until that is
-    /// settled, no other server may take it.
-    pub(crate) fn unclean_on(&self, cx: &Ctx, item: ItemId) -> Option<usize> {
-        if !self.flags.unclean.contains(&item.0) {
-            return None;
-        }
-        cx.config.servers.iter().position(|server| self.flags.is_set(server.short.0, Some(item.0)))
-    }
-
-    /// Returns whether any item may still be on a server, though it should not.
-    pub(crate) fn has_unclean_item(&self, cx: &Ctx, server: usize) -> bool {
-        let short = cx.config.servers[server].short.0;
-        self.flags.unclean.iter().any(|item| self.flags.is_set(short, Some(*item)))
-    }
-
-    /// Restores the last content of `StateWrite::Flags` from an earlier generation, except for
-    /// flags of servers and items that the config does not name.
-    pub(crate) fn load_flags(&mut self, cx: &Ctx, stored: &StoredFlags) {
-        for flag in &stored.0 {
-            let is_known = cx.config.server_index(ShortId(flag.server)).is_some()
-                && flag.item.is_none_or(|item| cx.item_index.find(ItemId(item)).is_some());
-            if is_known {
-                self.flags.merge(flag);
-            }
-        }
-    }
-
-    /// Stores the flags if the current input has changed any: one write for all changes.
-    pub(crate) fn store_flags(&mut self, cx: &mut Ctx) {
-        if std::mem::take(&mut self.flags.dirty) {
-            cx.emit(StateWrite::Flags(StoredFlags(self.flags.all())));
-        }
-    }
-
-    /// Sets or clears a flag of a server, or of an item on it, and sends it to all servers.
+    /// Sets or clears a flag, and sends it to all servers. With an `item`, it is that item's
+    /// unclean flag on the server. Without one, it is the server's drained flag.
     pub(crate) fn set_flag(
         &mut self,
         cx: &mut Ctx,
@@ -180,7 +67,8 @@ impl Gossip {
     ) {
         let server = cx.config.servers[server].short.0;
         let item = item.map(|id| id.0);
-        let version = self.flags.by_subject.get(&(server, item)).map_or(0, |value| value.version);
+        let version =
+            self.flags.by_subject.get(&FlagSubject { server, item }).map_or(0, |value| value.version);
         let flag = Flag { server, item, version: version.saturating_add(1), set };
 
         self.flags.retransmits_left = 2;
@@ -244,27 +132,49 @@ impl Gossip {
         }
     }
 
-    /// Sets or clears the drained flag of a server. Returns the answer for the operator.
-    pub(crate) fn drain(
-        &mut self,
-        cx: &mut Ctx,
-        members: &Membership,
-        id: &str,
-        set: bool,
-    ) -> Result<String, String> {
-        let server = cx.config.server_called(id)?;
-        let was_drained = self.is_drained(cx, server);
+    /// True while an operator keeps items away from a server.
+    pub(crate) fn is_drained(&self, cx: &Ctx, server: usize) -> bool {
+        self.flags.is_set(cx.config.servers[server].short.0, None)
+    }
 
-        if !set {
-            // A server that is down may have "drained" on its disk, so an undrain always gets a
-            // newer version.
-            self.set_flag(cx, members, server, None, false);
-            if was_drained {
-                return Ok(format!("{id} is eligible for items again"));
-            }
-            return Ok(format!("{id} is not drained"));
+    /// Returns the server on which an item may still be, though it should not. Until that is
+    /// settled, no other server may take it.
+    pub(crate) fn unclean_on(&self, cx: &Ctx, item: ItemId) -> Option<usize> {
+        if !self.flags.unclean.contains(&item.0) {
+            return None;
         }
-        if was_drained {
+        cx.config.servers.iter().position(|server| self.flags.is_set(server.short.0, Some(item.0)))
+    }
+
+    /// Returns whether any item may still be on a server, though it should not.
+    pub(crate) fn has_unclean_item(&self, cx: &Ctx, server: usize) -> bool {
+        let short = cx.config.servers[server].short.0;
+        self.flags.unclean.iter().any(|item| self.flags.is_set(short, Some(*item)))
+    }
+
+    /// Restores the last content of `StateWrite::Flags` from an earlier generation, except for
+    /// flags of servers and items that the config does not name.
+    pub(crate) fn load_flags(&mut self, cx: &Ctx, stored: &StoredFlags) {
+        for flag in &stored.0 {
+            let is_known = cx.config.server_index(ShortId(flag.server)).is_some()
+                && flag.item.is_none_or(|item| cx.item_index.find(ItemId(item)).is_some());
+            if is_known {
+                self.flags.merge(flag);
+            }
+        }
+    }
+
+    /// Stores the flags if the current input has changed any: one write for all changes.
+    pub(crate) fn store_flags(&mut self, cx: &mut Ctx) {
+        if std::mem::take(&mut self.flags.dirty) {
+            cx.emit(StateWrite::Flags(StoredFlags(self.flags.all())));
+        }
+    }
+
+    /// Sets the drained flag of a server. Returns the answer for the operator.
+    pub(crate) fn drain(&mut self, cx: &mut Ctx, members: &Membership, id: &str) -> Result<String, String> {
+        let server = cx.config.server_called(id)?;
+        if self.is_drained(cx, server) {
             return Ok(format!("{id} is already drained"));
         }
 
@@ -279,6 +189,21 @@ impl Gossip {
                 "{id} is drained: its items move to other servers, and it receives no items until you run \
                  `flip undrain {id}`"
             ))
+        }
+    }
+
+    /// Clears the drained flag of a server. Returns the answer for the operator.
+    pub(crate) fn undrain(&mut self, cx: &mut Ctx, members: &Membership, id: &str) -> Result<String, String> {
+        let server = cx.config.server_called(id)?;
+        let was_drained = self.is_drained(cx, server);
+
+        // A server that is down may have "drained" on its disk, so an undrain always gets a newer
+        // version.
+        self.set_flag(cx, members, server, None, false);
+        if was_drained {
+            Ok(format!("{id} is eligible for items again"))
+        } else {
+            Ok(format!("{id} is not drained"))
         }
     }
 
@@ -302,6 +227,94 @@ impl Gossip {
         }
         Ok(format!("{name} is marked as released; another server can now take it over"))
     }
+}
+
+impl FlagStore {
+    fn is_set(&self, server: u16, item: Option<u64>) -> bool {
+        self.by_subject.get(&FlagSubject { server, item }).is_some_and(|value| value.set)
+    }
+
+    /// Merges a flag, unless a newer version is known. Returns true if this changes its value.
+    pub(crate) fn merge(&mut self, flag: &Flag) -> bool {
+        let known = self.by_subject.entry(FlagSubject { server: flag.server, item: flag.item }).or_default();
+        let was_set = known.set;
+        *known = (*known).max(FlagValue { version: flag.version, set: flag.set });
+        if known.set == was_set {
+            return false;
+        }
+
+        if let Some(item) = flag.item {
+            if is_unclean_anywhere(&self.by_subject, item) {
+                self.unclean.insert(item);
+            } else {
+                self.unclean.remove(&item);
+            }
+        }
+        true
+    }
+
+    /// Returns all flags as they are sent and stored.
+    pub(crate) fn all(&self) -> Vec<Flag> {
+        let flags = self.by_subject.iter();
+        flags
+            .map(|(&FlagSubject { server, item }, &FlagValue { version, set })| Flag {
+                server,
+                item,
+                version,
+                set,
+            })
+            .collect()
+    }
+
+    /// Gives the flags the short ids of another config.
+    pub(crate) fn renumber(&mut self, to: &IndexMap) {
+        if !to.changes_short_ids() {
+            return;
+        }
+
+        let mut of_dropped_servers = Vec::new();
+        for (subject, value) in std::mem::take(&mut self.by_subject) {
+            match to.short_id(ShortId(subject.server)) {
+                Some(short) => {
+                    self.by_subject.insert(FlagSubject { server: short.0, ..subject }, value);
+                }
+                None if value.set => of_dropped_servers.push((subject, value.version)),
+                None => {}
+            }
+        }
+
+        // These flags belong to removed servers whose short ids now stand for other servers. Nodes
+        // with the previous config still send them, so the new owner's flag gets a higher version,
+        // which overrides them.
+        for (subject, version) in of_dropped_servers {
+            let own = self.by_subject.entry(subject).or_default();
+            own.version = version.saturating_add(1).max(own.version);
+        }
+        self.dirty |= !self.by_subject.is_empty();
+    }
+
+    /// Forgets the flags of servers and items that are not `known`.
+    pub(crate) fn retain(&mut self, known: impl Fn(ShortId, Option<ItemId>) -> bool) {
+        self.by_subject.retain(|subject, _| known(ShortId(subject.server), subject.item.map(ItemId)));
+        self.unclean.retain(|item| is_unclean_anywhere(&self.by_subject, *item));
+    }
+
+    /// Returns a hash of all flags, to compare them with those of other servers.
+    pub(crate) fn digest(&self) -> u64 {
+        let mut hasher = blake3::Hasher::new_derive_key("flip marks v1");
+        for (FlagSubject { server, item }, FlagValue { version, set }) in &self.by_subject {
+            hasher.update(&server.to_be_bytes());
+            hasher.update(&item.unwrap_or_default().to_be_bytes());
+            hasher.update(&[u8::from(item.is_some()), u8::from(*set)]);
+            hasher.update(&version.to_be_bytes());
+        }
+        finalize_u64(&hasher)
+    }
+}
+
+/// Returns whether the unclean flag of an item is set for any server.
+fn is_unclean_anywhere(flags: &BTreeMap<FlagSubject, FlagValue>, item: u64) -> bool {
+    flags.iter().any(|(subject, value)| subject.item == Some(item) && value.set)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! report of which items it holds and which it is unfit for. They belong to one *generation*
 //! (incarnation) of the server, and arrive whole or as a *delta* to the previous version.
 //!
-//! `publication` and the exchange of whole states call the merge. Its effects on the items are
+//! `fetching` and the exchange of whole states call the merge. Its effects on the items are
 //! queued in `cx.changes`.
 
 use crate::base::event::ItemState;
@@ -19,6 +19,73 @@ use crate::wire::items::FactsDelta;
 use crate::wire::message::FactsMessage;
 
 impl Gossip {
+    /// Merges the facts of a server if they are newer, and queues the resulting changes for the
+    /// items.
+    pub(crate) fn merge_facts(&mut self, cx: &mut Ctx, server: usize, facts: &FactsMessage) {
+        debug_assert_ne!(server, cx.config.me, "only this node changes its own facts");
+
+        // `host_has` lists the items that the server's host has outside of flip.
+        let old = self.facts.of(server);
+        let old_generation = old.generation;
+        let was_departing = old.departing;
+        let old_unfit = old.unfit.clone();
+        let old_host_has = old.host_has.clone();
+        let Some(changes) = self.facts.update(server, facts, cx.now) else { return };
+
+        let published = self.facts.of(server);
+        let is_new_generation = old_generation != published.generation;
+        // The facts of a former generation were void. So a new generation may change the server's
+        // fitness even if its list of unfit items is the same as before.
+        let may_differ = cx.has_health_checks || !published.unfit.is_empty();
+        let unfit_changed = old_unfit != published.unfit || (may_differ && is_new_generation);
+        // For the same reason, all items that a new generation holds are news.
+        let has_new_items = is_new_generation && !published.held.is_empty();
+
+        cx.changes.needs_placement |= was_departing != facts.departing
+            || unfit_changed
+            || old_host_has != published.host_has
+            || has_new_items;
+        cx.changes.fitness_changed |= unfit_changed;
+        cx.changes.replaced_facts.push(server);
+        self.note_changed_facts(cx, server, changes);
+    }
+
+    /// Merges a delta of a server's facts. Returns false if it does not follow those that are
+    /// known.
+    pub(super) fn merge_delta(&mut self, cx: &mut Ctx, server: usize, delta: &FactsDelta) -> bool {
+        let was_departing = self.facts.of(server).departing;
+        let Some(changes) = self.facts.apply_delta(server, delta, cx.now) else { return false };
+
+        cx.changes.needs_placement |= was_departing != delta.departing;
+        self.note_changed_facts(cx, server, changes);
+        true
+    }
+
+    /// Queues the changes in a server's facts for the items.
+    fn note_changed_facts(&mut self, cx: &mut Ctx, server: usize, changes: ItemStateChanges) {
+        // Any item may have waited for facts that were missing.
+        cx.changes.step_all_items |= self.facts_missing_for(server, cx.now).is_some();
+        self.note_facts_received(server, cx.now);
+        self.revision += 1;
+
+        for (id, before, after) in &changes {
+            cx.changes.needs_placement |=
+                *before == Some(ItemState::Failing) || *after == Some(ItemState::Failing);
+
+            // `Acquiring` counts as held: the server may have become active and announced the item,
+            // even if the facts that said so were overtaken by newer ones.
+            let was_held =
+                matches!(before, Some(ItemState::Acquiring | ItemState::Active | ItemState::Releasing));
+            let is_held_now = matches!(after, Some(ItemState::Active | ItemState::Releasing));
+            if was_held && !is_held_now {
+                // The other server released the item. Neighbours that still send to it must learn
+                // the present holder.
+                cx.changes.released.push(*id);
+            }
+        }
+        cx.changes.fact_changes.push((server, changes));
+    }
+
     /// Returns another server that reports that it holds an item which only one server may hold.
     pub(crate) fn other_holder(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<usize> {
         self.other_holders(cx, members, at).first().copied()
@@ -80,71 +147,5 @@ impl Gossip {
                 at,
             });
         }
-    }
-
-    /// Merges the facts of a server if they are newer, and queues the resulting changes for the
-    /// items.
-    pub(crate) fn merge_facts(&mut self, cx: &mut Ctx, server: usize, facts: &FactsMessage) {
-        debug_assert_ne!(server, cx.config.me, "only this node changes its own facts");
-
-        let old = self.facts.of(server);
-        let old_generation = old.generation;
-        let was_departing = old.departing;
-        let old_unfit = old.unfit.clone();
-        let old_host_has = old.host_has.clone();
-        let Some(changes) = self.facts.update(server, facts, cx.now) else { return };
-
-        let published = self.facts.of(server);
-        let is_new_generation = old_generation != published.generation;
-        // The facts of a former generation were void. So a new generation may change the server's
-        // fitness even if its list of unfit items is the same as before.
-        let may_differ = cx.has_health_checks || !published.unfit.is_empty();
-        let unfit_changed = old_unfit != published.unfit || (may_differ && is_new_generation);
-        // For the same reason, all items that a new generation holds are news.
-        let has_adopted = is_new_generation && !published.held.is_empty();
-
-        cx.changes.needs_placement |= was_departing != facts.departing
-            || unfit_changed
-            || old_host_has != published.host_has
-            || has_adopted;
-        cx.changes.fitness_changed |= unfit_changed;
-        cx.changes.replaced_facts.push(server);
-        self.note_changed_facts(cx, server, changes);
-    }
-
-    /// Merges a delta of a server's facts. Returns false if it does not follow those that are
-    /// known.
-    pub(super) fn merge_delta(&mut self, cx: &mut Ctx, server: usize, delta: &FactsDelta) -> bool {
-        let was_departing = self.facts.of(server).departing;
-        let Some(changes) = self.facts.apply_delta(server, delta, cx.now) else { return false };
-
-        cx.changes.needs_placement |= was_departing != delta.departing;
-        self.note_changed_facts(cx, server, changes);
-        true
-    }
-
-    /// Queues the changes in a server's facts for the items.
-    fn note_changed_facts(&mut self, cx: &mut Ctx, server: usize, changes: ItemStateChanges) {
-        // Any item may have waited for facts that were missing.
-        cx.changes.step_all_items |= self.facts_missing_for(server, cx.now).is_some();
-        self.note_facts_received(server, cx.now);
-        self.revision += 1;
-
-        for (id, before, after) in &changes {
-            cx.changes.needs_placement |=
-                *before == Some(ItemState::Failing) || *after == Some(ItemState::Failing);
-
-            // `Acquiring` counts as held: the server may have become active and announced the item,
-            // even if the facts that said so were overtaken by newer ones.
-            let was_held =
-                matches!(before, Some(ItemState::Acquiring | ItemState::Active | ItemState::Releasing));
-            let is_held_now = matches!(after, Some(ItemState::Active | ItemState::Releasing));
-            if was_held && !is_held_now {
-                // The other server released the item. Neighbours that still send to it must learn
-                // the present holder.
-                cx.changes.released.push(*id);
-            }
-        }
-        cx.changes.fact_changes.push((server, changes));
     }
 }

@@ -19,53 +19,13 @@ use crate::wire::message::{KeyIds, Message, NewRing};
 use crate::wire::ring::{KeyRing, RingError, key_id};
 
 impl Gossip {
-    /// Handles the list of key ids by which a server confirms its ring. If that ring is older, the
-    /// server gets this node's ring. Otherwise it gets this node's list, if it asks for that.
-    pub(crate) fn on_keys(&mut self, cx: &mut Ctx, members: &Membership, server: usize, keys: KeyIds) {
-        if keys.ids.len() > limits::MAX_RING_KEYS {
-            return;
-        }
-
-        let is_older = keys.stamp < cx.ring_stamp();
-        let want = keys.want;
-        cx.channel.keys.peer_keys.insert(server, keys);
-        if is_older {
-            cx.send_ring(server);
-        } else if want {
-            cx.send(server, &Message::Keys(cx.own_keys(false)));
-        }
-
-        self.continue_key_change(cx, members);
-    }
-
-    /// Handles a server's ring, and adopts it if it is newer. A change that this node is making
-    /// then fails, because it is based on the older ring.
-    pub(crate) fn on_ring(&mut self, cx: &mut Ctx, members: &Membership, server: usize, mut new: NewRing) {
-        let keys = std::mem::take(&mut new.keys);
-        let Some(ring) = KeyRing::from_parts(new.version, new.active, keys) else { return };
-        let stamp = ring.stamp();
-        let peer_keys = KeyIds { stamp, ids: ring.ids().collect(), active: ring.active(), want: false };
-        cx.channel.keys.peer_keys.insert(server, peer_keys);
-
-        if stamp > cx.ring_stamp() {
-            cx.adopt_ring(ring);
-            if let Some(change) = cx.channel.keys.change.take() {
-                let error = "the keys were changed concurrently on another server; see `flip key list`";
-                cx.complete_command(change.requester, Err(error.into()));
-            }
-        }
-
-        cx.send(server, &Message::Keys(cx.own_keys(false)));
-        self.continue_key_change(cx, members);
-    }
-
     /// Begins a change of the keys for an operator. The answer follows when all servers that are up
     /// have confirmed the change, or when time is up.
     pub(crate) fn on_key_command(
         &mut self,
         cx: &mut Ctx,
         members: &Membership,
-        asker: u64,
+        request: u64,
         command: &Command,
         force: bool,
     ) {
@@ -74,7 +34,7 @@ impl Gossip {
             Command::KeyAdd { key } => plan_addition(ring, key),
             Command::KeyAddOwn => plan_addition(ring, &cx.config.key),
             Command::KeyUse { id } if *id == ring.active() => {
-                return cx.complete_command(asker, Ok(format!("key {id:02x} is already in use")));
+                return cx.complete_command(request, Ok(format!("key {id:02x} is already in use")));
             }
             Command::KeyUse { id } => ring.using(*id).map(|ring| (format!("key {id:02x} is in use"), ring)),
             Command::KeyRemove { id } => {
@@ -85,17 +45,17 @@ impl Gossip {
         };
         let (description, next) = match plan {
             Ok(plan) => plan,
-            Err(error) => return cx.complete_command(asker, Err(describe_refusal(command, &error))),
+            Err(error) => return cx.complete_command(request, Err(describe_refusal(command, &error))),
         };
 
         if cx.channel.keys.change.is_some() {
             let error = "a key change is already in progress on this server; wait for it to finish";
-            return cx.complete_command(asker, Err(error.into()));
+            return cx.complete_command(request, Err(error.into()));
         }
         if !members.has_quorum && !force {
             let error = "no quorum: changing the keys on only some servers would split the cluster; if the \
                          other servers are permanently lost, use --force";
-            return cx.complete_command(asker, Err(error.into()));
+            return cx.complete_command(request, Err(error.into()));
         }
 
         // An added key is adopted at once. Other changes wait until all servers have the current
@@ -106,23 +66,11 @@ impl Gossip {
         } else {
             Some(next)
         };
-        cx.channel.keys.change = Some(RingChange { requester: asker, description, next, since: cx.now });
+        cx.channel.keys.change = Some(RingChange { requester: request, description, next, since: cx.now });
 
         self.send_ring_to_all(cx, members);
         cx.timers.set(NodeTimer::Keys, cx.now + limits::KEY_RETRANSMIT_INTERVAL);
         self.continue_key_change(cx, members);
-    }
-
-    /// Returns the other servers that are up and have not confirmed the present ring.
-    pub(crate) fn servers_missing_ring(&self, cx: &Ctx, members: &Membership) -> Vec<usize> {
-        members.up_others(cx).into_iter().filter(|server| !cx.has_current_ring(*server)).collect()
-    }
-
-    /// Sends the present ring to all servers that are up and have not confirmed it.
-    pub(crate) fn send_ring_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
-        for server in self.servers_missing_ring(cx, members) {
-            cx.send_ring(server);
-        }
     }
 
     /// Takes the next step of a change if all servers that are up have the present ring: adopts the
@@ -176,6 +124,58 @@ impl Gossip {
             };
             cx.complete_command(requester, Err(error));
         }
+    }
+
+    /// Sends the present ring to all servers that are up and have not confirmed it.
+    pub(crate) fn send_ring_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
+        for server in self.servers_missing_ring(cx, members) {
+            cx.send_ring(server);
+        }
+    }
+
+    /// Returns the other servers that are up and have not confirmed the present ring.
+    pub(crate) fn servers_missing_ring(&self, cx: &Ctx, members: &Membership) -> Vec<usize> {
+        members.up_others(cx).into_iter().filter(|server| !cx.has_current_ring(*server)).collect()
+    }
+
+    /// Handles the list of key ids by which a server confirms its ring. If that ring is older, the
+    /// server gets this node's ring. Otherwise it gets this node's list, if it asks for that.
+    pub(crate) fn on_keys(&mut self, cx: &mut Ctx, members: &Membership, server: usize, keys: KeyIds) {
+        if keys.ids.len() > limits::MAX_RING_KEYS {
+            return;
+        }
+
+        let is_older = keys.stamp < cx.ring_stamp();
+        let want = keys.want;
+        cx.channel.keys.peer_keys.insert(server, keys);
+        if is_older {
+            cx.send_ring(server);
+        } else if want {
+            cx.send(server, &Message::Keys(cx.own_key_ids()));
+        }
+
+        self.continue_key_change(cx, members);
+    }
+
+    /// Handles a server's ring, and adopts it if it is newer. A change that this node is making
+    /// then fails, because it is based on the older ring.
+    pub(crate) fn on_ring(&mut self, cx: &mut Ctx, members: &Membership, server: usize, mut new: NewRing) {
+        let keys = std::mem::take(&mut new.keys);
+        let Some(ring) = KeyRing::from_parts(new.version, new.active, keys) else { return };
+        let stamp = ring.stamp();
+        let peer_keys = KeyIds { stamp, ids: ring.ids().collect(), active: ring.active(), want: false };
+        cx.channel.keys.peer_keys.insert(server, peer_keys);
+
+        if stamp > cx.ring_stamp() {
+            cx.adopt_ring(ring);
+            if let Some(change) = cx.channel.keys.change.take() {
+                let error = "the keys were changed concurrently on another server; see `flip key list`";
+                cx.complete_command(change.requester, Err(error.into()));
+            }
+        }
+
+        cx.send(server, &Message::Keys(cx.own_key_ids()));
+        self.continue_key_change(cx, members);
     }
 }
 

@@ -4,7 +4,7 @@
 //! This matters because an item that no server seems to hold may be on a server whose facts are
 //! missing. Facts that have been missing only for a moment are taken to be on their way. They are
 //! *stale* if they stay missing, or if this node has none from the server's present generation
-//! (incarnation). This node then takes no item that the server may hold. `publication` fetches the
+//! (incarnation). This node then takes no item that the server may hold. `fetching` requests the
 //! missing facts.
 
 use std::collections::BTreeMap;

@@ -1,7 +1,8 @@
 //! Spreads the knowledge that all servers share. All files of this module add methods to `Gossip`.
 //!
 //! - *Facts* are a server's own reports of which items it holds and which it is unfit for.
-//!   `publication` sends them, `item_facts` merges them, and `missing` notices gaps.
+//!   `publication` sends them, `item_facts` merges them, `missing` notices gaps, and `fetching`
+//!   fills those.
 //! - *Flags* say that a server is drained, or that an item could not be released there (`flags`).
 //! - *Script facts* are key-value pairs that a server's scripts publish (`script_facts`).
 //! - The *key ring* holds the cluster's encryption keys (`keys`).
@@ -10,6 +11,7 @@
 
 mod anti_entropy;
 pub(crate) mod eligibility;
+mod fetching;
 pub(crate) mod flags;
 pub(crate) mod item_facts;
 pub(crate) mod keys;

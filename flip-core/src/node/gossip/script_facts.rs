@@ -2,18 +2,13 @@
 //! scripts of other servers. They travel together with the named reasons for which a script has
 //! declared its server *inactive*, so that it gets no items.
 //!
-//! A server always sends all of its script facts, with a sequence number; the newest ones of its
-//! current generation count. It sends them to all servers at once and repeats that twice. Each
-//! digest comes with a list of the versions that its sender knows, so any server that has newer
-//! ones repairs a loss.
-//!
-//! A *generation* is one incarnation of a server, and a *digest* the hash that servers compare
-//! periodically. On the wire, the facts are a `Message::Told`, and the list of versions is a
-//! `Message::Heard`.
+//! A server always sends all of its script facts (`Message::Told` on the wire), with a sequence
+//! number. Only the newest ones of its current *generation* (incarnation) count. It sends them to
+//! all servers at once, and repeats that twice. `sync` repairs what is still lost.
+
+mod sync;
 
 use std::collections::{BTreeMap, BTreeSet};
-
-use rand::seq::SliceRandom;
 
 use crate::base::event::Event;
 use crate::base::limits;
@@ -22,7 +17,7 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
 use crate::report::status::PROBLEMS_FACT;
-use crate::wire::message::{MemberId, Message, ScriptFactVersion, ScriptFacts};
+use crate::wire::message::{MemberId, Message, ScriptFacts};
 
 /// A script's change to this node's facts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,124 +46,7 @@ pub(crate) struct ServerScriptFacts {
     inactive: BTreeSet<String>,
 }
 
-impl ScriptFactStore {
-    pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        let Self { servers, retransmits_left: _ } = self;
-        to.by_server(servers);
-    }
-
-    pub(super) fn forget(&mut self, server: usize) {
-        self.servers.remove(&server);
-    }
-
-    /// Returns whether the script facts known of a server are older than this version.
-    fn is_older_than(&self, server: usize, generation: u64, seq: u32) -> bool {
-        self.version_of(server) < (generation, seq)
-    }
-
-    /// Returns the generation and the sequence number of a server's script facts; zeros if it has
-    /// none.
-    fn version_of(&self, server: usize) -> (u64, u32) {
-        self.servers.get(&server).map_or((0, 0), |published| (published.generation, published.seq))
-    }
-}
-
-impl ServerScriptFacts {
-    /// Returns the fact with this name.
-    pub(crate) fn get(&self, key: &str) -> Option<&str> {
-        self.facts.get(key).map(String::as_str)
-    }
-
-    /// Applies an update. Returns true if it has changed anything.
-    fn apply(&mut self, update: ScriptFactUpdate) -> bool {
-        match update {
-            ScriptFactUpdate::Fact { key, value: Some(value) } => {
-                let previous = self.facts.insert(key, value.clone());
-                previous != Some(value)
-            }
-            ScriptFactUpdate::Fact { key, value: None } => self.facts.remove(&key).is_some(),
-            ScriptFactUpdate::Active { active: true, reason } => self.inactive.remove(&reason),
-            ScriptFactUpdate::Active { active: false, reason } => self.inactive.insert(reason),
-        }
-    }
-
-    /// Returns their approximate size in a datagram.
-    fn encoded_size(&self) -> usize {
-        let facts = self.facts.iter().map(|(key, value)| key.len() + value.len() + 4);
-        facts.chain(self.inactive.iter().map(|reason| reason.len() + 2)).sum()
-    }
-
-    /// Returns whether they are within the limits.
-    fn is_within_limits(&self) -> bool {
-        self.facts.len() <= limits::MAX_SCRIPT_FACTS
-            && self.inactive.len() <= limits::MAX_INACTIVE_REASONS
-            && self.facts.keys().chain(&self.inactive).all(|name| is_valid_name(name))
-            && self.encoded_size() <= limits::MAX_SCRIPT_FACTS_LEN
-    }
-}
-
-/// Returns whether this can be the name of a fact or a reason. Names are shown, logged and
-/// compared, so they are short and have no characters with a special meaning.
-fn is_valid_name(name: &str) -> bool {
-    (1..=limits::MAX_SCRIPT_FACT_NAME_LEN).contains(&name.len())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/ ".contains(&byte))
-}
-
-/// Checks the name of a fact or a reason. A tag of the library is such a fact.
-///
-/// # Errors
-/// One line that says which names are valid.
-pub fn check_fact_name(name: &str) -> Result<(), String> {
-    if is_valid_name(name) {
-        return Ok(());
-    }
-
-    let max = limits::MAX_SCRIPT_FACT_NAME_LEN;
-    let shown: String = name.chars().take(max).collect();
-    Err(format!("{shown:?} is not a valid name; expected 1 to {max} letters, digits, spaces or . _ - /"))
-}
-
-/// Checks that a server can publish all of these facts.
-///
-/// # Errors
-/// One line that names the limits.
-pub fn check_fact_limits(facts: &BTreeMap<String, String>) -> Result<(), String> {
-    let published = ServerScriptFacts { facts: facts.clone(), ..ServerScriptFacts::default() };
-    if published.is_within_limits() { Ok(()) } else { Err(describe_limits()) }
-}
-
-fn describe_limits() -> String {
-    format!(
-        "a node may publish at most {} facts and {} reasons, {} bytes in total",
-        limits::MAX_SCRIPT_FACTS,
-        limits::MAX_INACTIVE_REASONS,
-        limits::MAX_SCRIPT_FACTS_LEN
-    )
-}
-
 impl Gossip {
-    /// Returns the facts that the scripts of a server published in its current generation.
-    pub(crate) fn script_facts(&self, members: &Membership, server: usize) -> BTreeMap<String, String> {
-        self.script_facts_of(members, server).map(|published| published.facts.clone()).unwrap_or_default()
-    }
-
-    /// Returns the reasons for which a server is inactive.
-    pub(crate) fn inactive_reasons(&self, members: &Membership, server: usize) -> Vec<String> {
-        self.script_facts_of(members, server).into_iter().flat_map(|facts| facts.inactive.clone()).collect()
-    }
-
-    /// True while a server has published a reason for being inactive.
-    pub(crate) fn is_inactive(&self, members: &Membership, server: usize) -> bool {
-        self.script_facts_of(members, server).is_some_and(|published| !published.inactive.is_empty())
-    }
-
-    /// Returns the script facts of a server's current generation. Those of earlier generations are
-    /// void, because their scripts are gone.
-    pub(crate) fn script_facts_of(&self, members: &Membership, server: usize) -> Option<&ServerScriptFacts> {
-        let current = members.view.get(server).generation;
-        self.scripts.servers.get(&server).filter(|published| published.generation == current)
-    }
-
     /// Applies an update to this node's script facts, and sends them to all servers if they
     /// changed. Returns the answer.
     pub(crate) fn apply_script_fact_update(
@@ -290,78 +168,120 @@ impl Gossip {
         cx.changes.needs_placement |= before.is_empty() != after.is_empty();
     }
 
-    /// Sends the list of known versions that goes with each digest.
-    pub(crate) fn send_script_versions(&mut self, cx: &mut Ctx, to: usize) {
-        if !self.scripts.servers.is_empty() {
-            let versions = self.script_versions(cx);
-            cx.send(to, &Message::Heard(versions));
-        }
+    /// Returns the facts that the scripts of a server published in its current generation.
+    pub(crate) fn script_facts(&self, members: &Membership, server: usize) -> BTreeMap<String, String> {
+        self.script_facts_of(members, server).map(|published| published.facts.clone()).unwrap_or_default()
     }
 
-    /// Returns the versions of the script facts that this node knows. If there are too many for one
-    /// message, it is a random selection.
-    pub(crate) fn script_versions(&mut self, cx: &mut Ctx) -> Vec<ScriptFactVersion> {
-        let servers = self.scripts.servers.iter();
-        let mut versions: Vec<_> = servers
-            .map(|(server, published)| ScriptFactVersion {
-                about: MemberId { id: cx.config.servers[*server].short.0, generation: published.generation },
-                seq: published.seq,
-            })
-            .collect();
-
-        if versions.len() > limits::MAX_SCRIPT_FACT_VERSIONS {
-            versions.shuffle(&mut cx.rng);
-            versions.truncate(limits::MAX_SCRIPT_FACT_VERSIONS);
-        }
-        versions
+    /// Returns the reasons for which a server is inactive.
+    pub(crate) fn inactive_reasons(&self, members: &Membership, server: usize) -> Vec<String> {
+        self.script_facts_of(members, server).into_iter().flat_map(|facts| facts.inactive.clone()).collect()
     }
 
-    /// Compares the versions that `from` knows with this node's. Sends `from` the script facts that
-    /// it lacks. If this node lacks some, it sends its own list of versions, which `from` answers
-    /// in the same way.
-    pub(crate) fn on_script_versions(&mut self, cx: &mut Ctx, from: usize, versions: &[ScriptFactVersion]) {
-        let mut their_versions = BTreeMap::new();
-        let mut lacks_facts = false;
-        for entry in versions {
-            let Some(server) = cx.server_of(entry.about) else { continue };
-            their_versions.insert(server, (entry.about.generation, entry.seq));
-            lacks_facts |= server != cx.config.me
-                && self.scripts.is_older_than(server, entry.about.generation, entry.seq);
-        }
+    /// True while a server has published a reason for being inactive.
+    pub(crate) fn is_inactive(&self, members: &Membership, server: usize) -> bool {
+        self.script_facts_of(members, server).is_some_and(|published| !published.inactive.is_empty())
+    }
 
-        // A full list may be a selection, which says nothing about the servers that it leaves out.
-        let is_complete = versions.len() < limits::MAX_SCRIPT_FACT_VERSIONS;
-        let mut newer_here = Vec::new();
-        for (&server, published) in &self.scripts.servers {
-            let is_newer = match their_versions.get(&server) {
-                Some(theirs) => *theirs < (published.generation, published.seq),
-                None => is_complete,
-            };
-            if is_newer && server != from {
-                newer_here.push(server);
+    /// Returns the script facts of a server's current generation. Those of earlier generations are
+    /// void, because their scripts are gone.
+    pub(crate) fn script_facts_of(&self, members: &Membership, server: usize) -> Option<&ServerScriptFacts> {
+        let current = members.view.get(server).generation;
+        self.scripts.servers.get(&server).filter(|published| published.generation == current)
+    }
+}
+
+impl ScriptFactStore {
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
+        let Self { servers, retransmits_left: _ } = self;
+        to.by_server(servers);
+    }
+
+    pub(super) fn forget(&mut self, server: usize) {
+        self.servers.remove(&server);
+    }
+
+    /// Returns whether the script facts known of a server are older than this version.
+    fn is_older_than(&self, server: usize, generation: u64, seq: u32) -> bool {
+        self.version_of(server) < (generation, seq)
+    }
+
+    /// Returns the generation and the sequence number of a server's script facts; zeros if it has
+    /// none.
+    fn version_of(&self, server: usize) -> (u64, u32) {
+        self.servers.get(&server).map_or((0, 0), |published| (published.generation, published.seq))
+    }
+}
+
+impl ServerScriptFacts {
+    /// Returns the fact with this name.
+    pub(crate) fn get(&self, key: &str) -> Option<&str> {
+        self.facts.get(key).map(String::as_str)
+    }
+
+    /// Applies an update. Returns true if it has changed anything.
+    fn apply(&mut self, update: ScriptFactUpdate) -> bool {
+        match update {
+            ScriptFactUpdate::Fact { key, value: Some(value) } => {
+                let previous = self.facts.insert(key, value.clone());
+                previous != Some(value)
             }
-        }
-        for server in newer_here {
-            self.send_script_facts(cx, from, server);
-        }
-
-        if lacks_facts {
-            // The answer to a selection lists the same servers. A new random selection would rarely
-            // name the missing facts, and would cause yet another answer.
-            let own_versions = if is_complete {
-                self.script_versions(cx)
-            } else {
-                versions.iter().map(|theirs| self.own_script_version(cx, *theirs)).collect()
-            };
-            cx.send(from, &Message::Heard(own_versions));
+            ScriptFactUpdate::Fact { key, value: None } => self.facts.remove(&key).is_some(),
+            ScriptFactUpdate::Active { active: true, reason } => self.inactive.remove(&reason),
+            ScriptFactUpdate::Active { active: false, reason } => self.inactive.insert(reason),
         }
     }
 
-    /// Returns this node's version for the server that `theirs` is about, or `theirs` if the config
-    /// has no such server.
-    fn own_script_version(&self, cx: &Ctx, theirs: ScriptFactVersion) -> ScriptFactVersion {
-        let Some(server) = cx.server_of(theirs.about) else { return theirs };
-        let (generation, seq) = self.scripts.version_of(server);
-        ScriptFactVersion { about: MemberId { generation, ..theirs.about }, seq }
+    /// Returns their approximate size in a datagram.
+    fn encoded_size(&self) -> usize {
+        let facts = self.facts.iter().map(|(key, value)| key.len() + value.len() + 4);
+        facts.chain(self.inactive.iter().map(|reason| reason.len() + 2)).sum()
     }
+
+    /// Returns whether they are within the limits.
+    fn is_within_limits(&self) -> bool {
+        self.facts.len() <= limits::MAX_SCRIPT_FACTS
+            && self.inactive.len() <= limits::MAX_INACTIVE_REASONS
+            && self.facts.keys().chain(&self.inactive).all(|name| is_valid_name(name))
+            && self.encoded_size() <= limits::MAX_SCRIPT_FACTS_LEN
+    }
+}
+
+/// Returns whether this can be the name of a fact or a reason. Names are shown, logged and
+/// compared, so they are short and have no characters with a special meaning.
+fn is_valid_name(name: &str) -> bool {
+    (1..=limits::MAX_SCRIPT_FACT_NAME_LEN).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/ ".contains(&byte))
+}
+
+/// Checks the name of a fact or a reason. A tag of the library is such a fact.
+///
+/// # Errors
+/// One line that says which names are valid.
+pub fn check_fact_name(name: &str) -> Result<(), String> {
+    if is_valid_name(name) {
+        return Ok(());
+    }
+
+    let max = limits::MAX_SCRIPT_FACT_NAME_LEN;
+    let shown: String = name.chars().take(max).collect();
+    Err(format!("{shown:?} is not a valid name; expected 1 to {max} letters, digits, spaces or . _ - /"))
+}
+
+/// Checks that a server can publish all of these facts.
+///
+/// # Errors
+/// One line that names the limits.
+pub fn check_fact_limits(facts: &BTreeMap<String, String>) -> Result<(), String> {
+    let published = ServerScriptFacts { facts: facts.clone(), ..ServerScriptFacts::default() };
+    if published.is_within_limits() { Ok(()) } else { Err(describe_limits()) }
+}
+
+fn describe_limits() -> String {
+    format!(
+        "a node may publish at most {} facts and {} reasons, {} bytes in total",
+        limits::MAX_SCRIPT_FACTS,
+        limits::MAX_INACTIVE_REASONS,
+        limits::MAX_SCRIPT_FACTS_LEN
+    )
 }

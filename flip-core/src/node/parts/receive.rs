@@ -1,5 +1,5 @@
-//! Receives datagrams and stream frames: checks them, runs the session handshake, and takes their
-//! messages out. [`super::dispatch`] hands those to the parts.
+//! Receives datagrams: checks them, runs the session handshake, and takes their messages out.
+//! [`super::dispatch`] hands those to the parts.
 //!
 //! A datagram passes these stages:
 //!
@@ -9,24 +9,20 @@
 //!    seal alone could be a recording. So an unknown session gets a random *challenge*, and its
 //!    datagrams are refused until one echoes the challenge (the *proof*). Both travel in a `Hello`.
 //! 3. Its messages are decoded and dispatched.
-//!
-//! A *frame* arrives over TCP. It has a message that is too long for a datagram, a message of the
-//! join protocol, or a datagram that is tunnelled because UDP is blocked.
 
 use std::net::SocketAddr;
 
 use crate::base::event::Refusal;
 use crate::base::limits;
-use crate::interface::NodeOutput;
 use crate::node::channel::admission::OpenedPacket;
+use crate::node::channel::handshake::FollowUp;
 use crate::node::channel::sessions::{ProofOutcome, SessionStatus};
 use crate::node::items::base::LowerLayers;
 use crate::node::parts::NodeParts;
 use crate::rules::loss::PingPurpose;
 use crate::wire::items::{ITEM_MESSAGE_KIND, ItemMessage};
-use crate::wire::join::JOIN_MAGIC;
 use crate::wire::message::{self, Hello, Message, decode_all};
-use crate::wire::voters::{MESSAGE_KIND, PART_KIND};
+use crate::wire::voters::{VOTER_MESSAGE_KIND, VOTER_MESSAGE_PART_KIND};
 
 impl NodeParts {
     /// Handles a datagram. Returns false if it was refused: then nothing has changed.
@@ -37,6 +33,7 @@ impl NodeParts {
             return false;
         }
 
+        // A server with several addresses is known by its first one. `path` says which it has used.
         let (from, path) = self.base.cx.channel.paths.origin(from);
         let result = match self.base.cx.admit(Some(from), data, limits::MAX_DATAGRAM_LEN) {
             Ok(packet) => {
@@ -53,7 +50,8 @@ impl NodeParts {
             && (result.is_ok() || is_duplicate)
         {
             let cx = &mut self.base.cx;
-            if cx.channel.paths.on_datagram(from, path, is_duplicate, cx.now) {
+            let is_report_due = cx.channel.paths.on_datagram(from, path, is_duplicate, cx.now);
+            if is_report_due {
                 cx.send_path_report(from);
             }
             return !is_duplicate;
@@ -82,7 +80,12 @@ impl NodeParts {
 
     /// Handles a datagram that was sealed with a valid key. It may be a replay until its session
     /// has answered a challenge.
-    fn on_decrypted(&mut self, from: SocketAddr, len: usize, packet: &OpenedPacket) -> Result<(), Refusal> {
+    pub(super) fn on_decrypted(
+        &mut self,
+        from: SocketAddr,
+        len: usize,
+        packet: &OpenedPacket,
+    ) -> Result<(), Refusal> {
         let body = &packet.body[..];
         let server = packet.header.server;
         debug_assert_ne!(server, self.base.cx.config.me, "datagrams with this node's id are refused earlier");
@@ -98,11 +101,11 @@ impl NodeParts {
         }
 
         let hello = message::hello(body);
-        let proved = match &hello {
+        let is_newly_proven = match &hello {
             Some(hello) => self.accept_proof(from, packet, hello),
             None => false,
         };
-        if packet.status != SessionStatus::Live && !proved {
+        if packet.status != SessionStatus::Live && !is_newly_proven {
             self.challenge_session(from, packet, hello);
             return Err(Refusal::Session);
         }
@@ -116,7 +119,7 @@ impl NodeParts {
             cx.counters.received.add(kind, bytes);
         }
 
-        self.continue_handshake(server, hello, proved, &messages);
+        self.continue_handshake(server, hello, is_newly_proven, &messages);
         self.dispatch_all(server, body, messages);
         Ok(())
     }
@@ -155,7 +158,8 @@ impl NodeParts {
         let LowerLayers { cx, members, .. } = &mut self.base;
         let server = packet.header.server;
         let may_have_moved = members.may_have_moved(cx, server, from);
-        if cx.challenge_sender(from, &packet.header, packet.status, hello, may_have_moved) {
+        let follow_up = cx.challenge_sender(from, &packet.header, packet.status, hello, may_have_moved);
+        if follow_up == FollowUp::Ping {
             // Nothing else follows from a refused datagram, so the ping has to be sent from here.
             members.ping(cx, server, PingPurpose::Probe);
             self.base.flush();
@@ -167,14 +171,14 @@ impl NodeParts {
         &mut self,
         server: usize,
         hello: Option<Hello>,
-        proved: bool,
+        is_newly_proven: bool,
         messages: &[Message],
     ) {
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-        let challenge = hello.map(|hello| hello.challenge).filter(|challenge| *challenge != [0; 8]);
+        let challenge = hello.map(|hello| hello.challenge).filter(|challenge| *challenge != Hello::NONE);
         let needs_ping = match challenge {
-            Some(challenge) => cx.answer_challenge(server, challenge),
-            None => proved && !messages.iter().any(|message| matches!(message, Message::Ping(_))),
+            Some(challenge) => cx.answer_challenge(server, challenge) == FollowUp::Ping,
+            None => is_newly_proven && !messages.iter().any(|message| matches!(message, Message::Ping(_))),
         };
 
         // Under overload, many datagrams with a challenge are sent before the proof arrives. A ping
@@ -184,7 +188,7 @@ impl NodeParts {
             members.ping(cx, server, PingPurpose::Probe);
         }
 
-        if proved || challenge.is_some() {
+        if is_newly_proven || challenge.is_some() {
             gossip.retry_state_request(cx, members, server);
             // The server may have refused these so far, and digests take long to repair that.
             gossip.send_script_facts(cx, server, cx.config.me);
@@ -196,7 +200,7 @@ impl NodeParts {
     fn dispatch_all(&mut self, server: usize, body: &[u8], messages: Vec<Message>) {
         let mut messages = messages.into_iter();
         for (kind, content) in message::contents(body) {
-            if matches!(kind, MESSAGE_KIND | PART_KIND) {
+            if matches!(kind, VOTER_MESSAGE_KIND | VOTER_MESSAGE_PART_KIND) {
                 self.on_voter_message(server, kind, content);
             } else if kind == ITEM_MESSAGE_KIND
                 && let Some(message) = ItemMessage::decode(content)
@@ -209,71 +213,5 @@ impl NodeParts {
             }
             self.items.apply_pending_changes(&mut self.base);
         }
-    }
-
-    /// Handles the frame with which a peer, or a server that wants to join, opened a stream.
-    pub(super) fn on_stream_request(&mut self, conn: u64, data: &[u8]) {
-        if data.first() == Some(&JOIN_MAGIC) {
-            let handled = self.with_discovery(|discovery, parts| discovery.on_request(parts, conn, data));
-            if handled != Some(true) {
-                self.replica.on_join(&mut self.base, &mut self.items, conn, data);
-            }
-            return;
-        }
-
-        let Ok(packet) = self.base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
-        if !message::is_long(&packet.body) {
-            self.on_tunnelled_datagram(data.len(), &packet);
-            self.base.cx.emit(NodeOutput::StreamReply { conn, data: Vec::new() });
-        } else if let Some((server, message)) = self.base.members.read_frame(&mut self.base.cx, &packet) {
-            self.on_request(conn, server, message);
-        }
-    }
-
-    /// Handles a datagram that came over TCP, because UDP is blocked.
-    fn on_tunnelled_datagram(&mut self, len: usize, packet: &OpenedPacket) {
-        let from = self.base.cx.addr_of(packet.header.server);
-        let path = self.base.cx.open_stream_path(packet.header.server);
-        if self.on_decrypted(from, len, packet).is_err() {
-            return;
-        }
-
-        let cx = &mut self.base.cx;
-        if cx.channel.paths.on_datagram(from, path, false, cx.now) {
-            cx.send_path_report(from);
-        }
-    }
-
-    /// Handles the frame that answers a stream of this node.
-    pub(super) fn on_stream_reply(&mut self, data: &[u8]) {
-        // An empty reply only acknowledges a tunnelled datagram.
-        if data.is_empty() {
-            return;
-        }
-        if data.first() == Some(&JOIN_MAGIC) {
-            return self.on_join_response(data);
-        }
-
-        let LowerLayers { cx, members, .. } = &mut self.base;
-        if let Some((server, message)) = members.open_frame(cx, data) {
-            members.on_stream_succeeded(cx, server, data.len());
-            cx.channel.long_messages.end_request(server, message.kind());
-            self.on_response(server, message);
-        }
-    }
-
-    /// Offers an answer in the join protocol to each part that may have asked. A part recognises
-    /// the answer to its own request by a random number.
-    fn on_join_response(&mut self, frame: &[u8]) {
-        if self.with_discovery(|discovery, parts| discovery.on_reply(parts, frame)) == Some(true) {
-            return;
-        }
-
-        let LowerLayers { cx, members, .. } = &mut self.base;
-        if let Some((by, page)) = members.on_removal_response(cx, frame) {
-            self.replica.on_removal_page(&mut self.base, by, &page);
-        }
-        self.replica.on_recovery_response(&mut self.base, frame);
-        self.replica.on_rejoin_response(&mut self.base, frame);
     }
 }

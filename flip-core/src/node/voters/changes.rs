@@ -9,35 +9,27 @@
 //!    (V12).
 //! 5. The same voters under a higher number, if the set has used up its fencing tokens.
 //!
-//! `found_by_force` bypasses Paxos on the operator's word (V10). `finish_edits` answers the
-//! operator's commands that wait for a change of the voters.
+//! A *seat* is a voter's place in the set. A *status* is a server's report of its disk, its set and
+//! its goal. A new set is *settled* when the leases of the former set are over.
 
 use super::VoterAgreement;
 use super::departures::{is_staying, presence};
-use crate::base::limits;
 use crate::base::quorum::majority;
-use crate::base::voter_set::{ClusterFounding, Voter, VoterSet};
+use crate::base::voter_set::{ClusterFounding, DiskId, Voter, VoterSet};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
-use crate::node::replica::agreement::VoterChangeProgress;
 use crate::rules::lease::token::MAX_FOUNDING_NUMBER;
 use crate::rules::voters::goal::with_new_disks;
 use crate::rules::voters::handover::Presence;
 use crate::wire::voters::{VoterSource, VoterStatus};
-
-/// Returns the seconds since 1970, as far as they can be the number of a set.
-pub(super) fn wall_clock_seconds(cx: &Ctx) -> u64 {
-    // A generation is at least the wall clock at the start, in milliseconds.
-    (cx.generation / 1000 + cx.now.since(cx.started).as_secs()).min(MAX_FOUNDING_NUMBER)
-}
 
 impl VoterAgreement {
     /// Returns the set that this node would propose now.
     pub(super) fn next_set(&self, base: &mut LowerLayers, replica: &ReplicaManager) -> Option<VoterSet> {
         let set = match &self.state.source {
             VoterSource::Member(set) => set,
-            _ if !self.awaited_members(&base.cx, replica).is_empty() => return None,
+            _ if !self.members_to_hear_before_founding(&base.cx, replica).is_empty() => return None,
             VoterSource::Unfounded => return Some(self.first_set(&mut base.cx, None)),
             VoterSource::Legacy { abandoned } => return Some(self.first_set(&mut base.cx, *abandoned)),
         };
@@ -101,8 +93,9 @@ impl VoterAgreement {
         if let Some(next) = goal.hand_over(&set.voters, |name| presence(base, name), ready) {
             // A voter that is leaving need not share this goal: it will not propose to undo the
             // change, and with a full disk it may never get the goal.
-            let is_supported =
-                self.has_support_with(base, replica, |name| presence(base, name) == Presence::Leaving);
+            let is_supported = self.has_majority_for_goal_except(base, replica, |name| {
+                presence(base, name) == Presence::Leaving
+            });
             return is_supported.then_some(next);
         }
 
@@ -110,13 +103,38 @@ impl VoterAgreement {
         let step = goal
             .step(&set.voters, |name| if set.involves(name) { ready(name) } else { ready_and_staying(name) });
         let next = step.or_else(|| goal.improve(&set.voters, &base.cx.config.my().id, ready_and_staying))?;
-        self.has_support(base, replica).then_some(next)
+        self.has_majority_for_goal(base, replica).then_some(next)
+    }
+
+    /// Returns whether a majority of the voters has this node's set and goal. A goal that only this
+    /// server has would be undone by the next proposer.
+    pub(super) fn has_majority_for_goal(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
+        self.has_majority_for_goal_except(base, replica, |_| false)
+    }
+
+    /// Like [`Self::has_majority_for_goal`], but the voters that `may_differ` selects need only
+    /// have the set.
+    fn has_majority_for_goal_except(
+        &self,
+        base: &LowerLayers,
+        replica: &ReplicaManager,
+        may_differ: impl Fn(&str) -> bool,
+    ) -> bool {
+        let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return false };
+        let hash = goal.hash();
+
+        let supporters = set.voters.iter().filter(|voter| {
+            let Some(status) = self.status_of(base, replica, &voter.name) else { return false };
+            let has_set = status.source.set().is_some_and(|theirs| theirs.id == set.id());
+            has_set && (status.goal == hash || may_differ(&voter.name))
+        });
+        supporters.count() >= majority(set.voters.len())
     }
 
     /// Returns the members that must report that they have no set before this node founds one. All
     /// must after an upgrade (V17), or if edits may have taken present voters off the config's list
     /// (V9).
-    pub(super) fn awaited_members(&self, cx: &Ctx, replica: &ReplicaManager) -> Vec<usize> {
+    pub(super) fn members_to_hear_before_founding(&self, cx: &Ctx, replica: &ReplicaManager) -> Vec<usize> {
         let needs_all = self.is_legacy() || (self.set().is_none() && replica.has_vote_edits());
         if !needs_all {
             return Vec::new();
@@ -137,11 +155,11 @@ impl VoterAgreement {
     /// Returns the first set of a new founding, with the voters of the config. `replaced` is the
     /// founding that the new one supersedes.
     fn first_set(&self, cx: &mut Ctx, replaced: Option<ClusterFounding>) -> VoterSet {
-        self.founding_of(cx, &cx.config.voters.clone(), replaced)
+        self.first_set_with(cx, &cx.config.voters.clone(), replaced)
     }
 
     /// Returns the first set of a new founding, with these servers as its voters.
-    pub(super) fn founding_of(
+    pub(super) fn first_set_with(
         &self,
         cx: &mut Ctx,
         servers: &[usize],
@@ -195,112 +213,25 @@ impl VoterAgreement {
         (test(&status) && has_founding).then(|| self.as_voter(&base.cx, server))
     }
 
-    /// Founds anew with the voters of the config, if the operator has asked for that and the
-    /// present voters cannot agree (V10).
-    pub(super) fn found_by_force(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
-        let now = base.cx.now;
-        // Right after its start, this node has not heard the voters that are up.
-        if !base.members.is_discovery_done(&base.cx, now) {
-            return;
-        }
-
-        if replica.take_forced_change() {
-            // The voters may have fallen silent only a moment ago, so the permission lasts until
-            // this node has had the time to notice.
-            self.forced_until = now + limits::PROPOSAL_TTL;
-        }
-
-        let is_allowed = self.has_edited_file || now < self.forced_until;
-        self.has_edited_file = false;
-        if !is_allowed {
-            return;
-        }
-        let Some(set) = self.set() else { return };
-        if self.may_have_joint_quorum(base, set) {
-            return;
-        }
-
-        let Some(goal) = &self.goal else { return };
-        let intended = replica.intended_voters(set, goal);
-        let differs = set.all_voters().any(|voter| !intended.contains(&voter.name))
-            || intended.iter().any(|name| !set.involves(name));
-        let servers: Vec<_> =
-            intended.iter().filter_map(|name| base.cx.config.servers.with_id(name)).collect();
-
-        if differs && !servers.is_empty() {
-            let set = self.founding_of(&mut base.cx, &servers, Some(set.founding));
-            self.forced_until = now;
-            self.change_source(base, VoterSource::Member(set));
-            self.broadcast_set(base);
-        }
+    /// Returns a server of the config as a voter, with the disk that it has shown last.
+    pub(super) fn as_voter(&self, cx: &Ctx, server: usize) -> Voter {
+        let name = cx.config.servers[server].id.clone();
+        let disk = if server == cx.config.me { Some(self.state.disk) } else { self.last_known_disk(&name) };
+        Voter { name, addr: cx.config.servers[server].addr, disk }
     }
 
-    /// Answers the edits that wait for a change of the voters, and copies the voters into the
-    /// catalog for older releases (V17), once the goal is reached as far as servers are up.
-    pub(super) fn finish_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
-        let (Some(set), Some(goal)) = (self.set(), &self.goal) else {
-            return self.answer_edits(base, replica, self.set().is_none());
-        };
-
-        let config = &base.cx.config;
-        let is_up =
-            |name: &str| config.servers.with_id(name).is_some_and(|server| base.members.view.is_up(server));
-
-        // `is_reached` says that the set is settled, and has no voter that the goal excludes.
-        let is_reached = set.is_settled() && set.all_voters().all(|voter| goal.allows(&voter.name));
-        // `is_done` says that the operator need not wait any longer: no excluded voter is still
-        // needed, and no server that should get a vote is up without one. A former voter that is
-        // down already does not count as needed.
-        let mut unwanted = set.all_voters().filter(|voter| !goal.allows(&voter.name));
-        let needs_unwanted = unwanted.any(|voter| is_up(&voter.name) || set.voters.contains(voter));
-        let is_done = !needs_unwanted && !goal.candidates(&set.voters).any(is_up);
-
-        // Only the first voter that is up writes the copy, so that it is written once.
-        let first_up = set.voters.iter().find(|voter| is_up(&voter.name));
-        let is_first = first_up.is_some_and(|voter| voter.name == config.my().id);
-
-        if is_reached && is_done && is_first && self.has_support(base, replica) {
-            replica.copy_voters(base, replica.intended_voters(set, goal));
+    /// Returns the disk that another server has shown last, or else the one that the set names for
+    /// it.
+    fn last_known_disk(&self, name: &str) -> Option<DiskId> {
+        if let Some((disk, _)) = self.peers.get(name).and_then(|peer| peer.seen) {
+            return Some(disk);
         }
-        self.answer_edits(base, replica, is_done);
+        self.set()?.all_voters().find(|voter| voter.name == name)?.disk
     }
+}
 
-    fn answer_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager, is_done: bool) {
-        if !replica.awaits_voters() {
-            return;
-        }
-
-        let progress = if is_done {
-            VoterChangeProgress::Done
-        } else if self.could_agree_with(base, |_| false) {
-            VoterChangeProgress::UnderWay
-        } else {
-            VoterChangeProgress::Stuck
-        };
-        replica.answer_voter_edits(base, progress);
-    }
-
-    /// Returns whether a majority of the voters has this node's set and goal. A goal that only this
-    /// server has would be undone by the next proposer.
-    pub(super) fn has_support(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
-        self.has_support_with(base, replica, |_| false)
-    }
-
-    /// Like [`Self::has_support`], but the voters that `may_differ` selects need only have the set.
-    fn has_support_with(
-        &self,
-        base: &LowerLayers,
-        replica: &ReplicaManager,
-        may_differ: impl Fn(&str) -> bool,
-    ) -> bool {
-        let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return false };
-        let hash = goal.hash();
-
-        let supporters = set.voters.iter().filter(|voter| {
-            let Some(status) = self.status_of(base, replica, &voter.name) else { return false };
-            let has_set = status.source.set().is_some_and(|theirs| theirs.id == set.id());
-            has_set && (status.goal == hash || may_differ(&voter.name))
-        });
-        supporters.count() >= majority(set.voters.len())
-    }
+/// Returns the seconds since 1970, as far as they can be the number of a set.
+pub(super) fn wall_clock_seconds(cx: &Ctx) -> u64 {
+    // A generation is at least the wall clock at the start, in milliseconds.
+    (cx.generation / 1000 + cx.now.since(cx.started).as_secs()).min(MAX_FOUNDING_NUMBER)
 }

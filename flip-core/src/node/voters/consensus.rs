@@ -12,7 +12,7 @@
 //!
 //! An acceptor answers both requests with its whole state, a `Vote`, once that state is on its
 //! disk. A set gets a successor only when it is *settled*: the leases of the set before it are
-//! over.
+//! over. A voter counts only with the *disk* (the random id of its state dir) that its set names.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,6 +35,7 @@ const PROPOSER_DELAY: Duration = Duration::from_millis(500);
 /// This node's attempts to have the next set chosen, and the proposers that wait for its vote.
 #[derive(Default)]
 pub(super) struct ProposalAttempt {
+    /// The attempt that is under way, and its instance.
     proposer: Option<(Instance, Proposer)>,
     /// The highest round that this node has seen, together with this node's own session.
     highest: ProposalNumber,
@@ -58,99 +59,6 @@ impl ProposalAttempt {
 }
 
 impl VoterAgreement {
-    /// Returns the instance of Paxos in which this node takes part now.
-    fn instance(&self, cx: &Ctx) -> Option<Instance> {
-        let instance = match &self.state.source {
-            VoterSource::Member(set) if set.is_settled() => Instance::After(set.id()),
-            VoterSource::Member(_) => return None,
-            VoterSource::Unfounded if cx.now < self.earliest_founding() => return None,
-            VoterSource::Unfounded | VoterSource::Legacy { .. } => Instance::Founding(cx.voters_hash),
-        };
-        self.acceptors(cx).contains(&cx.config.me).then_some(instance)
-    }
-
-    /// Returns the voters of the present set; without one, the founders.
-    fn acceptors(&self, cx: &Ctx) -> Vec<usize> {
-        let Some(set) = self.set() else { return cx.config.voters.clone() };
-        set.voters.iter().filter_map(|voter| cx.config.servers.with_id(&voter.name)).collect()
-    }
-
-    /// Handles a request as an acceptor. The answer waits until the new state is on the disk.
-    pub(super) fn on_request(
-        &mut self,
-        base: &mut LowerLayers,
-        replica: &ReplicaManager,
-        from: usize,
-        instance: Instance,
-        vote: impl FnOnce(&mut Acceptor),
-    ) {
-        if self.set().is_some_and(|set| instance == Instance::After(set.id())) {
-            // Only a settled set gets a successor, so this request shows that the set is settled.
-            self.mark_settled();
-        }
-        if self.instance(&base.cx) != Some(instance) {
-            if from != base.cx.config.me {
-                self.send_status(base, replica, from, false);
-            }
-            return;
-        }
-
-        if from != base.cx.config.me {
-            // Another proposer is at work, so this node puts off its own attempt.
-            self.attempt.waiting_since = self.attempt.waiting_since.max(Some(base.cx.now + POLL_INTERVAL));
-        }
-        self.update(|state| vote(&mut state.acceptor));
-        base.cx.voting.is_founding = self.state.acceptor.accepted.is_some();
-
-        self.attempt.unanswered.insert(base.cx.config.servers[from].id.clone());
-        self.send_votes(base);
-    }
-
-    /// Answers the proposers that wait, if the state is on the disk.
-    pub(super) fn send_votes(&mut self, base: &mut LowerLayers) {
-        let Some(instance) = self.instance(&base.cx) else { return };
-        if !self.writer.has_stored(&self.state) {
-            return;
-        }
-
-        for name in std::mem::take(&mut self.attempt.unanswered) {
-            let disk = self.state.disk;
-            let vote = self.state.acceptor.clone();
-            match base.cx.config.servers.with_id(&name) {
-                Some(server) if server == base.cx.config.me => {
-                    self.on_vote(base, server, instance, disk, vote)
-                }
-                Some(server) => base.cx.send_to_voter(server, &VoterMessage::Vote(instance, disk, vote)),
-                None => {}
-            }
-        }
-    }
-
-    /// Handles an acceptor's vote as a proposer.
-    pub(super) fn on_vote(
-        &mut self,
-        base: &mut LowerLayers,
-        from: usize,
-        instance: Instance,
-        disk: DiskId,
-        vote: Acceptor,
-    ) {
-        let attempt = &mut self.attempt;
-        let Some((_, proposer)) = attempt.proposer.as_mut().filter(|(own, _)| *own == instance) else {
-            return;
-        };
-
-        self.is_due = true;
-        attempt.highest.round = attempt.highest.round.max(vote.promised.round);
-        let may_continue = proposer.on_vote(&base.cx.config.servers[from].id, disk, vote);
-        if !may_continue {
-            // A higher proposal has won. The random pause keeps two proposers from outbidding each
-            // other for ever.
-            attempt.proposer = None;
-            attempt.waiting_since = Some(base.cx.now + PROPOSER_DELAY.mul_f64(base.cx.rng.random()));
-        }
-    }
-
     /// Starts or continues an attempt to have the next set chosen. Returns true if it has to be
     /// called again soon: an attempt is under way or waits for its turn, or statuses of other
     /// servers are still missing.
@@ -161,7 +69,7 @@ impl VoterAgreement {
         let Some(instance) = instance else { return false };
 
         let acceptors = self.acceptors(&base.cx);
-        let awaited = self.awaited_members(&base.cx, replica);
+        let awaited = self.members_to_hear_before_founding(&base.cx, replica);
         let needed = if awaited.is_empty() { &acceptors } else { &awaited };
         let awaits_statuses = self.poll_statuses(base, replica, needed);
 
@@ -188,7 +96,8 @@ impl VoterAgreement {
                 self.broadcast_set(base);
                 return true;
             }
-            if !proposer.propose(own_set) {
+            let has_proposal = proposer.propose(own_set);
+            if !has_proposal {
                 // Neither this node nor the quorum has a set to propose. So the set that this
                 // server once accepted was not chosen, and the new promises keep it from being
                 // chosen under its old number. It is proposed again, to complete the instance.
@@ -242,7 +151,7 @@ impl VoterAgreement {
 
         for server in missing {
             if server == me {
-                self.on_request(base, replica, me, instance, |acceptor| match proposal.clone() {
+                self.on_paxos_request(base, replica, me, instance, |acceptor| match proposal.clone() {
                     None => acceptor.on_prepare(number),
                     Some(proposal) => acceptor.on_accept(proposal),
                 });
@@ -254,6 +163,99 @@ impl VoterAgreement {
                 base.cx.send_to_voter(server, &request);
             }
         }
+    }
+
+    /// Handles an acceptor's vote as a proposer.
+    pub(super) fn on_vote(
+        &mut self,
+        base: &mut LowerLayers,
+        from: usize,
+        instance: Instance,
+        disk: DiskId,
+        vote: Acceptor,
+    ) {
+        let attempt = &mut self.attempt;
+        let Some((_, proposer)) = attempt.proposer.as_mut().filter(|(own, _)| *own == instance) else {
+            return;
+        };
+
+        self.is_due = true;
+        attempt.highest.round = attempt.highest.round.max(vote.promised.round);
+        let may_continue = proposer.on_vote(&base.cx.config.servers[from].id, disk, vote);
+        if !may_continue {
+            // A higher proposal has won. The random pause keeps two proposers from outbidding each
+            // other for ever.
+            attempt.proposer = None;
+            attempt.waiting_since = Some(base.cx.now + PROPOSER_DELAY.mul_f64(base.cx.rng.random()));
+        }
+    }
+
+    /// Handles a request as an acceptor. The answer waits until the new state is on the disk.
+    pub(super) fn on_paxos_request(
+        &mut self,
+        base: &mut LowerLayers,
+        replica: &ReplicaManager,
+        from: usize,
+        instance: Instance,
+        vote: impl FnOnce(&mut Acceptor),
+    ) {
+        if self.set().is_some_and(|set| instance == Instance::After(set.id())) {
+            // Only a settled set gets a successor, so this request shows that the set is settled.
+            self.mark_settled();
+        }
+        if self.instance(&base.cx) != Some(instance) {
+            if from != base.cx.config.me {
+                self.send_status(base, replica, from);
+            }
+            return;
+        }
+
+        if from != base.cx.config.me {
+            // Another proposer is at work, so this node puts off its own attempt.
+            self.attempt.waiting_since = self.attempt.waiting_since.max(Some(base.cx.now + POLL_INTERVAL));
+        }
+        self.update(|state| vote(&mut state.acceptor));
+        base.cx.voting.has_accepted_proposal = self.state.acceptor.accepted.is_some();
+
+        self.attempt.unanswered.insert(base.cx.config.servers[from].id.clone());
+        self.send_votes(base);
+    }
+
+    /// Answers the proposers that wait, if the state is on the disk.
+    pub(super) fn send_votes(&mut self, base: &mut LowerLayers) {
+        let Some(instance) = self.instance(&base.cx) else { return };
+        if !self.writer.has_stored(&self.state) {
+            return;
+        }
+
+        for name in std::mem::take(&mut self.attempt.unanswered) {
+            let disk = self.state.disk;
+            let vote = self.state.acceptor.clone();
+            match base.cx.config.servers.with_id(&name) {
+                Some(server) if server == base.cx.config.me => {
+                    self.on_vote(base, server, instance, disk, vote)
+                }
+                Some(server) => base.cx.send_to_voter(server, &VoterMessage::Vote(instance, disk, vote)),
+                None => {}
+            }
+        }
+    }
+
+    /// Returns the instance of Paxos in which this node takes part now.
+    fn instance(&self, cx: &Ctx) -> Option<Instance> {
+        let instance = match &self.state.source {
+            VoterSource::Member(set) if set.is_settled() => Instance::After(set.id()),
+            VoterSource::Member(_) => return None,
+            VoterSource::Unfounded if cx.now < self.earliest_founding() => return None,
+            VoterSource::Unfounded | VoterSource::Legacy { .. } => Instance::Founding(cx.voters_hash),
+        };
+        self.acceptors(cx).contains(&cx.config.me).then_some(instance)
+    }
+
+    /// Returns the voters of the present set; without one, the founders.
+    fn acceptors(&self, cx: &Ctx) -> Vec<usize> {
+        let Some(set) = self.set() else { return cx.config.voters.clone() };
+        set.voters.iter().filter_map(|voter| cx.config.servers.with_id(&voter.name)).collect()
     }
 
     /// Returns whether these answers decide the present instance. Founders count by name (V9).

@@ -10,36 +10,25 @@
 //! No message or catalog entry announces a hand-over: each proposer goes by its view, which a
 //! restart clears. So members that all stop at once come back to a set that names only them.
 //!
-//! This file has three parts. `presence` classifies each member for the proposals in `changes`.
-//! `check_departures` finds out which spares are ready, and removes members. `delays_stop` keeps a
-//! stopping server running until its seat is handed over. A new set is *settled* when the leases of
-//! the former set are over, and a voter's *quarantine* is the time after its start in which it
-//! grants no leases.
+//! `presence` classifies each member for the proposals in `changes`. `check_departures` finds out
+//! which spares are ready, and removes members. A new set is *settled* when the leases of the
+//! former set are over. A *status* is a server's report of whether it can vote, and the *goal* is
+//! the voters that the config asks for.
 
 use std::time::Duration;
 
-use super::{HANDOVER_TIMEOUT, POLL_INTERVAL, VoterAgreement};
+use super::{POLL_INTERVAL, VoterAgreement};
 use crate::base::limits::MAX_AUTO_VOTERS;
-use crate::base::voter_set::{Voter, VoterSet, is_majority};
-use crate::config::Config;
+use crate::base::voter_set::VoterSet;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
-use crate::rules::lease::quarantine_duration;
 use crate::rules::voters::goal::VoterGoal;
 use crate::rules::voters::handover::Presence;
 use crate::rules::voters::spread::{FailureDomain, ZONE_FACT};
 
 /// How often a node looks for members that have stayed away.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a voter stays at least, to learn who stops at the same moment.
-const STOP_DELAY: Duration = Duration::from_millis(500);
-
-/// Returns how long a server that leaves may stay for its vote. Each change of the voters takes
-/// about one quarantine, and there may be two: one that is under way, and this server's own.
-pub(crate) fn handover_timeout(config: &Config) -> Duration {
-    2 * quarantine_duration(config.lease) + HANDOVER_TIMEOUT
-}
 
 /// Returns whether a member can be counted on. Without `forget_after`, a stop is like a death.
 pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
@@ -83,14 +72,14 @@ impl VoterAgreement {
         }
 
         if base.cx.is_voter() {
-            self.update_zones(base);
+            self.update_failure_domains(base);
         }
         let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return };
 
-        let asked = self.servers_to_ask(base, replica, set, goal);
+        let asked = self.servers_to_ask_for_status(base, replica, set, goal);
         for server in base.members.up_others(&base.cx) {
             if asked.contains(&server) {
-                self.send_status(base, replica, server, true);
+                self.exchange_status(base, replica, server);
             }
         }
 
@@ -100,7 +89,7 @@ impl VoterAgreement {
         if let Some(forget_after) = forget_after
             && is_first
             && set.is_settled()
-            && self.has_support(base, replica)
+            && self.has_majority_for_goal(base, replica)
         {
             replica.forget_members(base, set, forget_after);
         }
@@ -110,7 +99,7 @@ impl VoterAgreement {
     ///
     /// - the voters, if this server is leaving and has had a seat
     /// - the spares that are not known to be ready, if this server has a seat
-    fn servers_to_ask(
+    fn servers_to_ask_for_status(
         &self,
         base: &LowerLayers,
         replica: &ReplicaManager,
@@ -118,7 +107,7 @@ impl VoterAgreement {
         goal: &VoterGoal,
     ) -> Vec<usize> {
         let mut names = Vec::new();
-        if base.members.leaving.is_some() && self.seat_changed_at.is_some() {
+        if base.members.leaving.is_some() && self.own_set_replaced_at.is_some() {
             names.extend(set.voters.iter().map(|voter| voter.name.as_str()));
         }
 
@@ -147,7 +136,7 @@ impl VoterAgreement {
 
     /// Updates the failure domains over which the voters are spread. A spare that has published a
     /// zone gets that as its domain, instead of its subnet.
-    pub(super) fn update_zones(&mut self, base: &LowerLayers) {
+    pub(super) fn update_failure_domains(&mut self, base: &LowerLayers) {
         let LowerLayers { cx, members, gossip, .. } = base;
         let Some(goal) = &mut self.goal else { return };
         for (name, domain) in &mut goal.spares {
@@ -156,89 +145,5 @@ impl VoterAgreement {
                 *domain = FailureDomain::of_zone(zone);
             }
         }
-    }
-
-    /// Returns whether a server that was told to stop has to stay, because that helps the others.
-    pub(crate) fn delays_stop(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
-        let cx = &base.cx;
-        let Some(leaving) = &base.members.leaving else { return false };
-        let waited = cx.now.since(leaving.since);
-        if cx.config.forget_after.is_none() || waited >= handover_timeout(&cx.config) {
-            return false;
-        }
-
-        let Some(set) = self.set() else {
-            // There is no set yet. The others may need this server to choose the first one, or may
-            // be about to give it a seat.
-            let has_peers = !base.members.up_others(cx).is_empty() || base.members.is_in_startup_grace(cx);
-            return !self.is_legacy() && has_peers && cx.config.servers.len() > 1;
-        };
-
-        // To stay helps only if the voters can agree on a hand-over. A quorum that was lost only a
-        // moment ago is waited for: a stop cannot be taken back, and may cost the others their
-        // quorum for good.
-        let can_agree = base.members.has_just_lost_quorum(cx) || self.may_have_joint_quorum(base, set);
-        if !can_agree {
-            return false;
-        }
-
-        if set.involves(&cx.config.my().id) {
-            // This server waits `STOP_DELAY` to learn who else stops. The wait begins anew when it
-            // admits a server, which needs as long to come up.
-            let may_get_news = cx.now.since(leaving.admitted_at.unwrap_or(leaving.since)) < STOP_DELAY;
-            return may_get_news || !set.is_settled() || self.awaits_others(base, replica, set);
-        }
-
-        if self.is_handing_over(base) {
-            return true;
-        }
-
-        // A voter that stops too may be about to choose this server.
-        cx.config.voters.iter().any(|&voter| {
-            base.members.view.is_up(voter) && base.gossip.is_departing(cx, &base.members, voter)
-        })
-    }
-
-    /// Returns whether this stopping voter should wait for servers that are up, but cannot grant
-    /// leases yet. It should in two cases:
-    ///
-    /// - A hand-over becomes possible once they can.
-    /// - The voters that stay are a majority only with them, as in a rolling restart.
-    fn awaits_others(&self, base: &LowerLayers, replica: &ReplicaManager, set: &VoterSet) -> bool {
-        let soon_ready = |name: &str| self.prospective_voter(base, name);
-        if let Some(goal) = &self.goal
-            && goal.hand_over(&set.voters, |name| presence(base, name), soon_ready).is_some()
-        {
-            return true;
-        }
-
-        is_majority(&set.voters, |name| soon_ready(name)?.disk)
-            && !is_majority(&set.voters, |name| self.warm_voter(base, replica, name)?.disk)
-    }
-
-    /// Returns a server as a voter, if it is up and stays. It need not be able to grant leases yet.
-    fn prospective_voter(&self, base: &LowerLayers, name: &str) -> Option<Voter> {
-        let server = base.cx.config.servers.with_id(name)?;
-        if !base.members.view.is_up(server) || !is_staying(base, name) {
-            return None;
-        }
-
-        let voter = self.as_voter(&base.cx, server);
-        Some(Voter { disk: voter.disk.or(Some(self.state.disk)), ..voter })
-    }
-
-    /// Returns a server as a voter, if it stays, can grant leases, and has been up for so long that
-    /// the holders have claimed from it.
-    fn warm_voter(&self, base: &LowerLayers, replica: &ReplicaManager, name: &str) -> Option<Voter> {
-        let LowerLayers { cx, members, .. } = base;
-        let server = cx.config.servers.with_id(name)?;
-
-        // After a voter's quarantine, holders take a quarter of a lease to claim from it again.
-        let warm_up = quarantine_duration(cx.config.lease) + cx.config.lease / 2;
-        let is_warm = cx.now.since(members.view.get(server).since) >= warm_up;
-        if !is_warm || !members.view.is_up(server) || !is_staying(base, name) {
-            return None;
-        }
-        self.ready_voter(base, replica, name)
     }
 }

@@ -73,8 +73,9 @@ impl VoterAgreement {
         let unusable = self.unusable_voters(base, voters)?;
         // The usual hint about a lost quorum has the right remedy if it can name all that are
         // absent.
-        let is_usual = !base.members.has_quorum && set.is_settled() && unusable.removable == unusable.absent;
-        if unusable.absent.is_empty() || is_usual {
+        let is_ordinary_quorum_loss =
+            !base.members.has_quorum && set.is_settled() && unusable.removable == unusable.absent;
+        if unusable.absent.is_empty() || is_ordinary_quorum_loss {
             return None;
         }
         Some(unusable.into_hint(&cx.config, set.is_settled()))
@@ -92,7 +93,7 @@ impl VoterAgreement {
                     unusable.removable.push(voter.name.clone());
                 }
             } else if self.has_new_disk(base, voter) {
-                unusable.blank.push(&voter.name);
+                unusable.with_new_disk.push(&voter.name);
             }
         }
         Some(unusable)
@@ -107,23 +108,26 @@ struct UnusableVoters<'a> {
     /// Those of the absent ones that the config still names.
     removable: Vec<String>,
     /// Those that answer from a new disk.
-    blank: Vec<&'a str>,
+    with_new_disk: Vec<&'a str>,
 }
 
 impl UnusableVoters<'_> {
     /// Describes why the voters cannot agree, and how to go on without the absent ones.
     fn into_hint(self, config: &Config, is_settled: bool) -> OperatorHint {
-        let Self { absent, removable, blank } = self;
-        let cause = match blank[..] {
+        let Self { absent, removable, with_new_disk } = self;
+        let cause = match with_new_disk[..] {
             [] if is_settled => "that takes a majority of the voters".to_owned(),
             [] => "a voter change has not finished".to_owned(),
-            _ => format!("{} started with an empty state dir and cannot vote yet", join_names(&blank)),
+            _ => {
+                format!("{} started with an empty state dir and cannot vote yet", join_names(&with_new_disk))
+            }
         };
         let problem = format!("no leases are granted and the voters cannot change: {cause}; ");
         let hint = OperatorHint::unreachable_servers(&problem, &absent);
 
+        let force = true;
         if !removable.is_empty() {
-            return hint.with_removal_step(&removable, true);
+            return hint.with_removal_step(&removable, force);
         }
 
         // The config no longer names the absent voters, so there is nothing to remove. Any forced
@@ -131,7 +135,7 @@ impl UnusableVoters<'_> {
         // server.
         let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
         let vote = Edit::ChangeServer { id: config.my().id.clone(), change };
-        hint.run(StepPrecondition::Gone(absent), Command::from_edits(vec![vote], true))
+        hint.run(StepPrecondition::Gone(absent), Command::from_edits(vec![vote], force))
     }
 }
 

@@ -57,7 +57,7 @@ impl VoterAgreement {
     /// a start, it waits until a token really exceeds the old ceiling. Each write raises the
     /// state's revision, and only a low revision shows the others that this disk is a restored
     /// snapshot.
-    pub(crate) fn due_ceiling(&self, base: &LowerLayers) -> Option<u64> {
+    pub(crate) fn token_ceiling_to_store(&self, base: &LowerLayers) -> Option<u64> {
         let counter = &base.leases.token_counter;
         let ceiling = self.state.token_ceiling;
         let raised = counter.raised_ceiling(ceiling)?;

@@ -1,0 +1,124 @@
+//! Merges two clusters that have the same name and key (a split brain). The parent module calls
+//! this with the reply of a server that is not one of this node's peers.
+//!
+//! The reply shows the other side's *voter set*: the numbered list of voters, which descends from a
+//! *founding* (a bootstrap of the cluster). `compare_clusters` acts on the outcome of the
+//! comparison, the *encounter*:
+//!
+//! - `Harmless`: nothing is to be done.
+//! - `Outdated`: the other set has followed this node's set, so this node adopts it.
+//! - `Yields`: the other cluster wins, so this node adopts its set.
+//! - `Prevails`: this cluster wins. Its holders draw fencing tokens above those of the other one.
+//!
+//! If this server then lacks the winner's *catalog* (its replicated config), or is not listed in
+//! it, `rejoin_if_needed` joins again.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::{ClusterParts, Discovery, Period, REJOIN_DELAY};
+use crate::base::voter_set::VoterSet;
+use crate::interface::Alert;
+use crate::node::channel::ctx::Ctx;
+use crate::rules::voters::split_brain::{Encounter, Side};
+use crate::wire::greeting::MemberSummary;
+
+/// For how long the comparison with another cluster must have the same outcome before it counts.
+/// Right after a partition heals, a side may be about to get its quorum.
+const CONFIRMATION_PERIOD: Duration = Duration::from_millis(900);
+
+impl Discovery {
+    /// Compares this node's cluster with the one at `from`, and prevails or yields once that is
+    /// certain.
+    pub(super) fn compare_clusters(
+        &mut self,
+        parts: &mut ClusterParts<'_>,
+        from: SocketAddr,
+        theirs: Side<'_>,
+    ) {
+        let ClusterParts { base, replica, voters } = parts;
+        if voters.set().is_none() && theirs.has_majority {
+            voters.postpone_founding(base);
+        }
+
+        let encounter = match voters.set() {
+            Some(set) => Side { set, has_majority: voters.has_seen_or_reported_majority(base) }.meet(theirs),
+            // This node has no set although its listening period after the start is over: its
+            // initial voters have failed to choose one. So it follows any cluster with a majority.
+            None if theirs.has_majority && !voters.is_listening(base) => Encounter::Yields,
+            None => Encounter::Harmless,
+        };
+
+        let is_certain = match encounter {
+            Encounter::Harmless => false,
+            Encounter::Outdated => true,
+            Encounter::Prevails | Encounter::Yields => {
+                self.confirm_encounter(&mut base.cx, from, theirs.set, encounter)
+            }
+        };
+
+        // Against another founding, this node raises its tokens without waiting for the
+        // confirmation: the other cluster may yield, or be cut off again, before that.
+        let is_other_founding = voters.set().is_some_and(|set| set.founding != theirs.set.founding);
+        if encounter == Encounter::Prevails && (is_certain || is_other_founding) {
+            let is_new_rival = voters.note_rival(theirs.set);
+            if is_new_rival {
+                base.cx.emit(Alert::SplitBrain { other: from, prevails: true });
+            }
+            voters.raise_tokens_above(base, replica, theirs.set);
+        } else if is_certain {
+            voters.adopt_set(base, replica, from, theirs);
+            voters.broadcast_set(base);
+            self.keep_greeting(&mut base.cx, from);
+        }
+    }
+
+    /// Records an encounter. Returns whether it has had this outcome for long enough.
+    fn confirm_encounter(
+        &mut self,
+        cx: &mut Ctx,
+        from: SocketAddr,
+        theirs: &VoterSet,
+        encounter: Encounter,
+    ) -> bool {
+        self.keep_greeting(cx, from);
+
+        let founding = theirs.founding.id;
+        self.encounters.retain(|(other, outcome), _| *other != founding || *outcome == encounter);
+        let period =
+            self.encounters.entry((founding, encounter)).or_insert(Period { first: cx.now, last: cx.now });
+        period.last = cx.now;
+        cx.now.since(period.first) >= CONFIRMATION_PERIOD
+    }
+
+    /// Asks a member of the same founding to let this server in again, if it needs the catalog or
+    /// was forgotten.
+    pub(super) fn rejoin_if_needed(
+        &self,
+        parts: &mut ClusterParts<'_>,
+        from: SocketAddr,
+        member: &MemberSummary,
+    ) {
+        let ClusterParts { base, replica, voters } = parts;
+        let (Some(own), Some(theirs)) = (voters.set(), &member.set) else { return };
+        if own.founding != theirs.founding {
+            return;
+        }
+
+        // The reported majority counts only if it is one of the same voters as this node's.
+        if member.has_majority && own.voters == theirs.voters {
+            voters.note_reported_majority(base);
+        }
+
+        // A member that knows this server is asked even without a majority, because it may get its
+        // majority only once this server has the catalog.
+        // `is_replaced` means that this node has yielded, and still has the loser's catalog.
+        let needs_catalog = replica.is_replaced() && (member.has_majority || member.knows_sender);
+        let is_forgotten = member.has_majority
+            && !member.knows_sender
+            && self.majority_heard_at + REJOIN_DELAY <= base.cx.now;
+        if needs_catalog || (is_forgotten && replica.may_rejoin(&base.cx)) {
+            replica.rejoin(&mut base.cx, from);
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Hands each command of an operator, a script or a program to the part of the node that carries it
+//! out. `NodeParts::handle` calls it. Every command gets exactly one answer, under its `request`
+//! id.
+//!
+//! `gossip` has the state that all servers share (flags, facts of scripts, keys), `items` has what
+//! this server holds, and `replica` edits the *catalog*, the replicated config.
+
+use crate::base::event::Event;
+use crate::base::limits;
+use crate::catalog::MergeScope;
+use crate::io::Command;
+use crate::node::gossip::script_facts::ScriptFactUpdate;
+use crate::node::items::base::LowerLayers;
+use crate::node::parts::NodeParts;
+
+impl NodeParts {
+    /// Runs a command and answers it. Key changes and edits are answered later, by their parts.
+    pub(super) fn on_command(&mut self, request: u64, command: &Command) {
+        let Self { base, items, replica, .. } = self;
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let (plain, force) = command.split_force();
+
+        let result = match plain {
+            Command::Drain { server } => gossip.drain(cx, members, server),
+            Command::Undrain { server } => gossip.undrain(cx, members, server),
+            Command::ConfirmReleased { item } => gossip.confirm_released(cx, members, item),
+            Command::SetFact { key, value } => {
+                let fact = ScriptFactUpdate::Fact { key: key.clone(), value: value.clone() };
+                let result = gossip.apply_script_fact_update(cx, members, fact);
+                return cx.complete_command(request, result);
+            }
+            Command::SetActive { active, reason } => {
+                let active = ScriptFactUpdate::Active { active: *active, reason: reason.clone() };
+                let result = gossip.apply_script_fact_update(cx, members, active);
+                return cx.complete_command(request, result);
+            }
+            Command::Retry { item } => items.retry(base, item),
+            // The next two commands only put something into the event log.
+            Command::Reloaded { result } => {
+                cx.event(Event::Reloaded { result: result.clone() });
+                result.clone()
+            }
+            Command::Asked { by, from, what, result } => {
+                cx.event(Event::Asked {
+                    by: by.clone(),
+                    from: from.clone(),
+                    what: what.clone(),
+                    result: result.clone(),
+                });
+                Ok(String::new())
+            }
+            Command::Announce { item } => items.announce_now(base, item.as_deref()),
+            Command::KeyAdd { .. }
+            | Command::KeyAddOwn
+            | Command::KeyUse { .. }
+            | Command::KeyRemove { .. } => {
+                return gossip.on_key_command(cx, members, request, plain, force);
+            }
+            Command::File { .. } => {
+                return replica.on_file_command(base, request, command, MergeScope::Changes);
+            }
+            Command::Edit { .. } | Command::ByForce(_) => {
+                return replica.on_edit_command(base, request, command);
+            }
+        };
+
+        items.apply_pending_changes(base);
+        base.cx.complete_command(request, result);
+    }
+
+    /// Begins to stop this node in order.
+    pub(super) fn on_leave(&mut self) {
+        self.was_asked_to_leave = true;
+        self.items.leave(&mut self.base);
+
+        if let Some(voters) = &mut self.voters {
+            voters.is_due = true;
+            // Only with `forget_after` does a voter that stops hand its vote over, which may take
+            // longer.
+            if self.base.cx.config.forget_after.is_none() {
+                voters.stop_at.get_or_insert(self.base.cx.now + limits::HANDOVER_TIMEOUT);
+            }
+        }
+    }
+}

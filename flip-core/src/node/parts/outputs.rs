@@ -1,0 +1,59 @@
+//! Collects the outputs of a node for its *driver*, the code that does the I/O. The driver calls
+//! `next_output` after each input, until there are no more.
+//!
+//! Most outputs are in one common queue. DNS lookups, writes of the voter's state, queries for the
+//! embedding program and observations of items have queues of their own, because the older
+//! interface in `node::released` polls those separately.
+
+use crate::base::id::{ItemId, ItemRef};
+use crate::interface::{Effect, NodeOutput, StateWrite, StopReason};
+use crate::node::parts::NodeParts;
+use crate::node::voters::VoterAgreement;
+
+impl NodeParts {
+    /// Returns the next output: first those of the common queue, then the requests that single
+    /// parts have queued for the driver.
+    pub(crate) fn next_output(&mut self) -> Option<NodeOutput> {
+        match self.base.cx.outputs.pop_front() {
+            // The membership reports every departure as `Left`, because it does not know the cause.
+            Some(NodeOutput::Stopped(StopReason::Left)) => Some(NodeOutput::Stopped(self.leave_reason())),
+            Some(output) => Some(output),
+            None => self.next_queued_output(),
+        }
+    }
+
+    fn next_queued_output(&mut self) -> Option<NodeOutput> {
+        if let Some(name) = self.replica.lookups.queued.pop_front() {
+            return Some(NodeOutput::Lookup { name });
+        }
+        if let Some(bytes) = self.voters.as_mut().and_then(VoterAgreement::take_write) {
+            return Some(StateWrite::VoterState(bytes).into());
+        }
+        if let Some((id, text)) = self.replica.joins.new_queries.pop_front() {
+            return Some(Effect::Query { id, text }.into());
+        }
+        let (id, item) = self.next_monitored_item()?;
+        Some(Effect::Monitor { id, item }.into())
+    }
+
+    /// Returns an item whose `observe` is due, and that is still in the config.
+    pub(in crate::node) fn next_monitored_item(&mut self) -> Option<(ItemId, ItemRef)> {
+        while let Some(id) = self.items.table.due_observations.pop_front() {
+            if let Some(item) = self.base.cx.find_item(id) {
+                return Some((id, item));
+            }
+        }
+        None
+    }
+
+    /// Returns why this node has sent its leave message.
+    fn leave_reason(&self) -> StopReason {
+        if self.was_asked_to_leave {
+            StopReason::Left
+        } else if self.replica.adoption.was_forgotten {
+            StopReason::Forgotten
+        } else {
+            StopReason::Removed
+        }
+    }
+}

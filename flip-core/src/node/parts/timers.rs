@@ -1,0 +1,107 @@
+//! Hands each timer that is due to the part of the node that has set it. `NodeParts::handle` calls
+//! `run_timers` for a timeout. [`NodeTimer`] says what each timer is for.
+//!
+//! The parts are `members` (failure detection), `gossip` (state that all servers share), `items`
+//! (what this server holds), and `replica` (this node's copy of the *catalog*, the replicated
+//! config). `cx` has the time, the config and the channel to the other servers.
+
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::discovery::Discovery;
+use crate::node::items::base::LowerLayers;
+use crate::node::parts::NodeParts;
+
+impl NodeParts {
+    /// Runs everything that is due.
+    pub(super) fn run_timers(&mut self) {
+        let LowerLayers { cx, members, .. } = &mut self.base;
+        members.renew_session(cx);
+        members.swim.handle_timeout(cx.now);
+        // Pings without a pong count as lost from here on.
+        members.pings.give_up(members.pong_timeout(cx), cx.now);
+
+        while let Some((timer, _)) = self.base.cx.timers.pop_due(self.base.cx.now) {
+            self.on_timer(timer);
+            self.items.apply_pending_changes(&mut self.base);
+        }
+    }
+
+    /// Hands a timer to the part that set it.
+    fn on_timer(&mut self, timer: NodeTimer) {
+        let Self { base, items, replica, .. } = self;
+        let LowerLayers { cx, members, gossip, .. } = base;
+        match timer {
+            NodeTimer::Case(server) => members.advance_case(cx, server),
+            NodeTimer::ProbeTimeout(server) => members.on_probe_timeout(cx, server),
+            NodeTimer::Witness => members.poll_witness(cx),
+            NodeTimer::ProbeTurn(server) => members.on_probe_timer(cx, server),
+            NodeTimer::Greet => {
+                members.discover_peers(cx);
+                gossip.repeat_first_state_request(cx, members);
+                replica.start_due_lookups(base);
+                self.with_discovery(Discovery::advance);
+            }
+            NodeTimer::Discovery => {
+                self.with_discovery(Discovery::advance);
+            }
+            NodeTimer::Seeds => members.on_seed_timer(cx),
+            NodeTimer::StallProbe => members.probe_voters_after_stall(cx),
+            NodeTimer::NeverSeen => members.open_never_seen_cases(cx),
+            NodeTimer::Verdict(server) => members.retransmit_verdict(cx, server),
+            NodeTimer::Leave => members.retransmit_leave(cx),
+
+            NodeTimer::Facts => gossip.repeat_facts(cx, members),
+            NodeTimer::MissingFacts => gossip.fetch_missing_facts(cx, members),
+            NodeTimer::PathReport => cx.send_path_reports(|server| members.has_left(server)),
+            NodeTimer::TransportProbe => gossip.on_transport_probe_timer(cx, members),
+            NodeTimer::Flags => gossip.send_flags(cx, members),
+            NodeTimer::ScriptFacts => gossip.send_script_facts_to_all(cx, members),
+            NodeTimer::Keys => gossip.retransmit_ring(cx, members),
+            NodeTimer::RetireKeys => {
+                cx.channel.seals.retire();
+                cx.drop_former_secret(members.has_quorum);
+            }
+
+            NodeTimer::Versions => items.choose_versions(base),
+            NodeTimer::Fragments => cx.run_fragment_timer(),
+            NodeTimer::Digest => {
+                // In a large cluster, the others presume that this node has followed each change.
+                if cx.is_large_cluster() && replica.is_left_behind() {
+                    gossip.send_digest_to_all(cx, members);
+                }
+                if let Some(server) = gossip.on_digest_timer(cx, members) {
+                    self.send_digest(server);
+                }
+            }
+
+            NodeTimer::DeferredPlacement | NodeTimer::HoldDownEnd => items.compute_placement(base),
+            // The timer only wakes the node: `settle` publishes the facts at the end of each input.
+            NodeTimer::PublishFacts => {}
+            NodeTimer::Handover | NodeTimer::OwnAddress | NodeTimer::StepAll => items.table.schedule_all(),
+            NodeTimer::Lease => items.on_lease_timer(base),
+            NodeTimer::Item(item) => items.on_item_timer(item, base.cx.now),
+            NodeTimer::ContinueSteps => items.table.queue.allow_next_batch(),
+            NodeTimer::WarmUpEnd => items.end_warm_up(),
+            NodeTimer::Check(check) => items.on_check_timer(base, check),
+            NodeTimer::LinkRecovery => items.run_link_timer(base),
+            NodeTimer::Stay => {
+                let stays = items.collect_stay_updates(base);
+                if !stays.is_empty() {
+                    replica.record_stays(base, &stays);
+                }
+            }
+
+            NodeTimer::OverdueRenewals => {
+                base.leases.suspect_overdue_holders(&mut base.cx, &mut base.members)
+            }
+            NodeTimer::Balance => replica.balance_homes(base, items),
+            NodeTimer::Voters => self.schedule_voter_agreement(),
+            NodeTimer::DropLeftovers => replica.run_adoption_timer(base, items),
+            NodeTimer::Catalog => {
+                replica.retransmit_pushes(base);
+                replica.drive_pull(base);
+                self.adopt_due_config();
+                self.replica.continue_catalog(&mut self.base);
+            }
+        }
+    }
+}

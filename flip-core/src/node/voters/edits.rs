@@ -1,0 +1,107 @@
+//! Carries out the operator's edits of the voters, beyond what the agreement does by itself.
+//!
+//! An edit changes the *catalog* (the replicated config), and so the *goal*: the voters that the
+//! catalog asks for. The voters then move their set towards the goal step by step, each time
+//! waiting until the new set is *settled* (the leases of the former one are over).
+//!
+//! - `finish_edits` answers the operator's command once the goal is reached.
+//! - `found_anew_if_forced` handles `--force` while the voters cannot agree. It bypasses Paxos, and
+//!   starts a new *founding* (a bootstrap) with the intended voters.
+//!
+//! Numbers such as V10 are the rules in `rules::voters`.
+
+use super::VoterAgreement;
+use crate::base::limits;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::node::replica::agreement::VoterChangeProgress;
+use crate::wire::voters::VoterSource;
+
+impl VoterAgreement {
+    /// Answers the edits that wait for a change of the voters, and copies the voters into the
+    /// catalog for older releases (V17), once the goal is reached as far as servers are up.
+    pub(super) fn finish_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
+        let (Some(set), Some(goal)) = (self.set(), &self.goal) else {
+            // Without a set, the config itself names the voters, so there is nothing to wait for.
+            let is_done = self.set().is_none();
+            return self.answer_edits(base, replica, is_done);
+        };
+
+        let config = &base.cx.config;
+        let is_up =
+            |name: &str| config.servers.with_id(name).is_some_and(|server| base.members.view.is_up(server));
+
+        // `is_reached` says that the set is settled, and has no voter that the goal excludes.
+        let is_reached = set.is_settled() && set.all_voters().all(|voter| goal.allows(&voter.name));
+        // `is_done` says that the operator need not wait any longer: no excluded voter is still
+        // needed, and no server that should get a vote is up without one. A former voter that is
+        // down already does not count as needed.
+        let mut unwanted = set.all_voters().filter(|voter| !goal.allows(&voter.name));
+        let needs_unwanted = unwanted.any(|voter| is_up(&voter.name) || set.voters.contains(voter));
+        let is_done = !needs_unwanted && !goal.candidates(&set.voters).any(is_up);
+
+        // Only the first voter that is up writes the copy, so that it is written once.
+        let first_up = set.voters.iter().find(|voter| is_up(&voter.name));
+        let is_first = first_up.is_some_and(|voter| voter.name == config.my().id);
+
+        if is_reached && is_done && is_first && self.has_majority_for_goal(base, replica) {
+            replica.copy_voters(base, replica.intended_voters(set, goal));
+        }
+        self.answer_edits(base, replica, is_done);
+    }
+
+    fn answer_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager, is_done: bool) {
+        if !replica.awaits_voters() {
+            return;
+        }
+
+        let progress = if is_done {
+            VoterChangeProgress::Done
+        } else if self.can_agree(base) {
+            VoterChangeProgress::UnderWay
+        } else {
+            VoterChangeProgress::Stuck
+        };
+        replica.answer_voter_edits(base, progress);
+    }
+
+    /// Founds anew with the voters of the config, if the operator has asked for that and the
+    /// present voters cannot agree (V10).
+    pub(super) fn found_anew_if_forced(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
+        let now = base.cx.now;
+        // Right after its start, this node has not heard the voters that are up.
+        if !base.members.is_discovery_done(&base.cx, now) {
+            return;
+        }
+
+        if replica.take_forced_change() {
+            // The voters may have fallen silent only a moment ago, so the permission lasts until
+            // this node has had the time to notice.
+            self.forced_until = now + limits::PROPOSAL_TTL;
+        }
+
+        let is_allowed = self.has_edited_voters_in_file || now < self.forced_until;
+        self.has_edited_voters_in_file = false;
+        if !is_allowed {
+            return;
+        }
+        let Some(set) = self.set() else { return };
+        if self.may_have_joint_quorum(base, set) {
+            return;
+        }
+
+        let Some(goal) = &self.goal else { return };
+        let intended = replica.intended_voters(set, goal);
+        let differs = set.all_voters().any(|voter| !intended.contains(&voter.name))
+            || intended.iter().any(|name| !set.involves(name));
+        let servers: Vec<_> =
+            intended.iter().filter_map(|name| base.cx.config.servers.with_id(name)).collect();
+
+        if differs && !servers.is_empty() {
+            let set = self.first_set_with(&mut base.cx, &servers, Some(set.founding));
+            self.forced_until = now;
+            self.change_source(base, VoterSource::Member(set));
+            self.broadcast_set(base);
+        }
+    }
+}

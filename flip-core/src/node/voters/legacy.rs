@@ -1,0 +1,51 @@
+//! Gives up the agreed voter set while a member runs an older release, which takes no part in the
+//! agreement (rule V17 in `rules::voters`). This node is then `Legacy`: like the older release, it
+//! takes its voters from the config. `VoterAgreement::advance` calls this.
+//!
+//! A *founding* is the choice of a first voter set, with all sets that descend from it. A set is
+//! *settled* when the leases of the set before it are over.
+
+use super::{POLL_INTERVAL, VoterAgreement};
+use crate::base::voter_set::ClusterFounding;
+use crate::config::Config;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::base::LowerLayers;
+use crate::wire::voters::{AGREEMENT_VERSION, Acceptor, VoterSource};
+
+impl VoterAgreement {
+    /// Falls back to the voters that the config lists if a member runs an older release. `wanted`
+    /// is the config before the voter set was applied to it.
+    pub(super) fn fall_back_for_older_members(&mut self, base: &mut LowerLayers, wanted: &Config) {
+        // A large cluster limits how often this runs: each member that comes up wakes the
+        // agreement, and the check below visits all members.
+        if base.cx.is_large_cluster() && base.cx.now < self.next_version_check {
+            return base.cx.timers.set_earlier(NodeTimer::Voters, self.next_version_check);
+        }
+        self.next_version_check = base.cx.now + POLL_INTERVAL;
+
+        if !base.cx.others().any(|server| self.predates_agreement(base, server)) {
+            return;
+        }
+        if self.is_legacy() {
+            // A founding that has begun would keep this server from consenting to changes of the
+            // config's voters, so its Paxos votes are dropped.
+            self.update(|state| state.acceptor = Acceptor::default());
+        } else if self.set().is_none_or(|set| set.is_settled() && base.cx.config.voters == wanted.voters) {
+            // The fallback is safe only if the config lists exactly the agreed voters. Otherwise
+            // the set stays in use until it has changed to the config's list.
+            self.return_to_legacy(base, self.set().map(|set| set.founding));
+        }
+    }
+
+    /// Returns whether a member answers, and takes no part in the agreement.
+    pub(super) fn predates_agreement(&self, base: &LowerLayers, server: usize) -> bool {
+        let spec = &base.cx.config.servers[server];
+        !spec.retired
+            && base.members.answers_below_version(server, AGREEMENT_VERSION)
+            && self.peers.get(&spec.id).is_none_or(|peer| peer.status.is_none())
+    }
+
+    pub(super) fn return_to_legacy(&mut self, base: &mut LowerLayers, abandoned: Option<ClusterFounding>) {
+        self.change_source(base, VoterSource::Legacy { abandoned });
+    }
+}

@@ -244,7 +244,11 @@ mod methods {
     use crate::base::time::Time;
     use crate::catalog::{Catalog, CatalogDigest, CatalogTransaction, Edit, LocalSettings, ResolvedScript};
     use crate::config::index_map::IndexMap;
-    use crate::config::{Config, ResolvedHosts, Server, Timing};
+    use crate::config::privileges::PrivilegePlan;
+    use crate::config::{
+        Capability, Check, CheckKind, Config, Item, ResolvedHosts, Server, Servers, System, Timing,
+        TimingTradeoff,
+    };
     use crate::io::{Command, DrainingConnections};
     use crate::node::Node;
     use crate::node::explain::gauges::Gauges;
@@ -261,6 +265,7 @@ mod methods {
     use crate::wire::seal::PacketSealer;
     use crate::wire::stored::StoredFlags;
     use rand::rngs::StdRng;
+    use std::net::{IpAddr, SocketAddr};
     use std::sync::Arc;
     use std::time::Duration;
 
@@ -273,6 +278,9 @@ mod methods {
 
     #[doc(hidden)]
     impl Catalog {
+        pub fn to_forget(&self) -> Option<u64> {
+            self.purgeable_up_to()
+        }
         pub fn brief(&self) -> CatalogDigest {
             self.digest()
         }
@@ -282,6 +290,23 @@ mod methods {
     impl CatalogTransaction {
         pub fn back_to(&mut self, catalog: &mut Catalog, len: usize) {
             self.rollback_to(catalog, len)
+        }
+    }
+
+    #[doc(hidden)]
+    impl Check {
+        pub const fn asks_for_one(&self) -> bool {
+            self.requires_primary()
+        }
+        pub fn looks_for_role(&self) -> bool {
+            self.tests_a_role()
+        }
+    }
+
+    #[doc(hidden)]
+    impl CheckKind {
+        pub fn asks(&self) -> Option<IpAddr> {
+            self.target_ip()
         }
     }
 
@@ -299,6 +324,16 @@ mod methods {
     impl Command {
         pub const fn of_edits(edits: Vec<Edit>, force: bool) -> Self {
             Self::from_edits(edits, force)
+        }
+    }
+
+    #[doc(hidden)]
+    impl Config {
+        pub fn siblings(&self) -> usize {
+            self.position_on_host()
+        }
+        pub fn trade(&self) -> TimingTradeoff {
+            self.timing_tradeoff()
         }
     }
 
@@ -339,6 +374,12 @@ mod methods {
 
     #[doc(hidden)]
     impl LeaseVoter {
+        pub fn forgot(&mut self, lease: Duration, now: Time) {
+            self.restart_quarantine(lease, now)
+        }
+        pub fn silent_for(&self, now: Time) -> Duration {
+            self.quarantine_left(now)
+        }
         pub fn electorate_changed(&mut self, lease: Duration, now: Time) {
             self.voter_set_changed(lease, now)
         }
@@ -406,6 +447,16 @@ mod methods {
     }
 
     #[doc(hidden)]
+    impl PrivilegePlan {
+        pub fn lacks(&self, new_plan: &Self) -> Vec<Capability> {
+            self.missing_capabilities(new_plan)
+        }
+        pub fn misses(&self, new_plan: &Self) -> Option<String> {
+            self.describe_missing(new_plan)
+        }
+    }
+
+    #[doc(hidden)]
     impl ResolvedHosts {
         pub fn trouble(&self, config: &Config, server: usize) -> Option<(String, String)> {
             self.problem(config, server)
@@ -416,6 +467,13 @@ mod methods {
     impl Server {
         pub const fn is_found(&self) -> bool {
             self.is_resolved()
+        }
+    }
+
+    #[doc(hidden)]
+    impl Servers {
+        pub fn speaking_from(&self, addr: SocketAddr) -> Option<usize> {
+            self.position_of_sender(addr)
         }
     }
 
@@ -443,6 +501,16 @@ mod methods {
             now: Time,
         ) {
             self.restart(settings, up, over, rng, now)
+        }
+    }
+
+    #[doc(hidden)]
+    impl System {
+        pub fn looks_like(&self, other: &Self) -> bool {
+            self.is_same_for_hooks(other)
+        }
+        pub fn sees_as_one(&self, a: &Item, b: &Item) -> bool {
+            self.are_items_same_for_hooks(a, b)
         }
     }
 }

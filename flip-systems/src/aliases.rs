@@ -152,13 +152,16 @@ pub(crate) mod system {
 /// Released methods, which call their successors.
 mod methods {
     use crate::check::Checks;
+    use crate::flip::files::{ConfigFiles, ConfigReload};
     use crate::flip::systems::Systems;
+    use crate::flip::{CommandError, Handle};
     #[cfg(feature = "lua")]
     use crate::lua::plugin::PluginEvent;
     #[cfg(feature = "lua")]
     use crate::lua::plugin::Plugins;
     #[cfg(feature = "lua")]
     use crate::lua::script::Script;
+    use crate::run::{CommandHandle, CommandRegistration};
     use crate::system::bus::{Bus, BusMessage};
     use crate::system::{Drift, SystemReport};
     use flip_core::CheckFault;
@@ -196,9 +199,33 @@ mod methods {
     }
 
     #[doc(hidden)]
+    impl ConfigFiles {
+        pub fn again(&self) -> Result<ConfigReload, Vec<String>> {
+            self.reread()
+        }
+    }
+
+    #[doc(hidden)]
     impl Drift {
         pub fn say(&self, item: ItemRef, word: SystemReport) {
             self.report(item, word)
+        }
+    }
+
+    #[doc(hidden)]
+    impl Handle {
+        pub async fn answers(&self) -> bool {
+            self.is_responsive().await
+        }
+        pub async fn asked(&self, by: String, from: String, what: String, result: Result<String, String>) {
+            self.emit_audit_event(by, from, what, result).await
+        }
+        pub async fn seat(
+            &self,
+            item: &str,
+            registration: CommandRegistration,
+        ) -> Result<CommandHandle, CommandError> {
+            self.register_command(item, registration).await
         }
     }
 

@@ -157,7 +157,7 @@ fn print_advice(bundle: &ConfigBundle) -> io::Result<()> {
     let moves_without_quorum = items.any(|item| item.policy.isolated == IsolationPolicy::Take);
     // If items can fail over at all, show what the timing settings gain and cost.
     if config.servers.len() > 1 && (config.quorum < config.voters.len() || moves_without_quorum) {
-        let timing_tradeoff = config.trade();
+        let timing_tradeoff = config.timing_tradeoff();
         writeln!(out, "{timing_tradeoff}")?;
     }
 

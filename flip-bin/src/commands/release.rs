@@ -59,7 +59,7 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
     let locks = if args.force { Vec::new() } else { lock_out_daemons(&dirs, args.state.socket.as_deref())? };
 
     // Servers that share a host mark their addresses by their position among those servers.
-    let position_on_host = bundle.map(|bundle| bundle.config.siblings());
+    let position_on_host = bundle.map(|bundle| bundle.config.position_on_host());
     // `release_items` spares the connections that are still draining after a graceful stop.
     let release = if args.unless_restarted { ip::release_items } else { ip::release };
     let found = release(position_on_host).context("cannot list the addresses of this host")?;

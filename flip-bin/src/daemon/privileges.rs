@@ -30,7 +30,7 @@ pub struct RetainedPrivileges {
 impl RetainedPrivileges {
     /// Returns a hint if `config` needs privileges that the daemon gave up.
     pub fn missing_for(&self, config: &Config) -> Option<String> {
-        self.plan.as_ref()?.misses(&config.privilege_plan())
+        self.plan.as_ref()?.describe_missing(&config.privilege_plan())
     }
 }
 

@@ -105,7 +105,7 @@ impl ConfigReloader {
     pub async fn preview(&self, scope: MergeScope) -> Result<String, CommandError> {
         let files = self.files.clone();
         let read =
-            tokio::task::spawn_blocking(move || files.again()).await.map_err(|_| CommandError::Ended)?;
+            tokio::task::spawn_blocking(move || files.reread()).await.map_err(|_| CommandError::Ended)?;
         let reloaded = read.map_err(|problems| CommandError::Refused(problems.join("; ")))?;
 
         let running = self.node.catalog().await?;
@@ -133,7 +133,7 @@ impl ConfigReloader {
         let refused = |why: &str| CommandError::Refused(format!("nothing was changed: {why}"));
         let files = self.files.clone();
         // Reading and compiling would hold up the loop.
-        let read = tokio::task::spawn_blocking(move || files.again());
+        let read = tokio::task::spawn_blocking(move || files.reread());
         let read = read.await.map_err(|error| CommandError::Refused(format!("internal error: {error}")))?;
         let ConfigReload { text, file, scripts, known: known_scripts, other_key: has_key_changed, key_id } =
             read.map_err(|problems| refused(&problems.join("; ")))?;

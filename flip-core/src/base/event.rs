@@ -113,7 +113,7 @@ pub enum Event {
         /// Source address of the second daemon.
         from: SocketAddr,
     },
-    /// A member runs a different config and keeps it. If its list of servers or its quorum differs,
+    /// A member keeps running a different config. If its list of servers or its quorum differs,
     /// its ballots do not count.
     ConfigDiffers {
         /// Position of the server.
@@ -156,14 +156,14 @@ pub enum Event {
         /// Time until the next try.
         retry_in: Duration,
     },
-    /// The `post` hook of a system failed. It runs again after the next plan.
+    /// The `post` hook of a system failed. It is not retried, but runs again after the next moves.
     PostFailed {
         /// Position of the system.
         system: usize,
         /// The error from the handler.
         error: String,
     },
-    /// The scripts of this node were reloaded on request.
+    /// This node has reloaded its config file or its scripts, or has failed to.
     Reloaded {
         /// A summary of the changes; or the error, with file and line, if the old scripts stay in
         /// use.
@@ -238,15 +238,15 @@ pub enum Event {
         /// [`limits::DRIFT_WINDOW`](crate::base::limits::DRIFT_WINDOW), this time included.
         times: u32,
     },
-    /// A local dependency of an item, such as its link, failed, so the item moves; or it has
-    /// recovered and its hold-down is over.
+    /// Something that an item needs on this server, such as its network link, has failed, so the
+    /// item moves. Or it has recovered, and the hold-down is over.
     Usable {
         /// The item.
         item: ItemRef,
         /// The problem; none if there is none.
         trouble: Option<String>,
     },
-    /// A local dependency of an item has recovered. The item may return after a hold-down.
+    /// Something that an item needs here has recovered. The item may return after a hold-down.
     Returning {
         /// The item.
         item: ItemRef,
@@ -352,8 +352,8 @@ pub enum Event {
         /// The error.
         why: String,
     },
-    /// A protocol is blocked between this node and another server, while others pass; or it passes
-    /// again.
+    /// UDP or TCP is blocked between this node and another server, while the other one works; or it
+    /// works again.
     Transport {
         /// Position of the server.
         server: usize,
@@ -432,7 +432,7 @@ pub enum CaseCause {
     ProbeFailed,
     /// Another member suspects it.
     Suspicion,
-    /// Another voter sent a ballot or a hint against it.
+    /// Another voter sent its suspicion or its ballot against it.
     Ballot,
     /// Its host sent an ICMP port unreachable.
     PortUnreachable,
@@ -461,7 +461,7 @@ pub enum Refusal {
     Version,
     /// Its header is of another cluster or key, is for another server, or was modified in transit.
     Cluster,
-    /// Its sender is unknown: no server in the config has that short id.
+    /// Its sender is unknown: no server in the config matches the id in its header.
     Sender,
     /// Its source exceeded the rate limit for decryption.
     Budget,

@@ -81,7 +81,7 @@ impl ClusterFounding {
 
     /// Returns whether this founding prevails when it meets another one (V10): the one that
     /// replaces the other, else the one with a quorum, else the older one.
-    pub(crate) fn beats(&self, has_quorum: bool, other: &Self, other_has_quorum: bool) -> bool {
+    pub(crate) fn prevails_over(&self, has_quorum: bool, other: &Self, other_has_quorum: bool) -> bool {
         if self.replaces(other) || other.replaces(self) {
             return self.replaces(other);
         }
@@ -111,7 +111,7 @@ impl VoterSet {
     /// Returns whether `next` only adds the disks of founders that were absent, to a set that has a
     /// majority without them. Each majority of this set then shares a voter with each majority of
     /// `next` (V4).
-    pub(crate) fn is_completed_by(&self, next: &[Voter]) -> bool {
+    pub(crate) fn only_gains_disks_in(&self, next: &[Voter]) -> bool {
         if next == self.voters || next.len() != self.voters.len() {
             return false;
         }

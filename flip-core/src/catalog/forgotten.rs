@@ -22,7 +22,7 @@ impl CatalogRecord {
 
 /// Returns the settings with which a forgotten server asks to join again: the JSON of its `former`
 /// settings, with the address at which it listens now. Returns none if `former` is no JSON object.
-pub(crate) fn joining_entry(former: &str, addr: SocketAddr) -> Option<Map<String, Value>> {
+pub(crate) fn entry_with_address(former: &str, addr: SocketAddr) -> Option<Map<String, Value>> {
     let mut entry: Map<String, Value> = serde_json::from_str(former).ok()?;
     entry.insert("ip".into(), addr.ip().to_string().into());
     entry.insert("port".into(), addr.port().into());

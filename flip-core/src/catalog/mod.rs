@@ -75,7 +75,7 @@ pub use edit::Edit;
 pub(crate) use entry::HomeKey;
 pub use entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
 pub use file::FileLayer;
-pub(crate) use forgotten::{AUTOMATIC_WRITER, joining_entry};
+pub(crate) use forgotten::{AUTOMATIC_WRITER, entry_with_address};
 pub use list::{
     ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedServer, ListedSystem, ListedValue,
     Listing,

@@ -175,7 +175,7 @@ impl Catalog {
     /// Returns the counter up to which tombstones can be purged once every server has them; none if
     /// there are no such tombstones.
     #[must_use]
-    pub fn to_forget(&self) -> Option<u64> {
+    pub fn purgeable_up_to(&self) -> Option<u64> {
         (self.max_tombstone_count > self.floor).then_some(self.max_tombstone_count)
     }
 

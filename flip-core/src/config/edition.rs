@@ -119,7 +119,7 @@ pub(super) fn apply_to_check(check: &mut Check, node: &JsonNode, fields: &Fields
 
     // A role check is one that only one server passes at a time. Without an edition, a word such as
     // "primary" in the URL or command makes a check a role check. Editions do not guess.
-    let is_guessed_role = check.passes_on.is_none() && check.looks_for_role() && !check.asks_for_one();
+    let is_guessed_role = check.passes_on.is_none() && check.tests_a_role() && !check.requires_primary();
     if is_guessed_role {
         let change = "a word such as \"primary\" makes no role check; set `passes_on`";
         let is_changed = problems.edition.set_default(&mut check.passes_on, Some(PassesOn::All), change);
@@ -194,7 +194,7 @@ fn apply_when_all_fail(system: &mut ParsedSystem, edition: &mut Edition) {
 /// is safer for an item that needs a lease (`"isolated": "drop"`), or that has a role check.
 fn may_stay_unhealthy(item: &ParsedItem, system_checks: &[Check]) -> bool {
     let has_checks = !system_checks.is_empty() || !item.checks.is_empty();
-    let follows_role = system_checks.iter().chain(&item.checks).any(Check::looks_for_role);
+    let follows_role = system_checks.iter().chain(&item.checks).any(Check::tests_a_role);
     has_checks && !follows_role && item.policy.isolated != IsolationPolicy::Drop
 }
 
@@ -311,7 +311,7 @@ mod tests {
             [status(&old, 0), status(&new, 0), status(&new, 4)],
             [[(200, 299)], [(200, 399)], [(200, 200)]]
         );
-        let roles = |config| [3, 4].map(|item| check(config, item).looks_for_role());
+        let roles = |config| [3, 4].map(|item| check(config, item).tests_a_role());
         assert_eq!((roles(&old), roles(&new)), ([true, true], [true, false]));
         let failback = |config: &Config| [0, 1].map(|item| config.systems[2].items[item].policy.failback);
         assert_eq!(

@@ -13,8 +13,9 @@
 //!
 //! `user` contradicts `keep`: both together are an error.
 //!
-//! A dropped capability cannot be regained. So when the config changes, `PrivilegePlan::lacks` and
-//! `PrivilegePlan::misses` compare the plan from the start with the plan for the new config.
+//! A dropped capability cannot be regained. So when the config changes,
+//! `PrivilegePlan::missing_capabilities` and `PrivilegePlan::describe_missing` compare the plan
+//! from the start with the plan for the new config.
 
 mod needs;
 
@@ -172,7 +173,7 @@ impl PrivilegePlan {
     /// Returns the capabilities without which the config of `new_plan` cannot work here, because
     /// the daemon gave them up when it started with this plan.
     #[must_use]
-    pub fn lacks(&self, new_plan: &Self) -> Vec<Capability> {
+    pub fn missing_capabilities(&self, new_plan: &Self) -> Vec<Capability> {
         let Some(kept) = &self.keep else { return Vec::new() };
         new_plan.vital.iter().filter(|capability| !kept.contains(capability)).copied().collect()
     }
@@ -180,7 +181,7 @@ impl PrivilegePlan {
     /// Returns a message about the privileges that `new_plan` requires and that the daemon dropped
     /// when it started with this plan; none if nothing is missing.
     #[must_use]
-    pub fn misses(&self, new_plan: &Self) -> Option<String> {
+    pub fn describe_missing(&self, new_plan: &Self) -> Option<String> {
         let kept = self.keep.as_ref()?;
         // The new plan keeps everything, whereas the running daemon has dropped something.
         let Some(needed) = &new_plan.keep else {

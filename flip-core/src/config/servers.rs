@@ -17,8 +17,8 @@ use std::sync::{Arc, OnceLock};
 use super::Server;
 use crate::base::id::{ServerHash, ShortId};
 
-/// How many of a server's candidates for a short id `with_other_short` recognizes. A server needs a
-/// later candidate only if other servers have taken all four.
+/// How many of a server's candidates for a short id `with_alternative_short_id` recognizes. A
+/// server needs a later candidate only if other servers have taken all four.
 const RECOGNIZED_SHORT_IDS: usize = 4;
 
 /// The servers of a cluster, in listed order.
@@ -58,7 +58,7 @@ impl Servers {
 
     /// Returns the positions of the servers that may have this short id in another config, but do
     /// not have it in this config. The sender of a message may run such another config.
-    pub(crate) fn with_other_short(&self, short: ShortId) -> impl Iterator<Item = usize> {
+    pub(crate) fn with_alternative_short_id(&self, short: ShortId) -> impl Iterator<Item = usize> {
         let sorted = self.0.by_other_short.get_or_init(|| {
             let mut all = Vec::new();
             for (server, at) in self.0.servers.iter().zip(0..) {
@@ -120,7 +120,7 @@ impl Servers {
     /// Returns the position of the server that sends from this address: the server with exactly
     /// this address, or else the only server with this IP address, because NAT may change the port.
     #[must_use]
-    pub fn speaking_from(&self, addr: SocketAddr) -> Option<usize> {
+    pub fn position_of_sender(&self, addr: SocketAddr) -> Option<usize> {
         if let Some(at) = self.with_addr(addr) {
             return Some(at);
         }

@@ -52,7 +52,7 @@ impl Timing {
 impl Config {
     /// Returns the gains and costs of this config's timings.
     #[must_use]
-    pub fn trade(&self) -> TimingTradeoff {
+    pub fn timing_tradeoff(&self) -> TimingTradeoff {
         let servers = self.named_servers();
         let outage = self.timing.detection(servers);
         let has_kernel_leases = self
@@ -101,11 +101,15 @@ mod tests {
         let expected = "a server loses its items after 500 ms without a response; failover takes about \
                         580 ms; each \
                         server sends about 8 datagrams per second";
-        assert_eq!(config.trade().to_string(), expected);
+        assert_eq!(config.timing_tradeoff().to_string(), expected);
         config.systems[0].release = ReleaseMechanism::Kernel;
         config.systems[0].items = testing::items(1);
         config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
         config.lease = Duration::from_millis(1500);
-        assert!(config.trade().to_string().contains(" (1.5 s for \"drop\" items);"), "{}", config.trade());
+        assert!(
+            config.timing_tradeoff().to_string().contains(" (1.5 s for \"drop\" items);"),
+            "{}",
+            config.timing_tradeoff()
+        );
     }
 }

@@ -59,7 +59,7 @@ impl EditScope {
     /// not do, because this member's config may have them already. Most members only add the system
     /// to their own entry, and must not rewrite all items of a cluster that is slow to answer.
     #[must_use]
-    pub fn to_repeat(edits: &[Edit]) -> Self {
+    pub fn for_retry_of(edits: &[Edit]) -> Self {
         let only_own_entry = edits.iter().all(|edit| matches!(edit, Edit::ChangeServer { .. }));
         if only_own_entry { Self::OwnEntry } else { Self::All }
     }

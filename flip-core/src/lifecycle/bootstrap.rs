@@ -192,7 +192,7 @@ impl BootstrapRounds {
             self.silent_since.remove(seed);
         }
         let dead = self.silent_since.iter().filter(|(_, since)| cx.now.since(**since) >= DEAD_SEED_TIMEOUT);
-        self.bootstrap.set_dead(dead.map(|(seed, _)| *seed).collect());
+        self.bootstrap.set_dead_seeds(dead.map(|(seed, _)| *seed).collect());
 
         let next = self.bootstrap.on_responses(frames);
         self.forget_missing_founders(cx.now);
@@ -218,7 +218,7 @@ impl BootstrapRounds {
 
         let since = *self.lacks_founders_since.get_or_insert(now);
         if now.since(since) >= DEAD_SEED_TIMEOUT {
-            self.bootstrap.forget_founders();
+            self.bootstrap.withdraw_vote();
             self.lacks_founders_since = None;
         }
     }

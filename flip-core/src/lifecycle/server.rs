@@ -158,7 +158,7 @@ impl Server {
         if !record.is_forgotten() || !self.is_removed() {
             return None;
         }
-        catalog::joining_entry(&layer.value(&key)?, config.my().addr)
+        catalog::entry_with_address(&layer.value(&key)?, config.my().addr)
     }
 
     /// Returns why this server cannot start: it was removed, or its host has none of its addresses.

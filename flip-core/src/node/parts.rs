@@ -127,7 +127,7 @@ impl NodeParts {
             NodeInput::Checked { id, result } => items.on_check_done(base, id, result),
             NodeInput::Monitored { item, present } => {
                 if let Some(at) = base.cx.find_item(item) {
-                    items.on_monitored(base, at, present, now);
+                    items.on_observe_result(base, at, present, now);
                 }
             }
             NodeInput::Probed { item, answered } => items.on_probed(base, item, answered),
@@ -137,11 +137,11 @@ impl NodeParts {
 
             // The rest are findings of the systems (the handlers of items) about this host.
             NodeInput::Observed { item, present } => items.on_observed(base, item, present),
-            NodeInput::Usable { item, trouble } => items.on_usable(base, item, trouble),
+            NodeInput::Usable { item, trouble } => items.on_link_report(base, item, trouble),
             NodeInput::Preflight { item, result } => items.on_preflight(base, item, result),
             NodeInput::Preparing { item, runs } => {
                 if let Some(at) = base.cx.find_item(item) {
-                    items.on_preparing(base, at, runs);
+                    items.on_notify_running(base, at, runs);
                 }
             }
             NodeInput::CommandFailed { item, why } => {

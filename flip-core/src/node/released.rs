@@ -168,7 +168,7 @@ impl Node {
     #[doc(hidden)]
     pub fn observed(&mut self, item: ItemId, present: Option<bool>, now: Time) {
         if let Some(at) = self.parts.base.cx.find_item(item) {
-            self.parts.items.on_monitored(&self.parts.base, at, present, now);
+            self.parts.items.on_observe_result(&self.parts.base, at, present, now);
         }
     }
 

@@ -33,7 +33,7 @@ pub(crate) trait EligibilitySource {
     /// ready.
     fn hold_down_end(&self, server: usize) -> Option<Time>;
     /// Returns whether a server is drained, and could hold items otherwise.
-    fn is_only_drained(&self, server: usize) -> bool;
+    fn is_drained_but_otherwise_ready(&self, server: usize) -> bool;
     /// Returns whether a server may be unfit for an item that has no health checks.
     fn is_any_unfit(&self) -> bool;
     /// Returns the item's fitness on a server, by its checks and its link.
@@ -48,7 +48,7 @@ pub(crate) trait EligibilitySource {
     /// Returns all servers that have the item, or are about to.
     fn holders(&self, at: ItemRef) -> HolderList;
     /// Returns whether a server must not get the item, because another host may have it.
-    fn is_barred(&self, server: usize, at: ItemRef) -> bool;
+    fn may_be_held_elsewhere(&self, server: usize, at: ItemRef) -> bool;
 }
 
 /// The rules for one system: which servers may hold its items now, and which ones do.
@@ -99,7 +99,9 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
         let mut last_resort = Vec::new();
         if config.rules.drained_as_last_resort && spec.kind == SystemKind::Shard {
             last_resort = (0..config.servers.len())
-                .map(|server| config.takes_part(server, system) && cluster.is_only_drained(server))
+                .map(|server| {
+                    config.takes_part(server, system) && cluster.is_drained_but_otherwise_ready(server)
+                })
                 .collect();
         }
 
@@ -143,7 +145,7 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
     /// Returns whether a server may hold an item, as far as the cluster's state matters.
     pub(crate) fn may_hold(&self, server: usize, item: usize) -> bool {
         let at = ItemRef { system: self.system, item };
-        if self.cluster.is_barred(server, at) {
+        if self.cluster.may_be_held_elsewhere(server, at) {
             return false;
         }
 

@@ -65,7 +65,7 @@ pub struct Record {
     /// is then only `hook_done`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<Cow<'static, str>>,
-    /// The member's generation, or its new one.
+    /// The generation of `server`; in `declared_down`, its new one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generation: Option<u64>,
     /// The generation that ended.
@@ -93,13 +93,13 @@ pub struct Record {
     /// Source address of a datagram or a request, `ip:port`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The address that was expected instead.
+    /// In `duplicate_id`: the address that the config has for this server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected: Option<String>,
     /// The hook: `alive`, `down`, `announce` or `post`. Or the request: `POST /v1/drain/a`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub action: Option<Cow<'static, str>>,
-    /// The error, or the result of a reload.
+    /// The error message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// Number of failures in a row.
@@ -115,17 +115,18 @@ pub struct Record {
     /// MAC address of the other host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
-    /// Number of times that it happened in a row.
+    /// In `drift`: how many times in a row it has happened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub times: Option<u64>,
-    /// True if a state began, false if it ended: drained, inactive, unclean, healthy, leased,
-    /// present, given up.
+    /// Which of its two outcomes the event reports, such as true if a check became healthy and
+    /// false if it became unhealthy. The meaning depends on `kind`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<bool>,
     /// Version of a config file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Names of the entries whose edits a config file superseded.
+    /// In `catalog_file`: the entries, such as items, whose earlier edits the new file has
+    /// replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ended: Vec<String>,
     /// Ids of the keys, starting with the one that encrypts outgoing messages.

@@ -19,7 +19,8 @@ pub use crate::aliases::report_status::*;
 use crate::base::event::ItemState;
 use crate::config::ClusterFreeze;
 
-/// The whole answer. Ages and remaining times are in milliseconds, counted from the request.
+/// The state of the cluster. Ages and remaining times are in milliseconds, counted from the
+/// request.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Status {

@@ -17,7 +17,8 @@ pub use crate::aliases::report_why::*;
 use crate::base::event::ItemState;
 use crate::report::status::{CheckStatus, FailureStatus, HolderStatus};
 
-/// The whole answer. Ages are in milliseconds; `…_in_ms` and `for_ms` are times still to come.
+/// Why an item is where it is. Ages are in milliseconds; `…_in_ms` and `for_ms` are times still to
+/// come.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Why))]
 pub struct ItemExplanation {

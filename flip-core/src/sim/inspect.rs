@@ -63,7 +63,7 @@ impl NodeParts {
 
     /// Returns whether retired or redefined parts of an earlier config remain.
     pub(crate) fn is_adopting(&self) -> bool {
-        self.items.table.adopting || !self.items.table.outdated.is_empty()
+        self.items.table.has_config_leftovers || !self.items.table.outdated.is_empty()
     }
 
     /// Returns how long until all of these servers that are up may get items, and all checks that
@@ -149,11 +149,11 @@ impl ItemTable {
     fn trace(&self, trace: &mut TraceDigest) {
         (&self.items, &self.placement, self.next_hook_id, self.hooks.len()).hash(trace);
         (
-            self.stale,
+            self.is_placement_pending,
             self.facts_dirty,
             self.facts_published_at,
-            self.placement_dirty,
-            self.placed,
+            self.own_change_affects_placement,
+            self.is_startup_done,
             self.member_batch,
         )
             .hash(trace);

@@ -78,7 +78,7 @@ impl HeaderFilter {
         let short = sender_of(head);
         // The other servers are looked up lazily. That takes an index, which most configs never
         // need.
-        let others = std::iter::once_with(move || servers.with_other_short(short)).flatten();
+        let others = std::iter::once_with(move || servers.with_alternative_short_id(short)).flatten();
         servers.with_short(short).into_iter().chain(others)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! flip-core parses and validates the text; this module does the I/O. [`read`] returns a
 //! [`ConfigBundle`] with everything that a node needs to start. Its [`ConfigFiles`] remembers the
-//! paths, so that `flip reload` can read them again ([`ConfigFiles::again`]).
+//! paths, so that `flip reload` can read them again ([`ConfigFiles::reread`]).
 //!
 //! A config either lists all `servers`, or is a *join config*. That describes only this server and
 //! where to find the cluster; the rest comes from the *catalog*, the cluster's replicated config.
@@ -395,18 +395,18 @@ mod tests {
         let script = dir.path().join("scripts/s.lua");
         std::fs::write(&script, "return {alive = print, down = print}").unwrap();
         let read = super::read(&path, Some("a"), &registry()).unwrap();
-        let again = read.files.again().unwrap().scripts;
+        let again = read.files.reread().unwrap().scripts;
         assert!(read.scripts.changed_in(&again).is_empty());
         std::fs::write(&script, "return {alive = print, down = function() end}").unwrap();
-        assert_eq!(read.scripts.changed_in(&read.files.again().unwrap().scripts), ["s"]);
+        assert_eq!(read.scripts.changed_in(&read.files.reread().unwrap().scripts), ["s"]);
         std::fs::write(&script, "return {\nalive = print, down =").unwrap();
-        let why = read.files.again().unwrap_err();
+        let why = read.files.reread().unwrap_err();
         assert!(why.len() == 1 && why[0].contains("scripts/s.lua:2: "), "{why:?}");
         std::fs::write(&script, "return {alive = print}").unwrap();
-        let why = read.files.again().unwrap_err();
+        let why = read.files.reread().unwrap_err();
         assert!(why.len() == 1 && why[0].contains("has no function `down`"), "{why:?}");
         std::fs::remove_file(&script).unwrap();
-        let known = format!("{:?}", read.files.again().unwrap().known);
+        let known = format!("{:?}", read.files.reread().unwrap().known);
         assert!(known.contains("Missing(") && known.contains("scripts/s.lua"), "{known}");
 
         // A script that no config names yet is available for systems that are added later. Until
@@ -415,36 +415,36 @@ mod tests {
         std::fs::write(dir.path().join("scripts/later.lua"), "return {alive = print}").unwrap();
         std::fs::write(dir.path().join("scripts/broken.lua"), "return {").unwrap();
         std::fs::write(dir.path().join("scripts/no name.lua"), "return {").unwrap();
-        let again = read.files.again().unwrap();
+        let again = read.files.reread().unwrap();
         assert_eq!((again.scripts.len(), again.known.len()), (2, read.known.len() + 2));
 
         set_mode(0o604);
-        let why = read.files.again().unwrap_err();
+        let why = read.files.reread().unwrap_err();
         assert!(why.len() == 1 && why[0].contains("chmod 600 "), "{why:?}");
         set_mode(0o640);
-        let again = read.files.again().unwrap();
+        let again = read.files.reread().unwrap();
         assert_eq!((again.text.as_str(), again.other_key), (read.files.text(), false));
         std::fs::write(&key, [PLACEHOLDER_KEY, b"\n"].concat()).unwrap();
-        assert!(!read.files.again().unwrap().other_key);
+        assert!(!read.files.reread().unwrap().other_key);
         std::fs::write(&key, b"f".repeat(64)).unwrap();
-        assert!(read.files.again().unwrap().other_key);
+        assert!(read.files.reread().unwrap().other_key);
         let write_key = |key: &str| {
             std::fs::write(&path, text.replace(r#""key_file": "key""#, &format!(r#""key": "{key}""#)))
         };
         write_key(std::str::from_utf8(PLACEHOLDER_KEY).unwrap()).unwrap();
-        assert!(!read.files.again().unwrap().other_key, "it is the same key at another place");
+        assert!(!read.files.reread().unwrap().other_key, "it is the same key at another place");
         write_key(&"f".repeat(64)).unwrap();
-        assert!(read.files.again().unwrap().other_key);
+        assert!(read.files.reread().unwrap().other_key);
         std::fs::write(&path, &text).unwrap();
         std::fs::write(&key, "").unwrap();
-        let why = read.files.again().unwrap_err();
+        let why = read.files.reread().unwrap_err();
         assert!(why.len() == 1 && why[0].contains("key"), "{why:?}");
         std::fs::write(&key, PLACEHOLDER_KEY).unwrap();
         std::fs::write(&path, text + "\n").unwrap();
-        assert_ne!(read.files.again().unwrap().text, read.files.text());
+        assert_ne!(read.files.reread().unwrap().text, read.files.text());
         std::fs::write(&path, "{").unwrap();
-        assert!(read.files.again().unwrap_err()[0].contains("cluster.json:1:"));
+        assert!(read.files.reread().unwrap_err()[0].contains("cluster.json:1:"));
         std::fs::remove_file(&path).unwrap();
-        assert!(read.files.again().unwrap_err()[0].contains("cannot read the config"));
+        assert!(read.files.reread().unwrap_err()[0].contains("cannot read the config"));
     }
 }

@@ -54,7 +54,7 @@ impl Handle {
 
     /// Returns whether the node's event loop is responsive: true once it has handled a ping, and
     /// false if the node has ended. If the node does not run yet, this waits for it.
-    pub async fn answers(&self) -> bool {
+    pub async fn is_responsive(&self) -> bool {
         self.request(|_, _| ()).await.is_some()
     }
 

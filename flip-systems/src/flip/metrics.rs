@@ -100,7 +100,7 @@ series! {
     // The current state.
     members: GaugeFamily = "members", "Servers by state (unknown, up, suspect, down, left), as seen here";
     member_up: GaugeFamily = "member_up", "1 when the server is up or only suspect, else 0, by server";
-    items: GaugeFamily = "items", "Items by state and reporting server";
+    items: GaugeFamily = "items", "Items by their state on each server, as that server has reported it";
     items_wrong: GaugeFamily = "items_wrong",
         "Items in a faulty state, as seen by this node (unheld: no holder, held_twice: multiple holders, \
          unclean: release not confirmed)";
@@ -110,11 +110,11 @@ series! {
     health_level: Gauge = "health_level",
         "0 (ok) if all items are served and survive the loss of any server, 1 (warning) if they are only \
          served, 2 (critical) if some item is not";
-    pool_failing: GaugeFamily = "pool_failing", "1 while the script of a pool keeps failing, else 0, by system";
+    pool_failing: GaugeFamily = "pool_failing", "1 while the script that lists the addresses of a pool keeps failing, else 0, by system";
     quorum: Gauge = "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated";
     voters_needed: Gauge = "quorum_size", "Votes needed to declare a server down";
     cases_open: Gauge = "cases_open", "Suspected server failures that are not yet resolved (open cases)";
-    ballots_standing: Gauge = "ballots_standing", "Votes to declare currently suspected servers down";
+    ballots_standing: Gauge = "ballots_standing", "Votes that have been cast against the servers that are suspected now";
     drained: Gauge = "members_drained", "Servers drained by an operator";
     config_differs: Gauge = "config_differs",
         "Members whose server list, quorum or other cluster config differs from this node's";

@@ -179,7 +179,7 @@ impl EngineSetup {
             limits.steps = steps;
         }
 
-        Self { siblings: config.siblings(), scripts, limits, ..Self::new(&config.my().id) }
+        Self { siblings: config.position_on_host(), scripts, limits, ..Self::new(&config.my().id) }
     }
 }
 

@@ -89,8 +89,7 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
 
     if is_change {
         let result = take_audit_result(&mut response);
-        // `asked` is the kind of the audit event.
-        api.node.asked(client, describe_peer(&peer), method_and_path, result).await;
+        api.node.emit_audit_event(client, describe_peer(&peer), method_and_path, result).await;
     }
     with_security_headers(response)
 }

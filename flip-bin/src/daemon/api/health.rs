@@ -35,7 +35,7 @@ pub struct HealthResponse {
     responses((status = 200, body = HealthResponse, description = "the daemon is responsive"), ErrorResponses),
 )]
 pub async fn healthz(State(api): State<ApiState>) -> ApiResult {
-    let ping_event_loop = api.node.answers();
+    let ping_event_loop = api.node.is_responsive();
     match timeout(HEALTHZ_TIMEOUT, ping_event_loop).await {
         Ok(true) => Ok(json::response(&HealthResponse { healthy: true })),
         Ok(false) => Err(ApiError::shutting_down()),

@@ -188,7 +188,7 @@ impl ApiContext {
             recorded as an `asked` event.\n\n\
             With the prefix `/v1/federation`, a request goes to the federation instead of this cluster, \
             except for streams. `POST /v1/run/{item}` is internal to `flip run`, and may change.\n\n\
-            Each socket accepts 128 connections. When TCP has no room, connections older than 1 s are \
+            Each socket accepts 128 connections. When TCP is at that limit, connections older than 1 s are \
             closed, except streams and those with an admin token. The head of a request may have about \
             64 KiB and must arrive within 5 s. A client that reads nothing for 10 s is disconnected.",
         license(name = "Apache-2.0 OR MIT", identifier = "Apache-2.0 OR MIT"),

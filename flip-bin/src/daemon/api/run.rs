@@ -79,9 +79,8 @@ pub async fn run(
         first: query.first.then_some(progress),
     };
 
-    // `seat` registers the command with the node. The node refuses a name that it cannot resolve to
-    // an item, and that refusal becomes a 404.
-    let command = with_timeout(NODE_RESPONSE_TIMEOUT, api.node.seat(&item, registration)).await;
+    // The node refuses a name that it cannot resolve to an item, and that refusal becomes a 404.
+    let command = with_timeout(NODE_RESPONSE_TIMEOUT, api.node.register_command(&item, registration)).await;
     let command = command.map_err(|error| match error.status {
         StatusCode::CONFLICT => ApiError::not_found(error.message),
         _ => error,

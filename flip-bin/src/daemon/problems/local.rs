@@ -97,7 +97,7 @@ fn failure_reason(item: &ItemStatus, me: &str, config: &Config) -> Option<String
     // A role check tests for a role that only one server has, such as that of a database primary.
     // It normally fails on all other servers, so it is no problem.
     let mut without_roles = item.clone();
-    without_roles.checks.retain(|_| !configured.next().is_some_and(Check::looks_for_role));
+    without_roles.checks.retain(|_| !configured.next().is_some_and(Check::tests_a_role));
     without_roles.local_problem()
 }
 

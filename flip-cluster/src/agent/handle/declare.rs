@@ -156,7 +156,7 @@ impl AgentHandle {
             // Nothing is written without a quorum. After the partition has healed, such edits could
             // overwrite a declaration that a majority has acknowledged.
             let result = if self.membership.load().has_quorum {
-                declarations.unconfirmed.insert(name.to_owned(), EditScope::to_repeat(&edits));
+                declarations.unconfirmed.insert(name.to_owned(), EditScope::for_retry_of(&edits));
                 self.command(Command::from_edits(edits, false)).await
             } else {
                 Err(CommandError::Refused(format!(

@@ -41,12 +41,12 @@ fn only_the_disks_of_absent_founders_complete_a_set() {
         ("aBC", "abc", false),
     ];
     for (present, next, expected) in table {
-        assert_eq!(set(present).is_completed_by(&voters(next)), expected, "{present} to {next}");
+        assert_eq!(set(present).only_gains_disks_in(&voters(next)), expected, "{present} to {next}");
     }
 
     let mut replaced = voters("abc");
     replaced[0].disk = Some(disk('x'));
-    assert!(!set("abC").is_completed_by(&replaced));
+    assert!(!set("abC").only_gains_disks_in(&replaced));
 }
 
 #[test]
@@ -85,8 +85,8 @@ fn of_two_foundings_exactly_one_prevails() {
         (forced, true, ClusterFounding::new(3, 201, Some(first)), true),
     ];
     for (winner, winner_has_quorum, loser, loser_has_quorum) in table {
-        assert!(winner.beats(winner_has_quorum, &loser, loser_has_quorum), "{winner:?} {loser:?}");
-        assert!(!loser.beats(loser_has_quorum, &winner, winner_has_quorum), "{winner:?} {loser:?}");
+        assert!(winner.prevails_over(winner_has_quorum, &loser, loser_has_quorum), "{winner:?} {loser:?}");
+        assert!(!loser.prevails_over(loser_has_quorum, &winner, winner_has_quorum), "{winner:?} {loser:?}");
     }
 }
 

@@ -60,7 +60,7 @@ fn warn_if_target_is_floating_ip(check: &Check, item: &ParsedItem, problems: &mu
     if check.passes_on == Some(PassesOn::Holder) {
         return;
     }
-    let target = check.kind.asks();
+    let target = check.kind.target_ip();
     let Some(address) = item.addresses.iter().find(|address| Some(address.net.addr()) == target) else {
         return;
     };

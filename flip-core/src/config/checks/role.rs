@@ -27,16 +27,16 @@ impl PassesOn {
 
 impl Check {
     /// Returns whether this is a `postgres` check with `"role": "primary"`, which by its nature at
-    /// most one server passes. Unlike `looks_for_role`, it ignores `passes_on` and guesses nothing.
+    /// most one server passes. Unlike `tests_a_role`, it ignores `passes_on` and guesses nothing.
     #[must_use]
-    pub const fn asks_for_one(&self) -> bool {
+    pub const fn requires_primary(&self) -> bool {
         matches!(self.kind, CheckKind::Postgres { role: Some(PostgresRole::Primary), .. })
     }
 
     /// Returns whether healthy servers may fail the check, because it tests for a role that one
     /// server has at a time.
     #[must_use]
-    pub fn looks_for_role(&self) -> bool {
+    pub fn tests_a_role(&self) -> bool {
         self.expected_passes() == Some(PassesOn::One)
     }
 
@@ -45,7 +45,7 @@ impl Check {
         if self.passes_on.is_some() {
             return self.passes_on;
         }
-        if self.asks_for_one() {
+        if self.requires_primary() {
             return Some(PassesOn::One);
         }
 

@@ -62,8 +62,8 @@ settings! {
         /// system. `sharded` and `replicated` are other spellings.
         kind: SystemKind = "type", OneOf(&SYSTEM_KINDS), r#""replicate""#, default SystemKind::Shard;
         /// The start handler. `ip_up` is for addresses, `run_up` for [programs that run on one
-        /// server](run.md); `memory_up` does nothing, for trials. [Programs](scripts.md#programs) may
-        /// have arguments: `["/etc/flip/up.sh", "fast"]`.
+        /// server](run.md); `memory_up` does nothing, for tests. [Programs](scripts.md#programs)
+        /// may have arguments: `["/etc/flip/up.sh", "fast"]`.
         alive: Option<ParsedHandler> = "alive",
             Optional(Custom("`\"ip_up\"`, `\"run_up\"`, `\"memory_up\"`, the name of a script, or the path \
                 of a program", programs::read_handler)),

@@ -117,13 +117,13 @@ fn the_table_of_the_module_holds() {
 #[test]
 fn what_was_given_up_is_missed_by_a_later_config() {
     let (none, ip, script) = (plan("", MEMORY, "a"), plan("", IP, "a"), plan("", SCRIPT, "a"));
-    assert_eq!(ip.misses(&none), None);
-    assert_eq!(script.misses(&ip), None, "it kept everything");
-    let missed = none.misses(&ip).expect("it needs more");
+    assert_eq!(ip.describe_missing(&none), None);
+    assert_eq!(script.describe_missing(&ip), None, "it kept everything");
+    let missed = none.describe_missing(&ip).expect("it needs more");
     assert!(missed.starts_with("the config requires CAP_NET_ADMIN, CAP_NET_RAW, which"), "{missed}");
-    let missed = ip.misses(&script).expect("hooks of scripts may need anything");
+    let missed = ip.describe_missing(&script).expect("hooks of scripts may need anything");
     assert!(missed.starts_with("system s runs the script job_up, but the daemon"), "{missed}");
-    assert_eq!(ip.misses(&plan(r#""privileges": "least","#, SCRIPT, "a")), None);
+    assert_eq!(ip.describe_missing(&plan(r#""privileges": "least","#, SCRIPT, "a")), None);
 }
 
 /// A file may be readable for everybody, and a host may let everybody ping.
@@ -140,10 +140,14 @@ fn what_may_be_needed_is_kept_but_not_missed() {
     for (check, capability) in table {
         let wanted = plan("", &format!(r#"{MEMORY}, "checks": [{{{check}}}]"#), "a");
         assert_eq!(wanted.keep.as_deref(), Some(&[capability][..]), "{check}");
-        assert_eq!((none.lacks(&wanted), none.misses(&wanted)), (vec![], None), "{check}");
+        assert_eq!(
+            (none.missing_capabilities(&wanted), none.describe_missing(&wanted)),
+            (vec![], None),
+            "{check}"
+        );
     }
-    assert_eq!(none.lacks(&plan("", IP, "a")), [NetAdmin, NetRaw]);
+    assert_eq!(none.missing_capabilities(&plan("", IP, "a")), [NetAdmin, NetRaw]);
     let turbo = plan(r#""profile": "turbo","#, MEMORY, "a");
-    assert_eq!(none.lacks(&turbo), []);
-    assert!(none.misses(&turbo).is_some_and(|missed| missed.contains("CAP_SYS_NICE")));
+    assert_eq!(none.missing_capabilities(&turbo), []);
+    assert!(none.describe_missing(&turbo).is_some_and(|missed| missed.contains("CAP_SYS_NICE")));
 }

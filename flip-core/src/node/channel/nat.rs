@@ -111,7 +111,7 @@ impl Ctx {
     /// this server's.
     pub(crate) fn diagnose_seal_mismatch(&mut self, from: SocketAddr, data: &[u8]) {
         let Some(head) = data.first_chunk::<HEADER_LEN>() else { return };
-        let Some(server) = self.config.servers.speaking_from(from) else { return };
+        let Some(server) = self.config.servers.position_of_sender(from) else { return };
         let filter = self.channel.seals.filter();
 
         let search = self.channel.nat.searches.entry(server).or_insert_with(|| SealSearch::new(self.now));

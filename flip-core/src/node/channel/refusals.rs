@@ -122,7 +122,7 @@ impl RefusedDatagrams {
     /// Records that a datagram from a server's own address did not open. Allocates memory once per
     /// server.
     fn record_undecryptable(&mut self, config: &Config, from: SocketAddr, why: Refusal, now: Time) {
-        let Some(server) = config.servers.speaking_from(from) else { return };
+        let Some(server) = config.servers.position_of_sender(from) else { return };
 
         let fresh = UndecryptableDatagrams { reason: why, count: 0, first_at: now, last_at: now };
         let entry = self.undecryptable.entry(server).or_insert(fresh);
@@ -137,7 +137,8 @@ impl RefusedDatagrams {
     /// Returns whether so many datagrams from an address did not open that the operator gets a
     /// hint.
     pub(crate) fn exceeds_hint_threshold(&self, config: &Config, from: SocketAddr) -> bool {
-        let entry = config.servers.speaking_from(from).and_then(|server| self.undecryptable.get(&server));
+        let entry =
+            config.servers.position_of_sender(from).and_then(|server| self.undecryptable.get(&server));
         entry.is_some_and(|entry| entry.count >= UNDECRYPTABLE_HINT_THRESHOLD)
     }
 }

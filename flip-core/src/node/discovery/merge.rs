@@ -42,7 +42,9 @@ impl Discovery {
         }
 
         let encounter = match voters.set() {
-            Some(set) => Side { set, has_majority: voters.has_seen_or_reported_majority(base) }.meet(theirs),
+            Some(set) => {
+                Side { set, has_majority: voters.has_seen_or_reported_majority(base) }.compare_with(theirs)
+            }
             // This node has no set although its listening period after the start is over: its
             // initial voters have failed to choose one. So it follows any cluster with a majority.
             None if theirs.has_majority && !voters.is_listening(base) => Encounter::Yields,
@@ -112,8 +114,7 @@ impl Discovery {
 
         // A member that knows this server is asked even without a majority, because it may get its
         // majority only once this server has the catalog.
-        // `is_replaced` means that this node has yielded, and still has the loser's catalog.
-        let needs_catalog = replica.is_replaced() && (member.has_majority || member.knows_sender);
+        let needs_catalog = replica.has_yielded() && (member.has_majority || member.knows_sender);
         let is_forgotten = member.has_majority
             && !member.knows_sender
             && self.majority_heard_at + REJOIN_DELAY <= base.cx.now;

@@ -131,7 +131,7 @@ impl Discovery {
         let is_at_rest = has_majority
             && self.suspected_clusters.is_empty()
             && !self.recovery.is_under_way()
-            && !parts.replica.is_replaced()
+            && !parts.replica.has_yielded()
             && !parts.voters.is_listening(parts.base);
         if !is_at_rest {
             parts.base.cx.timers.set_earlier(NodeTimer::Discovery, self.next_round);
@@ -172,14 +172,14 @@ impl Discovery {
             }
         }
 
-        let may_need_rejoin = parts.replica.is_replaced() || self.majority_heard_at + REJOIN_DELAY <= cx.now;
+        let may_need_rejoin = parts.replica.has_yielded() || self.majority_heard_at + REJOIN_DELAY <= cx.now;
         if may_need_rejoin && let Some(voter) = cx.other_voters().choose(&mut self.rng) {
             addresses.push(cx.addr_of(voter));
         }
 
-        // `is_replaced` means that this node has yielded, and needs the winning cluster's catalog.
+        // A node that has yielded needs the winning cluster's catalog.
         // All voters may lack that catalog too, so some other peer is asked as well.
-        if parts.replica.is_replaced()
+        if parts.replica.has_yielded()
             && let Some(peer) = members.up_others(cx).into_iter().choose(&mut self.rng)
         {
             addresses.push(cx.addr_of(peer));
@@ -258,7 +258,7 @@ impl Discovery {
 
     fn summary(&self, parts: &ClusterParts<'_>, sender_id: &str) -> MemberSummary {
         let ClusterParts { base, replica, voters } = parts;
-        let can_admit = base.members.leaving.is_none() && !replica.is_replaced();
+        let can_admit = base.members.leaving.is_none() && !replica.has_yielded();
         let servers = &replica.adoption.wanted.servers;
 
         MemberSummary {

@@ -84,7 +84,7 @@ impl Observer<'_> {
 
         // The item follows a role, such as a database's primary. Waiting would never end, because
         // the other servers fail that check for as long as this server has the role.
-        if impact.has_quorum && config.item_checks(lost).any(Check::looks_for_role) {
+        if impact.has_quorum && config.item_checks(lost).any(Check::tests_a_role) {
             let name = &config.item_at(lost).name;
             return format!("Switch over first, so that another server has the role that {name} follows");
         }

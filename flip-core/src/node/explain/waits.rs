@@ -39,7 +39,7 @@ impl Observer<'_> {
                     server: cx.server_name(server),
                     ballots: members.down_ballots(cx, server, now).len(),
                     quorum: cx.config.quorum,
-                    heard_by: self.server_names(members.heard_by(cx, server, now)),
+                    heard_by: self.server_names(members.voters_that_hear(cx, server, now)),
                 });
             }
         }
@@ -85,7 +85,7 @@ impl Observer<'_> {
             waits.push(WaitReason::NobodyMay);
         }
 
-        if self.items.table.stale {
+        if self.items.table.is_placement_pending {
             waits.push(WaitReason::Settling);
         }
         if !members.has_quorum && is_misplaced {

@@ -31,11 +31,11 @@ impl Items {
     /// Computes placement from the present view.
     pub(crate) fn compute_placement(&mut self, base: &mut LowerLayers) {
         base.cx.timers.cancel(NodeTimer::DeferredPlacement);
-        self.table.stale = false;
+        self.table.is_placement_pending = false;
         self.table.next_placement =
             base.cx.now + placement_interval(&base.cx) * base.members.overload_factor(&base.cx);
 
-        let live = base.members.usable_servers(&base.cx, true);
+        let live = base.members.live_servers(&base.cx);
         for system in 0..base.cx.config.systems.len() {
             let placed = self.place_over(base, system, &live);
             let before = self.table.replace_placement(system, placed);
@@ -116,7 +116,7 @@ impl Items {
 
     /// Returns whether the start of this node is over, and an item is assigned to no server.
     pub(crate) fn placement_found_no_server(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        self.table.placed && self.assigned_holders(base, at).is_empty()
+        self.table.is_startup_done && self.assigned_holders(base, at).is_empty()
     }
 
     /// Returns whether an item's new state on a server may change its placement. Placement is

@@ -33,8 +33,8 @@ impl Items {
         self.note_change_for_post(base, at, from);
 
         self.table.facts_dirty = true;
-        self.table.placement_dirty |= from == ItemState::Failing || to == ItemState::Failing;
-        self.table.placement_dirty |= self.outdates_placement(base.cx.config.me, at, Some(to));
+        self.table.own_change_affects_placement |= from == ItemState::Failing || to == ItemState::Failing;
+        self.table.own_change_affects_placement |= self.outdates_placement(base.cx.config.me, at, Some(to));
         self.table.schedule(at);
 
         // In standby, the item's `notify` program is about to run, and the item must not return
@@ -93,7 +93,8 @@ impl Items {
     /// either nothing was placed, or the item's checks have no result yet.
     pub(crate) fn awaits_first_decision(&self, at: ItemRef) -> bool {
         !self.table.item(at).has_transitioned
-            && (!self.table.placed || matches!(self.own_fitness(at), Fitness::Young | Fitness::Unproven))
+            && (!self.table.is_startup_done
+                || matches!(self.own_fitness(at), Fitness::Young | Fitness::Unproven))
     }
 
     /// Returns the state of an item here for the API that is compatible with the tool LINK. It has

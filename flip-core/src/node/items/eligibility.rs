@@ -57,7 +57,7 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         may_get_items.then(|| members.hold_down_end(cx, server, self.now))
     }
 
-    fn is_only_drained(&self, server: usize) -> bool {
+    fn is_drained_but_otherwise_ready(&self, server: usize) -> bool {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let is_inactive_or_leaving =
             gossip.is_inactive(members, server) || gossip.is_departing(cx, members, server);
@@ -103,7 +103,7 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
     /// An item is barred while it is unclean (a failed `down` hook may have left it on a server),
     /// or while a host has it outside of flip. In a system in trial mode, another failover tool is
     /// expected to have it.
-    fn is_barred(&self, server: usize, at: ItemRef) -> bool {
+    fn may_be_held_elsewhere(&self, server: usize, at: ItemRef) -> bool {
         let id = self.base.cx.item_id(at);
         let spec = &self.base.cx.config.systems[at.system];
         self.base.gossip.unclean_on(&self.base.cx, id).is_some()

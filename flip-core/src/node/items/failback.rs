@@ -77,7 +77,7 @@ impl Items {
         let now = base.cx.now;
         let here: Vec<_> =
             self.sticky_items(base).filter(|at| self.is_active_and_assigned_here(base, *at)).collect();
-        let live = base.members.usable_servers(&base.cx, true);
+        let live = base.members.live_servers(&base.cx);
         // Only the entries that still apply are put back, so the failback delay begins anew after
         // each time that the home was not eligible.
         let previous_eligible_since = std::mem::take(&mut self.home_eligible_since);

@@ -119,7 +119,7 @@ impl Items {
 
         if before != found {
             // Publish the change, so that no other server acquires the item.
-            self.table.fitness_changed();
+            self.table.mark_fitness_changed();
             self.compute_placement(base);
         }
     }

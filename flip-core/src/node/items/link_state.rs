@@ -21,7 +21,8 @@
 //! not help. Without such a server, the holder keeps the item, so that the restart of a switch
 //! costs no more than the time that it takes.
 //!
-//! Only the driver looks at the kernel: it reports each fault and its end to `Items::on_usable`.
+//! Only the driver looks at the kernel: it reports each fault and its end to
+//! `Items::on_link_report`.
 
 #[cfg(test)]
 mod tests;
@@ -77,7 +78,7 @@ enum LinkTransition {
 
 impl Items {
     /// Handles the kernel's report of a link fault for an item, or of its end.
-    pub(crate) fn on_usable(&mut self, base: &mut LowerLayers, at: ItemRef, problem: Option<String>) {
+    pub(crate) fn on_link_report(&mut self, base: &mut LowerLayers, at: ItemRef, problem: Option<String>) {
         if !base.cx.config.has_item(at) {
             return;
         }
@@ -89,7 +90,7 @@ impl Items {
             LinkTransition::Recovering => base.cx.event(Event::Returning { item: at, after: hold_down }),
         }
 
-        self.table.fitness_changed();
+        self.table.mark_fitness_changed();
         self.run_link_timer(base);
     }
 
@@ -98,7 +99,7 @@ impl Items {
         let hold_down = base.cx.config.timing.mature;
         for item in self.links.take_recovered(hold_down, base.cx.now) {
             base.cx.event(Event::Usable { item, trouble: None });
-            self.table.fitness_changed();
+            self.table.mark_fitness_changed();
         }
 
         self.expire_notify_waits(base.cx.now);
@@ -123,7 +124,7 @@ impl Items {
             }
 
             for item in 0..spec.items.len() {
-                self.on_usable(base, ItemRef { system, item }, problem.clone());
+                self.on_link_report(base, ItemRef { system, item }, problem.clone());
             }
         }
     }
@@ -243,6 +244,6 @@ impl LinkFaults {
 pub(super) fn do_driver_reports_still_apply(at: ItemRef, to: &IndexMap, old: &Config, new: &Config) -> bool {
     let Some(after) = to.item(at) else { return false };
     let system = &new.systems[after.system];
-    let is_same_system = old.systems[at.system].looks_like(system);
-    is_same_system && system.sees_as_one(old.item_at(at), new.item_at(after))
+    let is_same_system = old.systems[at.system].is_same_for_hooks(system);
+    is_same_system && system.are_items_same_for_hooks(old.item_at(at), new.item_at(after))
 }

@@ -149,7 +149,7 @@ impl Items {
         if has_dropped_fault || has_dropped_preflight || has_dropped_copy {
             // The published facts still name what was just dropped, and the other servers place the
             // items by those facts.
-            table.fitness_changed();
+            table.mark_fitness_changed();
         }
 
         passes.reindex(to, old, new);
@@ -163,7 +163,7 @@ impl Items {
     pub(crate) fn initialize(&mut self, base: &mut LowerLayers) {
         self.check_missing_scripts(base);
         if self.health.has_checks {
-            self.table.fitness_changed();
+            self.table.mark_fitness_changed();
             self.start_checks(base);
         }
     }

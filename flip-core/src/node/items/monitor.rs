@@ -1,7 +1,7 @@
 //! Monitors the items of scripts: their holder calls the script's `observe` hook at intervals,
 //! because no kernel reports that a service has crashed or that a cloud provider routes an address
 //! elsewhere. Each step of an item calls `Items::observe_if_due`, and the driver reports the result
-//! to `Items::on_monitored`.
+//! to `Items::on_observe_result`.
 //!
 //! Only the sole holder with a quorum calls `observe`, so that two servers do not take an item from
 //! each other in turns.
@@ -105,7 +105,13 @@ impl Items {
 
     /// Handles the result of `observe`; none if it failed. An item that is missing is brought up
     /// again. After `fall` such repairs in a row it is given up.
-    pub(crate) fn on_monitored(&mut self, base: &LowerLayers, at: ItemRef, present: Option<bool>, now: Time) {
+    pub(crate) fn on_observe_result(
+        &mut self,
+        base: &LowerLayers,
+        at: ItemRef,
+        present: Option<bool>,
+        now: Time,
+    ) {
         let is_sole_holder = self.is_sole_holder(base, at);
         self.table.schedule(at);
 

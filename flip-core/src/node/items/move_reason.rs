@@ -25,7 +25,7 @@ impl Items {
             return if gossip.is_drained(cx, cx.config.me) { Reason::Drain } else { Reason::Home };
         };
         // At the start of this node, an item that goes to its stay is not moving.
-        if self.is_at_recorded_stay(base, at) && !self.table.placed {
+        if self.is_at_recorded_stay(base, at) && !self.table.is_startup_done {
             return Reason::Home;
         }
 
@@ -44,7 +44,7 @@ impl Items {
             return Reason::Inactive;
         }
         if self.table.holders(at).contains(&home) {
-            let is_returning = self.table.placed && !slot.newly_added;
+            let is_returning = self.table.is_startup_done && !slot.newly_added;
             return if is_returning { Reason::Failback } else { Reason::Home };
         }
 

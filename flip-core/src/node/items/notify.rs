@@ -20,7 +20,7 @@ pub(super) struct NotifyRun {
 
 impl Items {
     /// Handles the driver's report that an item's `notify` program has started or exited.
-    pub(crate) fn on_preparing(&mut self, base: &mut LowerLayers, at: ItemRef, is_running: bool) {
+    pub(crate) fn on_notify_running(&mut self, base: &mut LowerLayers, at: ItemRef, is_running: bool) {
         if is_running {
             self.begin_notify_wait(base, at);
         } else {
@@ -40,13 +40,13 @@ impl Items {
         base.cx.timers.set_earlier(NodeTimer::LinkRecovery, deadline);
         let earlier = self.links.notify_runs.insert(at, NotifyRun { since: base.cx.now, deadline });
         if earlier.is_none() {
-            self.table.fitness_changed();
+            self.table.mark_fitness_changed();
         }
     }
 
     pub(super) fn end_notify_wait(&mut self, at: ItemRef) {
         if self.links.notify_runs.remove(&at).is_some() {
-            self.table.fitness_changed();
+            self.table.mark_fitness_changed();
         }
     }
 
@@ -55,7 +55,7 @@ impl Items {
         let count_before = self.links.notify_runs.len();
         self.links.notify_runs.retain(|_, run| run.deadline > now);
         if self.links.notify_runs.len() < count_before {
-            self.table.fitness_changed();
+            self.table.mark_fitness_changed();
         }
     }
 }

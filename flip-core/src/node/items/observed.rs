@@ -46,7 +46,7 @@ impl Items {
     /// After the first input.
     pub(crate) fn adopt_leftovers(&mut self, base: &mut LowerLayers, items: &[ItemRef]) {
         assert!(
-            !self.table.placed && self.table.next_hook_id == 1,
+            !self.table.is_startup_done && self.table.next_hook_id == 1,
             "leftovers must be adopted before the first input"
         );
         for at in items {

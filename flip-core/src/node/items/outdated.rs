@@ -24,7 +24,7 @@ impl Items {
     }
 
     /// Returns whether an item is here, on its way, or claimed.
-    pub(crate) fn is_engaged_or_claimed(&self, base: &LowerLayers, at: ItemRef) -> bool {
+    pub(crate) fn is_in_use_here(&self, base: &LowerLayers, at: ItemRef) -> bool {
         !self.table.is_idle_in_standby(at) || base.leases.is_claimed(base.cx.item_index.at(at))
     }
 
@@ -45,7 +45,7 @@ impl Items {
         if base.members.is_removed() {
             return Some(Reason::Removed);
         }
-        if !self.table.adopting {
+        if !self.table.has_config_leftovers {
             return None;
         }
 

@@ -31,8 +31,8 @@ impl Items {
         self.publish_facts(base);
 
         // The other servers compute placement anew when they receive these facts, so this node does
-        // too. If placement is put off (`stale`), a timer will compute it anyway.
-        if std::mem::take(&mut self.table.placement_dirty) && !self.table.stale {
+        // too. If placement is put off (`is_placement_pending`), a timer will compute it anyway.
+        if std::mem::take(&mut self.table.own_change_affects_placement) && !self.table.is_placement_pending {
             self.request_placement(base);
         }
     }

@@ -76,15 +76,15 @@ impl Items {
             self.schedule_stay_check(base);
         }
 
-        // If several servers fail together, placement waits (`stale`) until all of them are
-        // declared down or cleared, or until the deadline below, so that their items move only
-        // once.
-        let is_wait_over = pending.cases_settled && self.table.stale;
+        // If several servers fail together, placement waits (`is_placement_pending`) until all of
+        // them are declared down or cleared, or until the deadline below, so that their items move
+        // only once.
+        let is_wait_over = pending.cases_settled && self.table.is_placement_pending;
         if pending.needs_placement || is_placement_outdated || is_wait_over {
             self.request_placement(base);
         }
         if let Some(until) = pending.placement_deadline {
-            self.table.stale = true;
+            self.table.is_placement_pending = true;
             base.cx.timers.set_earlier(NodeTimer::DeferredPlacement, until);
         }
         if let Some(generation) = pending.declared_down {

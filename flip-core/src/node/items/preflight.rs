@@ -110,7 +110,7 @@ impl Items {
         // The error itself is not for readers of the events.
         let trouble = result.is_err().then(|| "the `preflight` hook has failed".to_owned());
         base.cx.event(Event::Usable { item: at, trouble });
-        self.table.fitness_changed();
+        self.table.mark_fitness_changed();
     }
 
     /// Waives a failed preflight while placement finds no server for the item. The waiver ends when
@@ -127,7 +127,7 @@ impl Items {
             && let Some(failure) = self.preflights.0.get_mut(&at)
         {
             failure.is_waived = is_waived;
-            self.table.fitness_changed();
+            self.table.mark_fitness_changed();
         }
     }
 }

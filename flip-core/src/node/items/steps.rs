@@ -21,10 +21,10 @@ impl Items {
     /// Takes all steps that are due, publishes the facts that they change, and calls `post` hooks.
     /// A leaving node sends its leave message when it has released its items.
     pub(crate) fn step_all(&mut self, base: &mut LowerLayers) {
-        // Placement may be put off (`stale`) while more servers may be declared down in a moment.
-        // But the first steps after the start need one.
-        let is_starting = !self.table.placed;
-        if self.table.stale && is_starting {
+        // Placement may be put off (`is_placement_pending`) while more servers may be declared down
+        // in a moment. But the first steps after the start need one.
+        let is_starting = !self.table.is_startup_done;
+        if self.table.is_placement_pending && is_starting {
             self.compute_placement(base);
         }
         self.update_any_external_copy_known(base);
@@ -37,7 +37,7 @@ impl Items {
                 self.step_due_items(base);
                 self.schedule_inheritance(base);
                 // The start is over once a sweep has ended while there was a quorum.
-                self.table.placed |= base.members.has_quorum && self.table.queue.is_sweep_done();
+                self.table.is_startup_done |= base.members.has_quorum && self.table.queue.is_sweep_done();
             }
             self.publish_changed_facts(base);
             if !self.has_due_items(base) {

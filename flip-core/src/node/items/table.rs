@@ -53,7 +53,7 @@ pub(crate) struct ItemTable {
     pub(crate) post_hooks: PendingPostHooks,
     /// Placement was never computed, or is put off because more servers may be declared down in a
     /// moment.
-    pub(crate) stale: bool,
+    pub(crate) is_placement_pending: bool,
     /// The items that need a step, and the number of running hooks.
     pub(crate) queue: StepQueue,
     /// Something has changed since this node last published its *facts*: the items that it holds,
@@ -63,13 +63,13 @@ pub(crate) struct ItemTable {
     pub(crate) facts_published_at: Option<Time>,
     /// This node's fitness or the state of an item here has changed in a way that affects
     /// placement. Placement is computed again when the facts are published.
-    pub(crate) placement_dirty: bool,
+    pub(crate) own_change_affects_placement: bool,
     /// The start is over: with a quorum, placement was computed and every item had a step.
-    pub(crate) placed: bool,
+    pub(crate) is_startup_done: bool,
     /// Items that the config defines in a new way. Their old form has to go from here first.
     pub(crate) outdated: BTreeSet<ItemId>,
     /// True while retired or redefined items, or retired servers, remain from an earlier config.
-    pub(crate) adopting: bool,
+    pub(crate) has_config_leftovers: bool,
     /// Some while a batch of membership updates is being merged: whether placement has to be
     /// computed at its end.
     pub(crate) member_batch: Option<bool>,
@@ -113,7 +113,7 @@ impl ItemTable {
             awaits_homes: config.systems.iter().map(awaits_first_round).collect(),
             next_hook_id: 1,
             post_hooks: PendingPostHooks::new(config.systems.len()),
-            stale: true,
+            is_placement_pending: true,
             queue: StepQueue::new(config.systems.len()),
             ..Self::default()
         }
@@ -135,15 +135,15 @@ impl ItemTable {
             hooks,
             next_hook_id: _,
             post_hooks,
-            stale: _,
+            is_placement_pending: _,
             queue,
             facts_dirty: _,
             facts_published_at: _,
-            placement_dirty: _,
-            placed: _,
+            own_change_affects_placement: _,
+            is_startup_done: _,
             outdated: _,
             due_observations: _,
-            adopting: _,
+            has_config_leftovers: _,
             member_batch: _,
         } = self;
 
@@ -197,10 +197,10 @@ impl ItemTable {
 
     /// Records a change in which items this node is fit to hold (by health checks or links). Its
     /// facts are published again, and placement is computed again.
-    pub(crate) fn fitness_changed(&mut self) {
+    pub(crate) fn mark_fitness_changed(&mut self) {
         self.queue.schedule_all();
         self.facts_dirty = true;
-        self.placement_dirty = true;
+        self.own_change_affects_placement = true;
     }
 
     /// Schedules a step of every item.
@@ -242,7 +242,10 @@ impl ItemTable {
     /// Returns whether placement is current, and the items that `is_relevant` selects are at rest:
     /// no hook runs on them, and each one that is being acquired has had an attempt.
     pub(crate) fn is_settled(&self, is_relevant: impl Fn(ItemRef) -> bool) -> bool {
-        if !self.placed || self.stale || self.hooks.values().any(|(at, _)| is_relevant(*at)) {
+        if !self.is_startup_done
+            || self.is_placement_pending
+            || self.hooks.values().any(|(at, _)| is_relevant(*at))
+        {
             return false;
         }
 

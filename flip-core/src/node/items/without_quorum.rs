@@ -44,7 +44,7 @@ impl Items {
             return;
         }
 
-        let reachable = base.members.usable_servers(&base.cx, false);
+        let reachable = base.members.reachable_servers(&base.cx);
         if reachable == self.reachable.servers {
             if !self.reachable.is_outdated {
                 return;

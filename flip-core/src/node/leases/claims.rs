@@ -61,7 +61,7 @@ impl NodeLeases {
                 .iter()
                 .copied()
                 .filter(|position| {
-                    !self.holder.has(voter, *position) || self.tokens[*position].awaits(voter, cx.now)
+                    !self.holder.has(voter, *position) || self.tokens[*position].lacks_vote_of(voter, cx.now)
                 })
                 .collect();
             self.claim_from(cx, members, voter, &not_granted);

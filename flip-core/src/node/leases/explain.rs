@@ -18,8 +18,11 @@ impl NodeLeases {
         let deadline = if token.proposed.is_none() { self.holder.deadline(position) } else { None };
 
         let granters: BTreeSet<_> = self.holder.granted_by(position).collect();
-        let granted =
-            cx.config.voters.iter().filter(|voter| granters.contains(*voter) && !token.awaits(**voter, now));
+        let granted = cx
+            .config
+            .voters
+            .iter()
+            .filter(|voter| granters.contains(*voter) && !token.lacks_vote_of(**voter, now));
         let refused = cx.config.voters.iter().filter_map(|voter| {
             let wait = cx.history.refused_for(cx.item_id(at), cx.hash_of(*voter), now)?;
             Some(RefusedLease { voter: cx.server_name(*voter), for_ms: millis(wait) })

@@ -44,11 +44,11 @@ impl NodeLeases {
 
     /// Extends the quarantine to cover `lease`, if an earlier generation may have promised that.
     pub(crate) fn extend_quarantine(&mut self, cx: &mut Ctx, lease: Duration) {
-        let remaining = self.voter.silent_for(cx.now);
+        let remaining = self.voter.quarantine_left(cx.now);
         let may_predate_start = !self.is_config_confirmed || !remaining.is_zero();
         if may_predate_start && cx.started + quarantine_duration(lease) > cx.now + remaining {
             // The voter must assume that it has forgotten promises of this length at its start.
-            self.voter.forgot(lease, cx.started);
+            self.voter.restart_quarantine(lease, cx.started);
             self.persist_promise_length(cx, lease);
         }
     }
@@ -59,7 +59,7 @@ impl NodeLeases {
         let lease = lease.min(limits::MAX_LEASE_TTL);
         self.longest_promise = LongestPromise::new(lease, cx.now);
         // The disk may be older than the config.
-        self.voter.forgot(lease.max(cx.config.lease), cx.now);
+        self.voter.restart_quarantine(lease.max(cx.config.lease), cx.now);
     }
 
     /// Stores the longest lease that promises of this node may be valid for. Must be called before
@@ -80,7 +80,7 @@ impl NodeLeases {
 
     /// Returns for how much longer this voter grants nothing after its start.
     pub(crate) fn quarantine_remaining(&self, now: Time) -> Duration {
-        self.voter.silent_for(now)
+        self.voter.quarantine_left(now)
     }
 
     /// Returns when the promises of this server's earlier runs have ended.

@@ -27,7 +27,7 @@ const MAX_DEFERRED_VOTES: usize = 256;
 impl NodeLeases {
     /// Confirms the token of a claim, or extends it with the lease.
     pub(crate) fn confirm_or_extend_token(&mut self, cx: &mut Ctx, position: usize) {
-        if self.tokens[position].follow(&self.holder, position, cx.now) {
+        if self.tokens[position].update_from_grants(&self.holder, position, cx.now) {
             cx.changes.step_items.push(cx.item_index.id(position));
         }
     }

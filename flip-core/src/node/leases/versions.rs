@@ -23,7 +23,7 @@ impl NodeLeases {
             (0..cx.config.systems[system].items.len()).map(move |item| ItemRef { system, item })
         });
         let items = items.map(|at| (cx.item_index.at(at), cx.item_id(at)));
-        let mut waits = items.clone().map(|item| self.voter.bound_for(item, cx.now));
+        let mut waits = items.clone().map(|item| self.voter.promised_or_orphaned_for(item, cx.now));
         if let Some(wait) = waits.find(|wait| !wait.is_zero()) {
             return Err(wait);
         }

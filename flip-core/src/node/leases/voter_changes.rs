@@ -23,7 +23,7 @@ use crate::wire::voters::VoterSource;
 impl NodeLeases {
     /// Tells the holder's side whose grants count, and how many it needs. In legacy mode, it keeps
     /// the voters of the config.
-    pub(crate) fn follow_voters(&mut self, cx: &Ctx) {
+    pub(crate) fn apply_voter_set(&mut self, cx: &Ctx) {
         self.detach_all();
 
         let voting = &cx.voting;

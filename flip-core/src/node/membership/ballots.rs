@@ -135,7 +135,7 @@ impl Membership {
 
     /// Returns the voters that report that `server` answers them, although it does not answer this
     /// node. Such a report is a ballot with `down: false`.
-    pub(crate) fn heard_by(&self, cx: &Ctx, server: usize, now: Time) -> Vec<usize> {
+    pub(crate) fn voters_that_hear(&self, cx: &Ctx, server: usize, now: Time) -> Vec<usize> {
         if !self.cases.get(&server).is_some_and(Case::is_silent) {
             return Vec::new();
         }
@@ -148,7 +148,7 @@ impl Membership {
     /// Returns whether `server` does not answer this node, but so many other voters hear it that it
     /// has a quorum with them. Those voters pass on which items each of the two holds.
     pub(crate) fn is_heard_indirectly(&self, cx: &Ctx, server: usize, now: Time) -> bool {
-        let witnesses = self.heard_by(cx, server, now).len();
+        let witnesses = self.voters_that_hear(cx, server, now).len();
         witnesses > 0 && quorum::has_contact(witnesses, cx.config.quorum)
     }
 

@@ -12,7 +12,7 @@ const CATCH_UP_DELAY: Duration = Duration::from_secs(10);
 impl Membership {
     /// Returns whether a server has been down or stopped for `forget_after`, as far as this node
     /// has seen since its start. No server is overdue while the cluster is frozen.
-    pub(crate) fn is_overdue(&self, cx: &Ctx, server: usize) -> bool {
+    pub(crate) fn is_due_for_removal(&self, cx: &Ctx, server: usize) -> bool {
         let Some(forget_after) = cx.config.forget_after else { return false };
         if cx.config.frozen.is_some() || !self.is_gone(server) {
             return false;

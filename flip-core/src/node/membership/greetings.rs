@@ -81,7 +81,7 @@ impl Membership {
     /// Asks the voters whether they have removed this server, which would explain their silence.
     fn ask_whether_removed(&mut self, cx: &mut Ctx) {
         // The round at the very start does not ask, because nobody could be heard yet.
-        if self.removal.is_isolated() && cx.now > cx.started && !self.is_only_starved(cx) {
+        if self.removal.is_isolated() && cx.now > cx.started && !self.is_quorum_lost_to_overload(cx) {
             self.query_removal(cx);
         } else if self.startup_until(cx, cx.now).is_none() && (!self.view.all_up() || self.is_removed()) {
             self.query_silent_voters(cx);

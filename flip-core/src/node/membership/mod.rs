@@ -62,6 +62,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+pub(crate) use self::relocation::AddressState;
 use crate::base::coverage::reached;
 use crate::base::id::{Peer, ServerHash};
 use crate::base::time::Time;

@@ -38,7 +38,7 @@ impl Membership {
 
     /// Returns whether overload explains that this node has just lost its quorum. To look for
     /// another cause would add to the load of the voters.
-    pub(crate) fn is_only_starved(&self, cx: &Ctx) -> bool {
+    pub(crate) fn is_quorum_lost_to_overload(&self, cx: &Ctx) -> bool {
         self.overload_factor(cx) > 1 && self.has_just_lost_quorum(cx)
     }
 

@@ -53,12 +53,18 @@ impl Membership {
     /// leave message excludes a server. Without it, a server that does not answer this node is
     /// excluded too.
     pub(crate) fn usable_servers(&self, cx: &Ctx, by_quorum: bool) -> Vec<bool> {
+        if by_quorum { self.live_servers(cx) } else { self.reachable_servers(cx) }
+    }
+
+    /// Returns for each server whether it has neither been declared down nor left.
+    pub(crate) fn live_servers(&self, cx: &Ctx) -> Vec<bool> {
+        (0..cx.config.servers.len()).map(|server| self.view.is_live(server)).collect()
+    }
+
+    /// Returns for each server whether it is this node, or answers this node.
+    pub(crate) fn reachable_servers(&self, cx: &Ctx) -> Vec<bool> {
         let servers = 0..cx.config.servers.len();
-        if by_quorum {
-            servers.map(|server| self.view.is_live(server)).collect()
-        } else {
-            servers.map(|server| server == cx.config.me || !self.is_unreachable(server)).collect()
-        }
+        servers.map(|server| server == cx.config.me || !self.is_unreachable(server)).collect()
     }
 
     /// Records that a server was heard.

@@ -2,7 +2,7 @@
 //! be a duplicate of one that still runs at the known address.
 //!
 //! The session handshake asks `may_have_moved` before it follows a server to a new address. A
-//! member that gets a request to join under a known id asks `may_be_up`.
+//! member that gets a request to join under a known id asks `known_address_state`.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,8 @@ use crate::rules::view::Liveness;
 
 /// Whether a daemon runs at the known address of a server.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum AddressState {
+pub(crate) enum AddressState {
+    /// Another daemon may join under the server's id.
     Vacant,
     /// The server has fallen silent, or this node has not heard it yet. That will be clear soon.
     Uncertain,
@@ -54,7 +55,7 @@ impl Membership {
     }
 
     /// Returns whether a daemon runs at the known address of a server.
-    fn known_address_state(&self, cx: &Ctx, server: usize) -> AddressState {
+    pub(crate) fn known_address_state(&self, cx: &Ctx, server: usize) -> AddressState {
         if server == cx.config.me {
             return AddressState::Occupied;
         }
@@ -74,16 +75,6 @@ impl Membership {
             AddressState::Uncertain
         } else {
             AddressState::Occupied
-        }
-    }
-
-    /// Returns none if the known address of a server is vacant, so that another daemon may join
-    /// under its id. Otherwise returns whether it is worth asking again soon.
-    pub(crate) fn may_be_up(&self, cx: &Ctx, server: usize) -> Option<bool> {
-        match self.known_address_state(cx, server) {
-            AddressState::Vacant => None,
-            AddressState::Uncertain => Some(true),
-            AddressState::Occupied => Some(false),
         }
     }
 }

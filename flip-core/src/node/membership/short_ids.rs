@@ -79,7 +79,11 @@ impl Membership {
     pub(super) fn names_me_by_other_short_id(&self, cx: &Ctx, sender: usize, about: MemberId) -> bool {
         about.generation == cx.generation
             && !self.has_same_config(sender)
-            && cx.config.servers.with_other_short(ShortId(about.id)).any(|server| server == cx.config.me)
+            && cx
+                .config
+                .servers
+                .with_alternative_short_id(ShortId(about.id))
+                .any(|server| server == cx.config.me)
     }
 
     fn has_same_config(&self, server: usize) -> bool {

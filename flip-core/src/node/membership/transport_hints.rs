@@ -48,7 +48,7 @@ impl Membership {
         let me = &cx.config.my().id;
         let mut hints = Vec::new();
         for &server in self.cases.keys() {
-            let heard_by = self.heard_by(cx, server, now);
+            let heard_by = self.voters_that_hear(cx, server, now);
             // A blocked protocol has a hint of its own.
             if heard_by.is_empty() || self.blocked_transport(cx, server).is_some() {
                 continue;

@@ -117,7 +117,7 @@ impl NodeParts {
         // server's reports of its items arrive only through the sender. A digest (a hash of this
         // node's state) makes the sender pass them on.
         let subject = cx.server_of(ballot.about);
-        if subject.is_some_and(|subject| members.heard_by(cx, subject, cx.now).contains(&server)) {
+        if subject.is_some_and(|subject| members.voters_that_hear(cx, subject, cx.now).contains(&server)) {
             gossip.send_digest(cx, members, server);
         }
     }

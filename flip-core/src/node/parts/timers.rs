@@ -65,7 +65,7 @@ impl NodeParts {
             NodeTimer::Fragments => cx.run_fragment_timer(),
             NodeTimer::Digest => {
                 // In a large cluster, the others presume that this node has followed each change.
-                if cx.is_large_cluster() && replica.is_left_behind() {
+                if cx.is_large_cluster() && replica.cannot_store_or_apply() {
                     gossip.send_digest_to_all(cx, members);
                 }
                 if let Some(server) = gossip.on_digest_timer(cx, members) {
@@ -95,12 +95,12 @@ impl NodeParts {
             }
             NodeTimer::Balance => replica.balance_homes(base, items),
             NodeTimer::Voters => self.schedule_voter_agreement(),
-            NodeTimer::DropLeftovers => replica.run_adoption_timer(base, items),
+            NodeTimer::DropLeftovers => replica.ping_retired_servers(base, items),
             NodeTimer::Catalog => {
                 replica.retransmit_pushes(base);
                 replica.drive_pull(base);
                 self.adopt_due_config();
-                self.replica.continue_catalog(&mut self.base);
+                self.replica.poll_catalog(&mut self.base);
             }
         }
     }

@@ -111,11 +111,11 @@ impl ReplicaManager {
         items.choose_versions(base);
         items.schedule_first_checks(base, new_checks);
         if !new_checks.is_empty() || old.systems.iter().any(|system| !system.checks.is_empty()) {
-            items.table.fitness_changed();
+            items.table.mark_fitness_changed();
         }
 
         base.members.join_new_servers(&mut base.cx, old, index_map);
-        if items.table.stale {
+        if items.table.is_placement_pending {
             items.table.schedule_all();
         } else {
             items.compute_placement(base);

@@ -3,7 +3,7 @@
 //! each step towards that goal ([`crate::node::voters`]), and use this file to:
 //!
 //! - derive the goal from the catalog (the submodule `goal`),
-//! - fetch the catalogs of the former voters before a new set takes over (`fetch_catalog`),
+//! - fetch the catalogs of the former voters before a new set takes over (`ensure_pulled_since`),
 //! - answer the edits that wait for the change (`answer_voter_edits`),
 //! - copy the agreed set into the config's list `voters`, for older releases (`copy_voters`).
 //!
@@ -108,7 +108,7 @@ impl ReplicaManager {
 
     /// Returns whether this disk has everything that a server's catalog had at the time `since`. If
     /// not, schedules a pull.
-    pub(crate) fn fetch_catalog(&mut self, base: &mut LowerLayers, name: &str, since: Time) -> bool {
+    pub(crate) fn ensure_pulled_since(&mut self, base: &mut LowerLayers, name: &str, since: Time) -> bool {
         let Some(replica) = &mut self.replica else { return false };
         let Some(server) = base.cx.config.servers.with_id(name) else { return false };
 

@@ -67,7 +67,7 @@ impl ReplicaManager {
             !replica.is_busy() && !replica.apply_pending && replica.config_error.is_none();
         let has_reliable_view =
             base.members.has_quorum && replica.catalog.is_complete() && !base.members.is_in_startup_grace(cx);
-        if !is_catalog_applied || !has_reliable_view || items.table.stale {
+        if !is_catalog_applied || !has_reliable_view || items.table.is_placement_pending {
             return self.schedule_balancing(base);
         }
 

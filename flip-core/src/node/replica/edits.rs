@@ -75,7 +75,7 @@ impl ReplicaManager {
     /// Returns the replica, or the reason why it accepts no change now. `force` allows a change of
     /// an incomplete catalog, which may lack edits that the other servers have.
     pub(super) fn check_editable(&mut self, force: bool) -> Result<&Replica, CommandFailure> {
-        let is_changing_cluster = self.is_replaced();
+        let is_changing_cluster = self.has_yielded();
         let Some(replica) = &mut self.replica else {
             return Err(
                 "this server does not support runtime changes; edit its config file and restart it".into()

@@ -119,7 +119,7 @@ impl ReplicaManager {
 
     /// Returns the digest as a message; none in a node that has no catalog to offer.
     pub(crate) fn digest_message(&self) -> Option<Message> {
-        if self.is_replaced() {
+        if self.has_yielded() {
             return None;
         }
         self.catalog_digest().map(Message::Catalog)

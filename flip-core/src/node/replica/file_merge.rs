@@ -92,7 +92,7 @@ impl ReplicaManager {
         let mut pulled = 0;
         for voter in &voters {
             let name = base.cx.server_name(*voter);
-            if base.members.view.is_up(*voter) && self.fetch_catalog(base, &name, since) {
+            if base.members.view.is_up(*voter) && self.ensure_pulled_since(base, &name, since) {
                 pulled += 1;
             }
         }

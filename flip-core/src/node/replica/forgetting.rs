@@ -41,7 +41,7 @@ impl ReplicaManager {
             .others()
             .filter(|server| {
                 let spec = &cx.config.servers[*server];
-                members.is_overdue(cx, *server)
+                members.is_due_for_removal(cx, *server)
                     && !spec.retired
                     && !set.involves(&spec.id)
                     && !leases.has_promised_to(*server, cx.now)
@@ -117,7 +117,7 @@ impl ReplicaManager {
     pub(super) fn own_entry(&self, cx: &Ctx) -> Option<Map<String, Value>> {
         let Replica { catalog, local, .. } = self.replica.as_ref()?;
         let stored = catalog.value(&CatalogKey::Server(local.id.clone()))?;
-        let mut entry = catalog::joining_entry(&stored, cx.local_addr())?;
+        let mut entry = catalog::entry_with_address(&stored, cx.local_addr())?;
 
         // The entry sets `votes` only to preserve a fixed choice. Without that key, the cluster
         // decides whether this server votes.

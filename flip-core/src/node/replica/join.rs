@@ -102,7 +102,7 @@ impl ReplicaManager {
         let response = match request {
             // Without a valid challenge, the request may be a replay.
             _ if !valid_challenges.contains(&challenge) => JoinResponse::Challenge(valid_challenges[0]),
-            JoinRequest::Enter { .. } | JoinRequest::Page(_) if self.is_replaced() => {
+            JoinRequest::Enter { .. } | JoinRequest::Page(_) if self.has_yielded() => {
                 JoinResponse::Refused { why: "it is joining another cluster".into(), again: true }
             }
             JoinRequest::Enter { id, entry } => self.admit_server(base, attempt, id, &entry),

@@ -367,15 +367,16 @@ impl ReplicaManager {
     }
 
     /// Returns whether the others have entries that this node has failed to store.
-    pub(crate) fn cannot_keep_up(&self) -> bool {
+    pub(crate) fn has_unstored_entries(&self) -> bool {
         self.replica
             .as_ref()
             .is_some_and(|replica| replica.write_error.is_some() && !replica.out_of_sync.is_empty())
     }
 
     /// Returns whether this node cannot store or apply a change that the others have made.
-    pub(crate) fn is_left_behind(&self) -> bool {
-        self.cannot_keep_up() || self.replica.as_ref().is_some_and(|replica| replica.config_error.is_some())
+    pub(crate) fn cannot_store_or_apply(&self) -> bool {
+        self.has_unstored_entries()
+            || self.replica.as_ref().is_some_and(|replica| replica.config_error.is_some())
     }
 
     /// Returns whether routine changes of the catalog wait to be applied.
@@ -411,7 +412,7 @@ impl ReplicaManager {
     }
 
     /// Continues with proposals, digests and writes that may have waited for the config.
-    pub(crate) fn continue_catalog(&mut self, base: &mut LowerLayers) {
+    pub(crate) fn poll_catalog(&mut self, base: &mut LowerLayers) {
         self.drive_proposal(base);
         self.propose_due_promotions(base);
         self.rebalance_if_due(base);

@@ -53,14 +53,16 @@ impl ServerPrivileges<'_> {
     /// Returns the capabilities that this change newly needs and that the daemon gave up. Those
     /// that the running config needs already are not blamed on the change.
     fn newly_missing(&self) -> Vec<Capability> {
-        let mut missing = self.retained.lacks(&self.needed);
-        missing.retain(|capability| self.needed_before.lacks(&self.needed).contains(capability));
+        let mut missing = self.retained.missing_capabilities(&self.needed);
+        missing
+            .retain(|capability| self.needed_before.missing_capabilities(&self.needed).contains(capability));
         missing
     }
 
     /// Returns whether the daemon has to restart, and this change is the reason.
     fn needs_restart(&self) -> bool {
-        self.retained.misses(&self.needed).is_some() && self.needed_before.misses(&self.needed).is_some()
+        self.retained.describe_missing(&self.needed).is_some()
+            && self.needed_before.describe_missing(&self.needed).is_some()
     }
 }
 

@@ -29,7 +29,7 @@ impl ReplicaManager {
     /// Purges the tombstones that all servers have.
     pub(crate) fn purge_tombstones(&mut self, base: &mut LowerLayers) {
         let Some(replica) = self.replica.as_ref().filter(|replica| replica.storing.is_none()) else { return };
-        let Some(newest_tombstone) = replica.catalog.to_forget() else { return };
+        let Some(newest_tombstone) = replica.catalog.purgeable_up_to() else { return };
         let Some(absent) = self.absent_servers(base, &replica.in_sync) else { return };
         let Some(replica) = &mut self.replica else { return };
 
@@ -60,7 +60,7 @@ impl ReplicaManager {
     pub(super) fn tombstone_collectors(&self, base: &LowerLayers) -> Vec<usize> {
         let LowerLayers { cx, members, .. } = base;
         let has_tombstones =
-            self.replica.as_ref().is_some_and(|replica| replica.catalog.to_forget().is_some());
+            self.replica.as_ref().is_some_and(|replica| replica.catalog.purgeable_up_to().is_some());
         if !has_tombstones || cx.config.forget_after.is_none() {
             return Vec::new();
         }

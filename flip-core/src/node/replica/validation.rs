@@ -50,7 +50,7 @@ impl Replica {
 /// or changed item. The removal of an item is always allowed.
 fn needs_validation(before: &System, after: &System) -> bool {
     let has_same_settings =
-        before.looks_like(after) && before.config == after.config && before.hooks == after.hooks;
+        before.is_same_for_hooks(after) && before.config == after.config && before.hooks == after.hooks;
     if !has_same_settings {
         return true;
     }

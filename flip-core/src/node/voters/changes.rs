@@ -40,7 +40,7 @@ impl VoterAgreement {
         // needless if a sole voter stays, or if the new set only adds the disks of initial voters
         // that were absent.
         let is_sole_voter = set.voters.len() == 1 && set.voters == next.voters;
-        let needs_joint_quorum = !is_sole_voter && !set.is_completed_by(&next.voters);
+        let needs_joint_quorum = !is_sole_voter && !set.only_gains_disks_in(&next.voters);
         let former = if needs_joint_quorum { next.former } else { None };
 
         let mut number = next.number.max(base.leases.token_counter.next_set_number());
@@ -102,7 +102,8 @@ impl VoterAgreement {
         // A server that does not stay may keep its seat, but gets no new one.
         let step = goal
             .step(&set.voters, |name| if set.involves(name) { ready(name) } else { ready_and_staying(name) });
-        let next = step.or_else(|| goal.improve(&set.voters, &base.cx.config.my().id, ready_and_staying))?;
+        let next =
+            step.or_else(|| goal.grow_or_rebalance(&set.voters, &base.cx.config.my().id, ready_and_staying))?;
         self.has_majority_for_goal(base, replica).then_some(next)
     }
 

@@ -38,7 +38,7 @@ pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
         return if members.is_gone(server) { Presence::Down } else { Presence::Staying };
     }
 
-    let is_overdue = members.is_overdue(cx, server);
+    let is_overdue = members.is_due_for_removal(cx, server);
     if members.has_left(server) {
         if is_overdue { Presence::Left } else { Presence::Leaving }
     } else if members.is_gone(server) {
@@ -115,7 +115,7 @@ impl VoterAgreement {
             let spares = if set.voters.iter().all(|voter| is_staying(base, &voter.name)) {
                 goal.useful_spares(&set.voters)
             } else {
-                goal.unseated(&set.voters).collect()
+                goal.servers_without_seat(&set.voters).collect()
             };
             let staying = spares.into_iter().filter(|name| is_staying(base, name)).take(MAX_AUTO_VOTERS);
             names.extend(staying.filter(|name| self.ready_voter(base, replica, name).is_none()));
@@ -131,7 +131,7 @@ impl VoterAgreement {
             .voters
             .iter()
             .any(|voter| goal.spares.contains_key(&voter.name) && !is_staying(base, &voter.name));
-        is_vacant && goal.unseated(&set.voters).any(|name| is_staying(base, name))
+        is_vacant && goal.servers_without_seat(&set.voters).any(|name| is_staying(base, name))
     }
 
     /// Updates the failure domains over which the voters are spread. A spare that has published a

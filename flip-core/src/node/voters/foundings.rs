@@ -62,7 +62,7 @@ impl VoterAgreement {
         let may_have_holders = self.sees_majority(base) && base.leases.can_grant(base.cx.now);
         // It is no split brain if the other set directly follows this node's set: its leases
         // need a majority of this node's set too (V4), so no item can have had two holders.
-        let shares_quorum = set.former.as_ref() == Some(&own.voters) || own.is_completed_by(&set.voters);
+        let shares_quorum = set.former.as_ref() == Some(&own.voters) || own.only_gains_disks_in(&set.voters);
         let is_successor = is_same_founding && shares_quorum;
         let is_split_brain = is_unrelated || (may_have_holders && !is_successor);
 
@@ -74,7 +74,7 @@ impl VoterAgreement {
         // losing cluster, and has to be replaced. Otherwise, another founding means that the
         // others have recovered the quorum without this node.
         if is_split_brain && !is_same_founding {
-            replica.note_replaced(Some(own.founding.id));
+            replica.note_yielded(Some(own.founding.id));
         } else if !is_same_founding {
             replica.set_missed_recovery(true);
         }
@@ -91,7 +91,7 @@ impl VoterAgreement {
     /// gets. This node's catalog then belongs to another cluster.
     pub(super) fn rejoin_if_set_is_foreign(base: &LowerLayers, replica: &mut ReplicaManager, set: &VoterSet) {
         if set.all_voters().all(|voter| base.cx.config.servers.with_id(&voter.name).is_none()) {
-            replica.note_replaced(None);
+            replica.note_yielded(None);
         }
     }
 

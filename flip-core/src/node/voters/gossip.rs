@@ -124,7 +124,7 @@ impl VoterAgreement {
                 }
             }
             VoterSource::Member(own)
-                if own.founding.beats(
+                if own.founding.prevails_over(
                     self.has_seen_or_reported_majority(base),
                     &set.founding,
                     has_quorum,

@@ -134,7 +134,7 @@ impl VoterAgreement {
         // The first input applies the set. Until then, this node counts no voters.
         base.cx.voting = ActiveVoters::new(Some(state.disk), VoterSource::Unfounded);
         base.cx.pending_voters.clear();
-        base.leases.follow_voters(&base.cx);
+        base.leases.apply_voter_set(&base.cx);
 
         Self {
             state,

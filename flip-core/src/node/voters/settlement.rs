@@ -23,7 +23,7 @@ impl VoterAgreement {
         }
 
         self.count_towards_settlement(base, replica, base.cx.config.me, &self.status(base, replica));
-        self.settlement.mark_fetched(|name, since| replica.fetch_catalog(base, name, since));
+        self.settlement.mark_fetched(|name, since| replica.ensure_pulled_since(base, name, since));
         // This node's status is counted a second time, because it says whether this node has
         // fetched the former voters' catalogs, and the line above may have changed that.
         self.count_towards_settlement(base, replica, base.cx.config.me, &self.status(base, replica));

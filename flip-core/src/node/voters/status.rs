@@ -56,12 +56,12 @@ impl VoterAgreement {
         let now = base.cx.now;
         let stored = self.writer.stored.as_ref().filter(|stored| stored.disk == self.state.disk);
         let is_stored = stored.is_some_and(|stored| stored.source.summary() == self.state.source.summary());
-        let is_disk_failing = self.writer.is_failing || replica.cannot_keep_up();
+        let is_disk_failing = self.writer.is_failing || replica.has_unstored_entries();
 
         // This node cannot vote without a complete catalog (the replicated config): it would lack
         // edits that it has acknowledged, and would not know how long leases are.
         let catalog = replica.catalog_digest();
-        let has_catalog = catalog.is_some_and(|catalog| catalog.complete) && !replica.is_replaced();
+        let has_catalog = catalog.is_some_and(|catalog| catalog.complete) && !replica.has_yielded();
         let goal = match &self.goal {
             Some(goal) if has_catalog => goal.hash(),
             _ => 0,

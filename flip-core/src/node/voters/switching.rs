@@ -33,7 +33,7 @@ impl VoterAgreement {
             // begin above that set's number (V10).
             number = number.max(abandoned.number + 1);
         }
-        base.leases.token_counter.enter_set(number);
+        base.leases.token_counter.observe_set(number);
 
         if !is_same_founding {
             self.prepare_for_other_founding(base, source.set());

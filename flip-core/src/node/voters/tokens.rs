@@ -65,7 +65,7 @@ impl VoterAgreement {
         if self.set().is_some_and(|set| set.all_voters().all(|voter| voter.disk == Some(self.state.disk))) {
             // This marks the tokens of the present set as used up, so `next_set` proposes a higher
             // number.
-            base.leases.token_counter.enter_set(super::changes::wall_clock_seconds(&base.cx));
+            base.leases.token_counter.observe_set(super::changes::wall_clock_seconds(&base.cx));
         }
     }
 }

@@ -146,7 +146,7 @@ impl EligibilitySource for HypotheticalCluster<'_> {
         (condition.is_ready() && self.failed_server != Some(server)).then_some(mature)
     }
 
-    fn is_only_drained(&self, server: usize) -> bool {
+    fn is_drained_but_otherwise_ready(&self, server: usize) -> bool {
         let Some(&condition) = self.state.present.servers.get(server) else { return false };
         let undrained = ServerCondition { drained: false, ..condition };
         condition.drained && undrained.is_ready() && self.failed_server != Some(server)
@@ -179,7 +179,7 @@ impl EligibilitySource for HypotheticalCluster<'_> {
         self.item_condition(at).into_iter().flat_map(|condition| &condition.holds).copied().collect()
     }
 
-    fn is_barred(&self, _: usize, at: ItemRef) -> bool {
+    fn may_be_held_elsewhere(&self, _: usize, at: ItemRef) -> bool {
         self.item_condition(at).is_some_and(|condition| condition.unclean)
     }
 }

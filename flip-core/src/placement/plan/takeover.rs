@@ -120,7 +120,7 @@ fn takeover_blocker(
     }
 
     // An item follows a role if one of its checks passes on only one server at a time.
-    let follows_role = config.item_checks(at).any(Check::looks_for_role);
+    let follows_role = config.item_checks(at).any(Check::tests_a_role);
     let has_standby = other_servers.any(|server| {
         let fitness = present.fitness(server, item);
         if follows_role {

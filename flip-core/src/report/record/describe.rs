@@ -394,5 +394,5 @@ fn describe_isolation_policy(config: &Config) -> &'static str {
 
 /// Returns whether only one server passes this check at a time, as with "is the database primary".
 fn is_role_check(config: &Config, at: CheckRef) -> bool {
-    config.check(at).is_some_and(Check::looks_for_role)
+    config.check(at).is_some_and(Check::tests_a_role)
 }

@@ -144,7 +144,7 @@ impl<'a> Bootstrap<'a> {
         self.is_listening = is_listening;
     }
 
-    pub(crate) fn set_dead(&mut self, dead: BTreeSet<SocketAddr>) {
+    pub(crate) fn set_dead_seeds(&mut self, dead: BTreeSet<SocketAddr>) {
         self.dead = dead;
     }
 
@@ -153,7 +153,7 @@ impl<'a> Bootstrap<'a> {
     }
 
     /// Withdraws the vote for founders that are gone, so that others can be chosen.
-    pub(crate) fn forget_founders(&mut self) {
+    pub(crate) fn withdraw_vote(&mut self) {
         self.rejected_founders = self.own_state.vote.accepted.take().map(|(_, founders)| founders);
         self.lacks_founders = false;
     }

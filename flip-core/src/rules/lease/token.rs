@@ -76,7 +76,7 @@ impl TokenCounter {
     }
 
     /// Records that tokens of this set may be in use.
-    pub(crate) fn enter_set(&mut self, number: u64) {
+    pub(crate) fn observe_set(&mut self, number: u64) {
         self.observe(first_token_of(number));
     }
 
@@ -89,7 +89,7 @@ impl TokenCounter {
     /// Returns a new token of the voter set with this number; none if the next token would belong
     /// to a later set.
     pub(crate) fn draw(&mut self, number: u64) -> Option<u64> {
-        self.enter_set(number);
+        self.observe_set(number);
         let token = self.highest + 1;
         if token >> COUNTER_BITS != number {
             return None;
@@ -172,7 +172,7 @@ impl ClaimToken {
     }
 
     /// Returns whether the proposed token lacks a valid vote of this voter.
-    pub(crate) fn awaits(&self, voter: usize, now: Time) -> bool {
+    pub(crate) fn lacks_vote_of(&self, voter: usize, now: Time) -> bool {
         self.proposed.is_some() && self.votes.get(&voter).is_none_or(|until| *until <= now)
     }
 
@@ -184,14 +184,15 @@ impl ClaimToken {
     /// Updates the token and `held_until` from the grants that `holder` has for the item at
     /// position `at`. Returns true if a quorum has just accepted the token, so that the lease
     /// begins.
-    pub(crate) fn follow(&mut self, holder: &LeaseHolder, at: usize, now: Time) -> bool {
+    pub(crate) fn update_from_grants(&mut self, holder: &LeaseHolder, at: usize, now: Time) -> bool {
         let is_unused = self.held_until.is_none() && self.proposed.is_none();
         if is_unused || self.has_lapsed(now) {
             return false;
         }
         let Some(deadline) = holder.deadline(at).filter(|deadline| *deadline > now) else { return false };
 
-        let is_accepted = self.proposed.is_some() && holder.is_quorum(|voter| !self.awaits(voter, now));
+        let is_accepted =
+            self.proposed.is_some() && holder.is_quorum(|voter| !self.lacks_vote_of(voter, now));
         if is_accepted {
             self.confirmed = self.proposed;
             self.withdraw();
@@ -243,7 +244,7 @@ mod tests {
         assert_eq!((counter.draw(5), counter.draw(5)), (Some((6 << 30) - 1), None));
         assert_eq!(counter.next_set_number(), 6);
         assert_eq!(counter.draw(6), Some((6 << 30) + 1));
-        counter.enter_set(9);
+        counter.observe_set(9);
         assert!(counter.is_full(8) && !counter.is_full(9));
         assert_eq!((counter.draw(8), counter.next_set_number()), (None, 10));
         assert!(TokenCounter::default().draw(MAX_FOUNDING_NUMBER) < Some(1 << 63));
@@ -252,7 +253,7 @@ mod tests {
     #[test]
     fn the_ceiling_is_raised_rarely_and_before_it_is_reached() {
         let (mut counter, mut ceiling, mut writes) = (TokenCounter::default(), 0, 0);
-        counter.enter_set(5);
+        counter.observe_set(5);
         for _ in 0..100_000 {
             if let Some(raised) = counter.raised_ceiling(ceiling) {
                 (ceiling, writes) = (raised, writes + 1);
@@ -273,18 +274,18 @@ mod tests {
         grant(&mut holder, at(5000));
         let votes = BTreeMap::from([(0, at(5000)), (1, at(9000))]);
         let mut token = ClaimToken { proposed: Some(7), votes, ..ClaimToken::default() };
-        assert!(!token.follow(&holder, 0, at(5000)), "one vote has ended with its grant");
+        assert!(!token.update_from_grants(&holder, 0, at(5000)), "one vote has ended with its grant");
         token.votes.insert(2, at(9000));
         holder.set_former_voters(Some((&[0, 1], 2)));
-        assert!(!token.follow(&holder, 0, at(5000)), "the former voters count too");
+        assert!(!token.update_from_grants(&holder, 0, at(5000)), "the former voters count too");
         holder.set_former_voters(None);
-        assert!(token.follow(&holder, 0, at(5000)));
+        assert!(token.update_from_grants(&holder, 0, at(5000)));
 
         grant(&mut holder, at(8000));
-        token.follow(&holder, 0, at(8000));
+        token.update_from_grants(&holder, 0, at(8000));
         assert_eq!((token.confirmed, token.held_until), (Some(7), Some(at(12_000))));
         grant(&mut holder, at(12_000));
-        token.follow(&holder, 0, at(12_000));
+        token.update_from_grants(&holder, 0, at(12_000));
         assert!(token.has_lapsed(at(12_000)), "new grants do not close a gap");
     }
 }

@@ -132,7 +132,7 @@ impl LeaseVoter {
 
     /// Restarts the quarantine at `now`, because the previous run may have promised leases of up to
     /// `lease`, which this run does not remember.
-    pub fn forgot(&mut self, lease: Duration, now: Time) {
+    pub fn restart_quarantine(&mut self, lease: Duration, now: Time) {
         self.quarantined_until = now + quarantine_duration(lease);
     }
 
@@ -203,7 +203,7 @@ impl LeaseVoter {
 
     /// Returns the rest of the quarantine, during which nothing is promised.
     #[must_use]
-    pub fn silent_for(&self, now: Time) -> Duration {
+    pub fn quarantine_left(&self, now: Time) -> Duration {
         if self.skips_quarantine { Duration::ZERO } else { self.quarantined_until.since(now) }
     }
 
@@ -221,7 +221,7 @@ impl LeaseVoter {
 
     /// Returns whether a claim on a free item would be granted.
     pub(crate) fn can_grant(&self, now: Time) -> bool {
-        self.persistent && self.silent_for(now).is_zero() && now >= self.no_new_grants_until
+        self.persistent && self.quarantine_left(now).is_zero() && now >= self.no_new_grants_until
     }
 
     /// Node `to` claims item `at` under `epoch` for leases of `lease`. An item is promised to one
@@ -237,8 +237,8 @@ impl LeaseVoter {
         if !self.persistent {
             return ClaimDecision::Refused(lease);
         }
-        if !self.silent_for(now).is_zero() {
-            return ClaimDecision::Refused(self.silent_for(now));
+        if !self.quarantine_left(now).is_zero() {
+            return ClaimDecision::Refused(self.quarantine_left(now));
         }
         if let Some(until) = self.orphaned.get(&id).filter(|until| now < **until) {
             return ClaimDecision::Refused(until.since(now));
@@ -298,7 +298,7 @@ impl LeaseVoter {
         ids: impl Fn(usize) -> ItemId,
         now: Time,
     ) -> bool {
-        if !self.silent_for(now).is_zero() {
+        if !self.quarantine_left(now).is_zero() {
             return false;
         }
 
@@ -355,7 +355,7 @@ impl LeaseVoter {
 
     /// Like [`Self::promised_for`], but also counts a promise to a server that the config has
     /// dropped.
-    pub(crate) fn bound_for(&self, (at, id): (usize, ItemId), now: Time) -> Duration {
+    pub(crate) fn promised_or_orphaned_for(&self, (at, id): (usize, ItemId), now: Time) -> Duration {
         let orphaned = self.orphaned.get(&id).map_or(Duration::ZERO, |until| until.since(now));
         self.promised_for(at, now).max(orphaned)
     }

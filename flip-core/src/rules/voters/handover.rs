@@ -83,7 +83,9 @@ impl VoterGoal {
             // Only the voters that stay count for the spread, so the zone or subnet of a voter that
             // is gone has room again.
             let staying: Vec<_> = next.iter().filter(|voter| stays(&voter.name)).cloned().collect();
-            if let Some(spare) = self.unseated(&staying).filter(|name| stays(name)).find_map(&ready) {
+            if let Some(spare) =
+                self.servers_without_seat(&staying).filter(|name| stays(name)).find_map(&ready)
+            {
                 next[seat] = spare;
             }
         }
@@ -122,7 +124,7 @@ impl VoterGoal {
     }
 
     /// Returns the servers that may vote and have no seat, the best first.
-    pub(crate) fn unseated(&self, current: &[Voter]) -> impl Iterator<Item = &str> {
+    pub(crate) fn servers_without_seat(&self, current: &[Voter]) -> impl Iterator<Item = &str> {
         self.unseated_voters(current).chain(self.ranked_spares(current))
     }
 }

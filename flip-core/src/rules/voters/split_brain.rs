@@ -1,5 +1,5 @@
 //! Decides which of two clusters with one name and key goes on when they meet (rule V18 in the
-//! parent module). `node::discovery` calls `Side::meet` when it learns the voter set of
+//! parent module). `node::discovery` calls `Side::compare_with` when it learns the voter set of
 //! a *stranger*, a server that may belong to another cluster. The cluster that *yields* adopts the
 //! other cluster's voter set, and its members join that cluster.
 //!
@@ -32,7 +32,7 @@ pub(crate) enum Encounter {
 
 impl Side<'_> {
     /// Returns how this member's cluster relates to the stranger's.
-    pub(crate) fn meet(self, theirs: Self) -> Encounter {
+    pub(crate) fn compare_with(self, theirs: Self) -> Encounter {
         if self.set.founding == theirs.set.founding {
             return self.meet_in_same_founding(theirs);
         }
@@ -43,7 +43,7 @@ impl Side<'_> {
             Encounter::Outdated
         } else if !theirs.has_majority {
             Encounter::Harmless
-        } else if own_founding.beats(self.has_majority, their_founding, theirs.has_majority) {
+        } else if own_founding.prevails_over(self.has_majority, their_founding, theirs.has_majority) {
             Encounter::Prevails
         } else {
             Encounter::Yields
@@ -110,7 +110,7 @@ mod tests {
         for (left, left_has_majority, right, right_has_majority, left_finds, right_finds) in table {
             let left = Side { set: &left, has_majority: left_has_majority };
             let right = Side { set: &right, has_majority: right_has_majority };
-            let found = (left.meet(right), right.meet(left));
+            let found = (left.compare_with(right), right.compare_with(left));
             assert_eq!(found, (left_finds, right_finds), "{:?} and {:?}", left.set, right.set);
         }
     }

@@ -5,7 +5,8 @@
 //!
 //! A free seat goes to the domain that has the fewest seats. Within a domain, the servers are
 //! ordered by a hash of their names, not alphabetically. If the number of voters follows that of
-//! the members, `improve` also grows the set to five, and moves seats out of crowded domains.
+//! the members, `grow_or_rebalance` also grows the set to five, and moves seats out of crowded
+//! domains.
 
 use std::net::IpAddr;
 
@@ -77,7 +78,7 @@ impl VoterGoal {
     /// Voters may disagree about an address or a zone, and would then undo each other's spreading
     /// forever. So only the first voter by name proposes a better spread, and it keeps its own
     /// seat.
-    pub(crate) fn improve(
+    pub(crate) fn grow_or_rebalance(
         &self,
         current: &[Voter],
         proposer: &str,
@@ -184,7 +185,7 @@ mod tests {
 
         let first: Vec<_> = current.split(' ').map(server).collect();
         let sets: Vec<_> =
-            std::iter::successors(Some(first), |set| goal.improve(set, lowest_name(set)?, ready))
+            std::iter::successors(Some(first), |set| goal.grow_or_rebalance(set, lowest_name(set)?, ready))
                 .take(9)
                 .collect();
         assert!(sets.len() < 9, "the steps must end");
@@ -208,7 +209,7 @@ mod tests {
         let spares = zones.map(|(name, zone)| (name.to_owned(), FailureDomain::of_zone(zone))).into();
         let goal = VoterGoal { spares, is_autoscaled: true, ..VoterGoal::default() };
 
-        let next = goal.improve(&["a1", "b1", "c1"].map(server), "a1", |name| Some(server(name)));
+        let next = goal.grow_or_rebalance(&["a1", "b1", "c1"].map(server), "a1", |name| Some(server(name)));
         assert_eq!(next, Some(["a1", "b1", "a2"].map(server).into()));
     }
 
@@ -222,9 +223,9 @@ mod tests {
         };
         let ready = |name: &str| Some(server(name));
 
-        let next = goal("d1").improve(&["a1", "b1", "c1"].map(server), "a1", ready).unwrap();
+        let next = goal("d1").grow_or_rebalance(&["a1", "b1", "c1"].map(server), "a1", ready).unwrap();
         assert_eq!(next, ["a1", "b1", "d1"].map(server));
-        assert_eq!(goal("c1").improve(&next, "b1", ready), None);
+        assert_eq!(goal("c1").grow_or_rebalance(&next, "b1", ready), None);
     }
 
     #[test]

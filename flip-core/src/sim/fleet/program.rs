@@ -138,7 +138,7 @@ impl Fleet {
             if !node.has_quorum() {
                 return self.on_declared(at, Err("this member has no quorum".into()));
             }
-            program.scope_to_repeat = EditScope::to_repeat(&edits);
+            program.scope_to_repeat = EditScope::for_retry_of(&edits);
             let command = Command::from_edits(edits, false);
             return self.feed(at, NodeInput::Command { request: DECLARATION_REQUEST, command });
         }

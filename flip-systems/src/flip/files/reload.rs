@@ -34,7 +34,7 @@ impl ConfigFiles {
     ///
     /// # Errors
     /// Everything that is wrong with them: one line for each problem, with file and line.
-    pub fn again(&self) -> Result<ConfigReload, Vec<String>> {
+    pub fn reread(&self) -> Result<ConfigReload, Vec<String>> {
         let text = (self.reader)(&self.path).map_err(|why| vec![why])?;
         let text = text_for_server(text, self.id.as_deref(), &self.host_name).map_err(|why| vec![why])?;
         let key = self.read_key_again(&text).map_err(|why| vec![why])?;
@@ -84,7 +84,7 @@ impl ConfigFiles {
     /// also stored in `local`.
     ///
     /// # Errors
-    /// As [`ConfigFiles::again`].
+    /// As [`ConfigFiles::reread`].
     pub fn with_catalog(
         &mut self,
         catalog: &Catalog,

@@ -1,13 +1,5 @@
 //! The methods of a `Handle` by which the embedding program, such as flip's daemon, adds its own
-//! features to a node. Their names are released API, and short for the following:
-//!
-//! | method | job |
-//! | --- | --- |
-//! | `report` | adds an event of the program to the node's history |
-//! | `reloaded` | emits the event "scripts were reloaded" |
-//! | `asked` | emits the audit event "a client asked for a change" |
-//! | `answer` | replies to a request that another program has sent through the node |
-//! | `seat` | registers a process of `flip run`, which then waits for its item |
+//! features to a node.
 
 use flip_core::Command;
 use flip_core::internal::NodeInput;
@@ -35,7 +27,13 @@ impl Handle {
 
     /// Emits an audit event: who asked the embedding program for which change, from where, and with
     /// what result.
-    pub async fn asked(&self, by: String, from: String, what: String, result: Result<String, String>) {
+    pub async fn emit_audit_event(
+        &self,
+        by: String,
+        from: String,
+        what: String,
+        result: Result<String, String>,
+    ) {
         // A node that has ended reports nothing.
         let _ = self.command_from(RequestOrigin::Script, Command::Asked { by, from, what, result }).await;
     }
@@ -55,7 +53,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Handle::why`].
-    pub async fn seat(
+    pub async fn register_command(
         &self,
         item: &str,
         registration: CommandRegistration,

@@ -40,7 +40,7 @@ impl Systems {
             drift: Arc::default(),
             bus: Arc::default(),
             leftovers: Vec::new(),
-            siblings: config.siblings(),
+            siblings: config.position_on_host(),
             me: config.me,
         };
 

@@ -290,7 +290,7 @@ impl ServedSystem {
     /// Switches to another version of the system. The instances that keep no item go to `obsolete`.
     fn apply_config(self, spec: &Spec, obsolete: &mut Vec<SystemInstance>) -> Self {
         // If the settings of the system that its hooks see differ, no item keeps its instance.
-        let has_same_hook_settings = self.spec.looks_like(spec);
+        let has_same_hook_settings = self.spec.is_same_for_hooks(spec);
         let kept_items = if has_same_hook_settings {
             self.kept_items(spec)
         } else {
@@ -334,7 +334,7 @@ impl ServedSystem {
         let mut kept = vec![BTreeMap::new(); self.instances.len()];
         for (position, item) in spec.items.iter().enumerate() {
             if let Some(&(previous, location)) = served.get(&item.id)
-                && spec.sees_as_one(previous, item)
+                && spec.are_items_same_for_hooks(previous, item)
             {
                 kept[location.instance].insert(location.index, position);
             }

@@ -148,7 +148,7 @@ impl Observer<'_> {
             && servers
                 .iter()
                 .all(|server| self.items.fitness_on(self.base, *server, at) == Fitness::Unhealthy)
-            && !self.base.cx.config.item_checks(at).any(Check::looks_for_role)
+            && !self.base.cx.config.item_checks(at).any(Check::tests_a_role)
             && !self.base.needs_lease(at)
     }
 
@@ -157,7 +157,7 @@ impl Observer<'_> {
     pub(super) fn split_brain_hints(&self) -> Vec<OperatorHint> {
         let cx = &self.base.cx;
         cx.item_refs()
-            .filter(|at| cx.config.item_checks(*at).any(Check::asks_for_one))
+            .filter(|at| cx.config.item_checks(*at).any(Check::requires_primary))
             .filter_map(|at| self.split_brain_hint(at))
             .collect()
     }

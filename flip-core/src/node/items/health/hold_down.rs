@@ -78,7 +78,7 @@ impl CheckTracker {
         let flaps = self.flaps.recent(now);
         // A check for a role, such as the primary of a database, is exempt: a server that regains a
         // role is not flapping, and no other server has that role.
-        if flaps < 2 || self.spec.looks_for_role() {
+        if flaps < 2 || self.spec.tests_a_role() {
             return Duration::ZERO;
         }
 

@@ -250,7 +250,7 @@ impl CheckTracker {
     /// a check of a role, such as the primary of a database: ignoring that one could put the item
     /// on a standby.
     fn is_never_conclusive(&self) -> bool {
-        !self.ever_conclusive && self.inconclusive_runs >= self.spec.fall && !self.spec.looks_for_role()
+        !self.ever_conclusive && self.inconclusive_runs >= self.spec.fall && !self.spec.tests_a_role()
     }
 
     /// Returns whether the check also runs while its item is elsewhere.
@@ -286,7 +286,7 @@ fn required_item(system: &System, item: Option<usize>, check: &Check) -> Option<
         return item;
     }
 
-    let target_address = check.kind.asks()?;
+    let target_address = check.kind.target_ip()?;
     let mut candidates = item.map_or(0..system.items.len(), |item| item..item + 1);
     candidates.find(|candidate| system.items[*candidate].ip.as_ref().is_some_and(|ip| ip.has(target_address)))
 }

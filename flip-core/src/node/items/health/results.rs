@@ -101,6 +101,6 @@ impl Items {
         tracker.since = base.cx.now;
 
         base.cx.event(Event::Health { check: tracker.at, healthy: state == Fitness::Fit });
-        self.table.fitness_changed();
+        self.table.mark_fitness_changed();
     }
 }

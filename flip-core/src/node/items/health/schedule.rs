@@ -48,7 +48,7 @@ impl Items {
     /// checks.
     pub(crate) fn end_warm_up(&mut self) {
         self.health.warming_up = false;
-        self.table.fitness_changed();
+        self.table.mark_fitness_changed();
     }
 
     /// Starts a check that is due, or gives up a run of it that has taken too long.
@@ -174,7 +174,7 @@ impl Items {
         // may stay a standby for years, so only the cheap query for a PostgreSQL primary keeps that
         // pace. Any other check does so only while it still counts as `Fit`.
         let polls_faster = has_failed
-            && (spec.asks_for_one() || *state == Fitness::Fit)
+            && (spec.requires_primary() || *state == Fitness::Fit)
             && self.is_role_on_peer(base, index);
         let interval =
             if polls_faster { spec.interval.min(limits::MAX_ROLE_CHECK_INTERVAL) } else { spec.interval };
@@ -198,8 +198,7 @@ impl Items {
     /// lost the role.
     pub(crate) fn recheck_roles(&mut self, base: &mut LowerLayers) {
         for (index, tracker) in self.health.trackers.iter().enumerate() {
-            if tracker.spec.looks_for_role() && tracker.run.is_none() && !self.health.waiting.contains(&index)
-            {
+            if tracker.spec.tests_a_role() && tracker.run.is_none() && !self.health.waiting.contains(&index) {
                 base.cx.timers.set_earlier(NodeTimer::Check(index), base.cx.now);
             }
         }
@@ -211,7 +210,7 @@ impl Items {
         let tracker = &self.health.trackers[index];
         let at = ItemRef { system: tracker.at.system, item: tracker.at.item.unwrap_or_default() };
         let has_item = at.item < base.cx.config.systems[at.system].items.len();
-        tracker.spec.looks_for_role() && has_item && self.has_fit_peer(base, at)
+        tracker.spec.tests_a_role() && has_item && self.has_fit_peer(base, at)
     }
 
     /// Returns the items that depend on a check.

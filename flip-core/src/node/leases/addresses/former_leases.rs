@@ -88,7 +88,7 @@ impl NodeLeases {
 
     /// Records which addresses have left the `drop` items of `old`, and forgets what is over.
     /// `wanted` is the new config, without the removed items that are still being released.
-    pub(crate) fn track_addresses(&mut self, cx: &Ctx, old: &Config, wanted: &Config) {
+    pub(crate) fn record_vacated_addresses(&mut self, cx: &Ctx, old: &Config, wanted: &Config) {
         let LeasedAddresses { items, promised, ambiguous, vacated } = &mut self.addresses;
         items.retain(|_, id| cx.item_index.find(*id).is_some());
         promised.retain(|id, _| cx.item_index.find(*id).is_some());

@@ -40,7 +40,7 @@ impl RetentionNeeds for LeftoverUsage<'_> {
     }
 
     fn is_item_local(&self, item: ItemRef) -> bool {
-        self.items.is_engaged_or_claimed(self.base, item)
+        self.items.is_in_use_here(self.base, item)
     }
 
     fn may_item_be_held(&self, item: ItemRef) -> bool {
@@ -51,7 +51,7 @@ impl RetentionNeeds for LeftoverUsage<'_> {
 impl ReplicaManager {
     /// Returns whether a leftover of an earlier config can be dropped.
     pub(crate) fn can_drop_leftovers(&self, base: &LowerLayers, items: &Items, now: Time) -> bool {
-        if !items.table.adopting || now < self.adoption.next_cleanup {
+        if !items.table.has_config_leftovers || now < self.adoption.next_cleanup {
             return false;
         }
 
@@ -65,7 +65,7 @@ impl ReplicaManager {
 
         items.obsolete_items(base).into_iter().any(|at| {
             if config.item_at(at).retired {
-                !items.is_engaged_or_claimed(base, at) && !items.is_still_referenced(base, at, now)
+                !items.is_in_use_here(base, at) && !items.is_still_referenced(base, at, now)
             } else {
                 self.can_replace_outdated(base, items, at)
             }
@@ -89,13 +89,13 @@ impl ReplicaManager {
     pub(crate) fn can_replace_outdated(&self, base: &LowerLayers, items: &Items, at: ItemRef) -> bool {
         let present = &base.cx.config.systems[at.system];
         let wanted = self.adoption.wanted.systems.iter().find(|wanted| wanted.name == present.name);
-        let is_system_unchanged = wanted.is_none_or(|wanted| present.looks_like(wanted));
+        let is_system_unchanged = wanted.is_none_or(|wanted| present.is_same_for_hooks(wanted));
         if is_system_unchanged {
-            return !items.is_engaged_or_claimed(base, at);
+            return !items.is_in_use_here(base, at);
         }
 
         // The system itself has changed, so all its items have to be released first.
-        (0..present.items.len()).all(|item| !items.is_engaged_or_claimed(base, ItemRef { item, ..at }))
+        (0..present.items.len()).all(|item| !items.is_in_use_here(base, ItemRef { item, ..at }))
     }
 
     /// Records which leftovers the new config has, and schedules the next look at them.
@@ -112,7 +112,7 @@ impl ReplicaManager {
             config.systems.iter().any(|system| system.items.last().is_some_and(|item| item.retired));
         let has_leftovers =
             has_retired_items || !self.adoption.retired.is_empty() || !items.table.outdated.is_empty();
-        items.table.adopting = has_leftovers;
+        items.table.has_config_leftovers = has_leftovers;
         self.adoption.next_cleanup = now;
         if !has_leftovers {
             return;
@@ -129,8 +129,8 @@ impl ReplicaManager {
     }
 
     /// Pings the retired servers, to find out whether they are still up.
-    pub(crate) fn run_adoption_timer(&mut self, base: &mut LowerLayers, items: &mut Items) {
-        if !items.table.adopting {
+    pub(crate) fn ping_retired_servers(&mut self, base: &mut LowerLayers, items: &mut Items) {
+        if !items.table.has_config_leftovers {
             return;
         }
 

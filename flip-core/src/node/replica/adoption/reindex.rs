@@ -82,8 +82,8 @@ impl ReplicaManager {
         gossip.reindex(index_map, &config, &cx.item_index);
         let old_index = old_index.as_ref().unwrap_or(&cx.item_index);
         leases.reindex(index_map, (old_index, &cx.item_index), (&config, &cx.lease_granters()), cx.now);
-        leases.follow_voters(cx);
-        leases.track_addresses(cx, old, &self.adoption.wanted);
+        leases.apply_voter_set(cx);
+        leases.record_vacated_addresses(cx, old, &self.adoption.wanted);
         leases.extend_quarantine(cx, config.lease);
 
         let (checks, new_checks) = items.reindex(index_map, (old, &config), cx.now);

@@ -27,6 +27,7 @@ use crate::catalog::{self, CatalogKey, Edit, VOTES};
 use crate::config::{Config, Server};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
+use crate::node::membership::AddressState;
 use crate::node::replica::ReplicaManager;
 use crate::node::replica::requesters::FIRST_JOIN_REQUESTER;
 use crate::rules::loss::PingPurpose;
@@ -129,9 +130,9 @@ impl ReplicaManager {
             return false;
         }
         let mut candidates = by_id.into_iter().chain(by_addr);
-        // `Some(false)` means that the server seems to be up, and that this is not about to change.
-        let rival = candidates
-            .find(|server| *server != cx.config.me && members.may_be_up(cx, *server) == Some(false));
+        let rival = candidates.find(|server| {
+            *server != cx.config.me && members.known_address_state(cx, *server) == AddressState::Occupied
+        });
         let Some(rival) = rival else { return false };
 
         let contested = &mut self.joins.contested;
@@ -260,13 +261,14 @@ fn answer_known_server(base: &LowerLayers, known: &Server, addr: SocketAddr) -> 
         return Some(JoinResponse::Entered);
     }
 
-    if let Some(again) = position.and_then(|server| members.may_be_up(cx, server)) {
+    let old_address = position.map_or(AddressState::Vacant, |server| members.known_address_state(cx, server));
+    if old_address != AddressState::Vacant {
         let at = known.addr;
         let why = format!(
             "server {id} is already running at {at}, so it cannot join from {addr}; stop the running \
              server, or choose another id"
         );
-        return Some(JoinResponse::Refused { why, again });
+        return Some(JoinResponse::Refused { why, again: old_address == AddressState::Uncertain });
     }
 
     // With a host name, the others find it where it is, and the name stays in the config.
@@ -307,5 +309,5 @@ fn address_claim(base: &LowerLayers, server: &Server) -> AddressClaim {
     if is_replaceable {
         return AddressClaim::Abandoned;
     }
-    AddressClaim::InUse { may_become_free: members.may_be_up(cx, at).unwrap_or(true) }
+    AddressClaim::InUse { may_become_free: members.known_address_state(cx, at) != AddressState::Occupied }
 }

@@ -97,7 +97,7 @@ impl ReplicaManager {
     /// it knows and reaches are no quorum.
     fn replica_if_recovering(&self, base: &LowerLayers) -> Option<&Replica> {
         let replica = self.replica.as_ref()?;
-        if base.cx.is_federation || base.members.leaving.is_some() || self.is_replaced() {
+        if base.cx.is_federation || base.members.leaving.is_some() || self.has_yielded() {
             return None;
         }
 
@@ -107,7 +107,7 @@ impl ReplicaManager {
         let has_bootstrapped = replica.local.joins && base.cx.voting.set().is_some();
         let may_be_lost =
             (replica.count_at_start == 0 && !has_bootstrapped) || !replica.catalog.is_complete();
-        let is_isolated = !base.members.has_quorum && !base.members.is_only_starved(&base.cx);
+        let is_isolated = !base.members.has_quorum && !base.members.is_quorum_lost_to_overload(&base.cx);
         (may_be_lost || is_isolated).then_some(replica)
     }
 

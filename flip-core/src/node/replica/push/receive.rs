@@ -81,7 +81,7 @@ impl ReplicaManager {
 /// wait for such a server when they purge their records of removals, and would then refuse its
 /// entries with older stamps. A push with the sender's own removal is always accepted.
 fn is_too_old_from_removed_server(catalog: &Catalog, sender: &Server, entries: &[CatalogEntry]) -> bool {
-    let Some(purgeable_up_to) = catalog.to_forget() else { return false };
+    let Some(purgeable_up_to) = catalog.purgeable_up_to() else { return false };
     sender.retired
         && entries.iter().any(|(_, record)| record.stamp.count <= purgeable_up_to)
         && !entries.iter().any(|(key, _)| matches!(key, CatalogKey::Server(id) if *id == sender.id))

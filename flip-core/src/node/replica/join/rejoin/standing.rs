@@ -6,8 +6,8 @@
 //! began with its bootstrap.
 //!
 //! ```text
-//! normal  --note_replaced-->  yielded  --the rejoin succeeds, note_founding, or
-//!                                        trust_own_catalog-->  normal
+//! normal  --note_yielded-->  yielded  --the rejoin succeeds, note_founding, or
+//!                                       trust_own_catalog-->  normal
 //! ```
 
 use super::Rejoin;
@@ -19,7 +19,7 @@ use crate::node::replica::ReplicaManager;
 impl ReplicaManager {
     /// Records that this server's cluster has yielded to another one. A server that its own file
     /// lists keeps its catalog, because only an operator can say where it belongs.
-    pub(crate) fn note_replaced(&mut self, own_founding: Option<u64>) {
+    pub(crate) fn note_yielded(&mut self, own_founding: Option<u64>) {
         let rejoin = &mut self.joins.rejoin;
         if !rejoin.has_yielded && self.replica.as_ref().is_some_and(|replica| replica.local.joins) {
             rejoin.has_yielded = true;
@@ -51,7 +51,7 @@ impl ReplicaManager {
 
     /// Returns whether the catalog belongs to a cluster that has yielded. It is exchanged with
     /// nobody then.
-    pub(crate) const fn is_replaced(&self) -> bool {
+    pub(crate) const fn has_yielded(&self) -> bool {
         self.joins.rejoin.has_yielded
     }
 
@@ -61,7 +61,7 @@ impl ReplicaManager {
     pub(crate) fn shares_catalog_with(&self, base: &LowerLayers, server: usize) -> bool {
         let LowerLayers { cx, members, .. } = base;
         let is_left_behind = cx.config.servers[server].retired && members.has_other_founding(cx, server);
-        !self.is_replaced() && !is_left_behind
+        !self.has_yielded() && !is_left_behind
     }
 
     /// Makes this catalog the cluster's, because no better one is to be had.
@@ -76,6 +76,6 @@ impl ReplicaManager {
     /// Returns whether this server enters a cluster by itself that does not know it.
     pub(crate) fn may_rejoin(&self, cx: &Ctx) -> bool {
         let joins = self.replica.as_ref().is_some_and(|replica| replica.local.joins);
-        self.is_replaced() || (joins && cx.config.forget_after.is_some())
+        self.has_yielded() || (joins && cx.config.forget_after.is_some())
     }
 }

@@ -142,7 +142,11 @@ impl SiteLeader {
 
         // Ignore an error: a site that does not answer must be removable too.
         let _ = self.send_transition(site.addr, SiteTransition::Leave).await;
-        node.drain(name).await.map_err(|refusal| refusal.to_string())?;
+        if let Err(refusal) = node.drain(name).await {
+            // Roll back: the site remains a full member.
+            let _ = self.send_transition(site.addr, SiteTransition::Admitted).await;
+            return Err(refusal.to_string());
+        }
         let has_handed_over = wait_for_status(&node, HANDOVER_TIMEOUT, |status| {
             let mut holders = status.items.iter().flat_map(|item| &item.holders);
             !is_up(status, name) || !holders.any(|holder| holder.server == name)

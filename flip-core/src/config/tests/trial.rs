@@ -41,3 +41,16 @@ fn a_copy_stays_one_until_it_is_released() {
     let merged = merge(&trial, &both, &HasAll);
     assert!(merged.config.systems[0].trial && !merged.config.systems[0].both);
 }
+
+/// Otherwise the provider that has the address would not be told that it leaves.
+#[test]
+fn an_address_is_released_by_the_script_that_has_attached_it() {
+    let mut old = with_trial("false");
+    old.systems[0].hooks.via = Some("aws".into());
+    let wanted = with_trial("false");
+
+    let merged = merge(&old, &wanted, &HasAll);
+
+    assert_eq!(merged.outdated.len(), 1);
+    assert!(merged.config.systems[0].is_same_for_hooks(&old.systems[0]));
+}

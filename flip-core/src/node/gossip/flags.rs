@@ -112,11 +112,13 @@ impl Gossip {
                 None => None,
             };
 
+            // A new version is stored even if the value stays. Otherwise this server would come back
+            // from a restart with a version that an older change can beat.
+            self.flags.dirty |= self.flags.is_newer(flag);
             let has_changed = self.flags.merge(flag);
             if !has_changed {
                 continue;
             }
-            self.flags.dirty = true;
             cx.changes.needs_placement = true;
 
             match item {
@@ -197,8 +199,8 @@ impl Gossip {
         let server = cx.config.server_called(id)?;
         let was_drained = self.is_drained(cx, server);
 
-        // A server that is down may have "drained" on its disk, so an undrain always gets a newer
-        // version.
+        // A server that is down may have "drained" on its disk, so an undrain always raises the
+        // version. A drain of the same version, which this server has never heard of, still wins.
         self.set_flag(cx, members, server, None, false);
         if was_drained {
             Ok(format!("{id} is eligible for items again"))
@@ -232,6 +234,16 @@ impl Gossip {
 impl FlagStore {
     fn is_set(&self, server: u16, item: Option<u64>) -> bool {
         self.by_subject.get(&FlagSubject { server, item }).is_some_and(|value| value.set)
+    }
+
+    /// Returns whether a flag would replace the known one.
+    fn is_newer(&self, flag: &Flag) -> bool {
+        let known = self
+            .by_subject
+            .get(&FlagSubject { server: flag.server, item: flag.item })
+            .copied()
+            .unwrap_or_default();
+        FlagValue { version: flag.version, set: flag.set } > known
     }
 
     /// Merges a flag, unless a newer version is known. Returns true if this changes its value.
@@ -319,8 +331,13 @@ fn is_unclean_anywhere(flags: &BTreeMap<FlagSubject, FlagValue>, item: u64) -> b
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use crate::base::time::Time;
     use crate::config::{Config, Server};
+    use crate::io::{Command, Input, Output};
+    use crate::node::{Node, Start};
     use crate::testing;
 
     fn config(ids: &[&str]) -> Config {
@@ -364,5 +381,21 @@ mod tests {
         flags.merge(&flag);
 
         assert!(!flags.is_set(second.my().short.0, None));
+    }
+
+    #[test]
+    fn an_undrain_that_only_raises_the_version_is_stored() {
+        let now = Time::from_millis(1000);
+        let start = Start { generation: 1, seed: [5; 32], keys: None };
+        let mut node = Node::new(Arc::new(testing::config("a", "a")), start, now);
+
+        node.handle(Input::Command { asker: 1, command: Command::Undrain { server: "a".into() } }, now);
+
+        let stored = std::iter::from_fn(|| node.poll_output()).find_map(|output| match output {
+            Output::StoreMarks(flags) => Some(flags.0),
+            _ => None,
+        });
+        let stored = stored.expect("the flags are written");
+        assert_eq!((stored[0].version, stored[0].set), (1, false));
     }
 }

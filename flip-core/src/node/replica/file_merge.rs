@@ -53,6 +53,13 @@ pub(super) struct FileMerges {
     is_loaded_unsaved: bool,
 }
 
+impl FileMerges {
+    /// Takes over the reloads that were waiting when the catalog was replaced.
+    pub(super) fn keep_reloads_of(&mut self, former: Self) {
+        self.reloads = former.reloads;
+    }
+}
+
 /// How far the merge of the catalog's unmerged file has come.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum StartupMerge {

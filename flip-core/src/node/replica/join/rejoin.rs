@@ -170,6 +170,7 @@ impl ReplicaManager {
         replica.retained_privileges = former.retained_privileges;
         replica.validator = former.validator;
         replica.queued.requests = former.queued.requests;
+        replica.file_merges.keep_reloads_of(former.file_merges);
         replica.agreement = former.agreement;
         replica.agreement.finished_pull_start.clear();
         replica.apply_pending = true;

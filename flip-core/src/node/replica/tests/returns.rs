@@ -344,3 +344,23 @@ fn a_voter_without_its_disk_suggests_no_edit_that_it_refuses() {
     assert!(cluster.answers[&asker].is_ok(), "{:?}", cluster.answers[&asker]);
     assert_eq!(hints(&cluster, 0), Vec::<String>::new());
 }
+
+#[test]
+fn a_reload_that_waits_during_a_rejoin_is_answered() {
+    let text = |id: &str, items: &str| file(id, 1, items).replace(r#""version": 1"#, r#""reload": "merge""#);
+    let mut cluster = ClusterWorld::from_files(1, ["a", "b", "c"].map(|id| text(id, r#""x""#)).into());
+    cluster.run(SECOND * 11);
+    cluster.kill(1);
+    cluster.kill(2);
+    let asker = cluster.ask(0, Command::File { text: text("a", r#""x", "y""#), scripts: Vec::new() });
+    cluster.run(SECOND);
+    assert!(!cluster.answers.contains_key(&asker), "it waits for the other voters");
+
+    let parts = &mut cluster.nodes[0].as_mut().expect("it runs").parts;
+    let catalog = parts.replica.replica.as_ref().expect("a replica").catalog.clone();
+    parts.replica.switch_catalog(&mut parts.base, catalog);
+    cluster.run(SECOND * 60);
+
+    let why = cluster.answers[&asker].clone().expect_err("the other voters are still away");
+    assert!(why.contains("cannot reach enough voters"), "{why}");
+}

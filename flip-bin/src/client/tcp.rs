@@ -108,6 +108,8 @@ fn tls_client_config(ca: Option<&Path>, client_cert: Option<&Path>) -> Result<Cl
     };
 
     let provider = Arc::new(rustls::crypto::ring::default_provider());
+    // rustls requires `dangerous()` for any custom verifier. This one does verify the server; with
+    // `--ca`, it accepts the server's own certificate as well as that of an authority.
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()

@@ -64,6 +64,8 @@ pub fn generate(args: &KeygenArgs) -> Outcome {
 
 fn add(args: KeyAddArgs) -> Outcome {
     let path = args.force.append_query("/v1/keys");
+    // For `KeySource::Config`, the request has a placeholder, and the daemon takes the key from its
+    // own config file.
     let existing_key = match (&args.file, args.generate) {
         (Some(file), _) => Some(String::from(read(file)?)),
         (None, Some(KeySource::Config)) => Some(KEY_FROM_CONFIG.to_owned()),

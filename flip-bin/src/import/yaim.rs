@@ -42,6 +42,8 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
                     let two = file.path.display();
                     report.note(format!("{one} and {two} differ; using {one}"));
                 }
+                // The first file's interface is the setting of the whole system, so a server needs
+                // its own only if it differs.
                 let interface = interface.filter(|interface| get(first, &["interface"]) != Some(interface));
                 cluster.servers.push(ImportedServer { id: server, interface, ..ImportedServer::default() });
             }
@@ -161,6 +163,7 @@ fn etcd_folder(path: &str) -> String {
 fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &mut ImportMessages) {
     let text = |key| get(settings, &[key]).unwrap_or_default();
     // The folder in etcd is named either by `service`, or by `dcs-namespace` and `dcs-clustername`.
+    // `parts` are the three strings that yaim puts before `ips`.
     let parts = match (text("dcs-namespace"), text("service")) {
         ("", service) if !service.is_empty() => [service, "", ""],
         (namespace, _) => [namespace, text("dcs-clustername"), "/"],

@@ -30,6 +30,8 @@ impl Agent {
             _ => {}
         }
 
+        // The record is only logged, so its sequence number and its wall-clock time are left at
+        // zero.
         let mut record = Record::new(event, config, 0, 0);
         if let Some((level, text)) = library_wording(event) {
             record.level = level;

@@ -31,8 +31,8 @@ impl Rounds {
     }
 }
 
-/// The joining of a [`Lifecycle`](super::Lifecycle) alone, for a caller that wants a catalog and
-/// starts no node. It is driven in the same way, and its result is the last
+/// Joins or bootstraps as a [`Lifecycle`](super::Lifecycle) does, for a caller that wants a catalog
+/// and starts no node. It is driven in the same way, and its result is the last
 /// [`LifecycleOutput::StoreCatalog`].
 pub struct JoinProcedure {
     cx: Context,
@@ -47,8 +47,8 @@ impl JoinProcedure {
         Self { cx: Context::new(seed, now), rounds: Some(rounds) }
     }
 
-    /// Joins, or founds a cluster if no seed is in one. `vote` is the last
-    /// [`LifecycleOutput::StoreVote`].
+    /// Joins the cluster of the seed servers that `file` lists, or founds one if none of them is in
+    /// a cluster. `vote` is the last [`LifecycleOutput::StoreVote`], and `seed` must be random.
     #[must_use]
     pub fn bootstrap(
         file: JoinConfig,

@@ -2,7 +2,9 @@
 //!
 //! The *driver*, which does the node's I/O, reads the stored state, looks at the host, and passes
 //! both to `Node::restore` as a `NodeSetup`. A *generation* is one run of the daemon, and the
-//! *catalog* is the replicated config. The rules with an R are in `docs/internals/guarantees.md`.
+//! *catalog* is the replicated config. An *item* is a resource that fails over, and a *lease* is
+//! the time-limited right to hold one, which the *voters* among the servers grant. Rules such as R9
+//! are in `docs/internals/guarantees.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,7 +74,8 @@ pub enum Protocol {
 
 /// The state of a node's host at its start.
 pub struct HostSetup {
-    /// As [`HostState::Fenced`](crate::interface::HostState::Fenced).
+    /// True if no item outlives its lease on this host, even if the daemon does not run. See
+    /// [`HostState::Fenced`](crate::interface::HostState::Fenced).
     pub is_fenced: bool,
     /// The items that an earlier generation has left here. They stay until it is clear which server
     /// holds them, unless they need a lease.
@@ -120,7 +123,8 @@ impl Node {
             parts.base.gossip.load_flags(&parts.base.cx, &flags);
         }
 
-        // The waits below are as long as the longest lease, so that comes first.
+        // This comes first, because `set_commands_left` computes from the longest lease how long
+        // the commands of an earlier generation may still run.
         if let Some(lease) = longest_lease {
             parts.base.leases.set_longest_lease(&parts.base.cx, lease);
         }
@@ -130,6 +134,9 @@ impl Node {
 
         match protocol {
             Protocol::Agreement { catalog, local, voter_state } => {
+                // After its start, a voter normally grants nothing until the leases of its earlier
+                // run have expired (the *quarantine*). A standalone member of the library has no
+                // socket, so no other member can hold such a lease.
                 if local.library.is_some_and(|library| library.is_standalone) {
                     parts.base.cx.is_standalone = true;
                     parts.base.leases.end_quarantine();
@@ -190,6 +197,8 @@ impl NodeParts {
 
         cx.has_health_checks = items.health.has_checks;
         members.start(&mut cx, full_mesh);
+        // A node of the library may have found an older key in its state dir. That key is dropped
+        // once the node has a quorum and no server uses it; a timer repeats the check.
         cx.drop_former_secret(members.has_quorum);
         if stored_keys.is_none_or(|stored| stored != keys) {
             // The next start needs this key if the config has another one by then.
@@ -198,12 +207,15 @@ impl NodeParts {
 
         let mut base = LowerLayers { cx, members, gossip, leases };
         items.initialize(&mut base);
+        // A system waits while other members run another version of it.
         items.choose_versions(&mut base);
         base.cx.event(Event::Started { generation });
         let discovery = Discovery::new(&seed, now);
         Self { base, items, replica, voters: None, discovery, was_asked_to_leave: false }
     }
 
+    /// Gives the node its catalog, and the settings of its own file that apply to this server alone
+    /// (`local`). Among those are the *seeds*: addresses at which other members may be found.
     pub(super) fn restore_catalog(&mut self, catalog: Catalog, mut local: LocalSettings) {
         let LowerLayers { cx, members, .. } = &mut self.base;
         cx.channel.addresses.seed_addresses = local.seed_addresses().to_vec();

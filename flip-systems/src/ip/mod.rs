@@ -213,10 +213,13 @@ impl IpManager {
         let mut state = self.lock();
         // This hook changes the item, so a drift report that is still queued is out of date.
         self.core_reports.forget(state.items[item].item_ref);
+        // An address that has failed duplicate address detection cannot be repaired, only added
+        // again.
         state.remove_dad_failed(item)?;
         // The hook has spent part of the lease waiting for probes and for other tasks.
         state.install(item, lease::adjust_for_delay(lifetime, clock::now()))?;
 
+        // The fence's background task starts only once, when the fence first has an nftables table.
         if state.fence.claim_watch_task() {
             lock(&self.tasks).background.push(BackgroundTask::spawn(fence::watch(Arc::downgrade(self))));
         }
@@ -251,6 +254,8 @@ impl IpManager {
 
     /// Announces an item, and resets the connections that clients had with its former holder.
     fn start_serving(self: &Arc<Self>, state: &mut AddressState, item: usize) {
+        // If this process was stopped for a while, its overdue announcements must not go out with
+        // this one: another server may have taken their addresses.
         state.announcer.skip_if_stalled(clock::now());
         self.start_announcing(state, item);
         // The resets come after the announcement, so that the clients' replies arrive here. An
@@ -263,7 +268,9 @@ impl IpManager {
         }
     }
 
-    /// Starts to reset the connections that clients had with the former holder of an address.
+    /// Starts to reset the connections that clients had with the former holder of an address, by
+    /// sending them *tickle* ACKs. A client answers with an ACK, to which this host replies with a
+    /// reset.
     fn start_client_resets(&self, state: &AddressState, address_index: usize) {
         if let Some(connections) = self.connections.get() {
             let address = &state.addresses[address_index];
@@ -296,6 +303,8 @@ impl IpManager {
         self.core_reports.forget(state.items[item].item_ref);
         self.stop_client_resets(&state, item);
         self.start_draining(&mut state, item, to_drain);
+        // Routers need a moment to learn that a routed address is gone, so a short-lived copy
+        // stays.
         state.linger_for_route_withdrawal(item);
         state.remove_item(item)
     }

@@ -1,8 +1,12 @@
 //! Remembers what the merged config files (`"reload": "merge"`) have changed, so that the next file
-//! can be compared with that. The *base* is the cluster's first file. *Applied* is the base with
-//! the changes of all later files, but without those of commands.
+//! can be compared with that. The cluster's config is kept in the replicated *catalog*, and both
+//! files and an operator's commands change it. The *base* is the file on which the catalog is
+//! built. *Applied* is the base with the changes of all later files, but without those of commands.
 //!
-//! This history is kept in *notes*: catalog entries that are replicated, but are no part of the
+//! An *entry* is a server, a system, an item or the cluster's settings. A `CatalogKey` names an
+//! entry, and a `KeyPath` names one *key* within it, such as a server's `ip`.
+//!
+//! This history is kept in *notes*: catalog records that are replicated, but are no part of the
 //! config. Older releases store and replicate them unread.
 //!
 //! | note | holds |
@@ -34,6 +38,7 @@ const LATEST_FILE: &str = "latest file";
 
 /// How many files are remembered. An older one is no longer recognized as an old copy.
 const MAX_SEEN_FILES: usize = 1000;
+/// The longest previous value that a note keeps, in bytes of JSON.
 const MAX_PREVIOUS_VALUE_LEN: usize = MAX_CATALOG_ENTRY_LEN / 8;
 
 /// The text of a note `applied HASH`.
@@ -43,10 +48,14 @@ struct AppliedNote {
     change: Applied,
     /// The value that files gave the key before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The value that files gave the key before. With it, `drop_repeated_changes` recognizes a file
+    /// that only repeats an earlier change, and would undo a command.
     previous: Option<Value>,
     /// True if the server that made the change had not loaded `previous`. Its file may be the older
     /// one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// True if the server that made the change had never loaded a file with `previous`. The order
+    /// of the two files is then unknown: the one that was merged later may be the older one.
     concurrent: bool,
 }
 
@@ -67,6 +76,7 @@ enum Applied {
     Key(JsonKey, KeyPath, Option<Value>),
 }
 
+/// The state of one of the cluster's settings in *applied*.
 enum AppliedSetting {
     AsInBase,
     Set(Value),
@@ -183,6 +193,7 @@ impl Catalog {
         }
     }
 
+    /// Returns whether the file with this hash is the base, or was loaded since.
     pub(super) fn has_seen(&self, hash: u64) -> bool {
         self.value(&seen_note_key(hash)).is_some() || Entries::of_file(self.file()).hash() == hash
     }
@@ -211,7 +222,8 @@ impl Catalog {
 }
 
 impl CatalogTransaction {
-    /// Records in *applied* that a file has changed an entry.
+    /// Records in *applied* that a file has changed an entry. `plan` has the entries of that file,
+    /// and *applied* as it was before.
     pub(super) fn record_applied(
         &mut self,
         catalog: &mut Catalog,

@@ -52,7 +52,8 @@ struct PeerSessions {
     former: Option<Box<ProvenSession>>,
     /// A second daemon with this id, which is refused while the first one is alive.
     duplicate: Option<SecondDaemon>,
-    /// The address from which such a session last answered a challenge.
+    /// The address from which a sender at another address than the known one last answered a
+    /// challenge. The module `other_address` recognizes a restart of the second daemon by it.
     duplicate_addr: Option<SocketAddr>,
     /// The challenge that a new session has to return.
     challenge: SessionChallenge,
@@ -170,6 +171,7 @@ impl Sessions {
         self.peers[server].get_or_insert_default()
     }
 
+    /// Moves the entries to the positions that their servers have in a new config.
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
         self.peers.resize_with(to.servers().max(self.peers.len()), || None);
         to.row_of_servers(&mut self.peers, || None);

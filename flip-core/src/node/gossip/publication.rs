@@ -6,7 +6,7 @@
 //!  publisher                          receiver
 //!     │ Delta {seq}  ───────────────▶    │  applies it, if it has `seq - 1`
 //!     │ Facts {seq}, repeated ──────▶    │  with the list if that is short, and the cluster small
-//!     │ ◀─────────────── FactsWanted     │  after a gap, with backoff, until they are there
+//!     │ ◀─────────────── FactsWanted     │  after a gap, with backoff, until it has the facts
 //!     │ Facts, or State by stream ──▶    │  the whole list of this one server
 //! ```
 //!
@@ -79,6 +79,8 @@ impl Gossip {
     /// Repeats this node's facts to all servers that are up.
     pub(crate) fn repeat_facts(&mut self, cx: &mut Ctx, members: &Membership) {
         let facts = self.own_facts_for_datagram(cx);
+        // Without the list of items (`held`), the message only tells a receiver whether it is
+        // behind.
         let version = Message::Facts(FactsMessage { held: None, ..facts });
         let whole = Message::Facts(facts);
 
@@ -114,6 +116,8 @@ impl Gossip {
             return self.send_facts(cx, from);
         }
 
+        // The list is too long for a datagram. It goes by stream, in a `FullState` that has nothing
+        // but these facts, and does not ask for the receiver's state (`answer`).
         let by_stream = true;
         let state = FullState {
             answer: false,

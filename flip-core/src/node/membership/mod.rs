@@ -96,11 +96,13 @@ pub(crate) struct Membership {
     pub(crate) cases: BTreeMap<usize, Case>,
     /// The sequence number of this node's newest ballot, about any server.
     ballot_seq: u32,
+    /// The details that are remembered about single servers, such as their feature versions.
     records: ServerRecords,
     /// The servers that run another config. Cached, because every item step reads it.
     skewed_servers: BTreeSet<usize>,
     /// Until when the members are busy with a large change of the catalog.
     load_expected_until: Time,
+    /// The pings to an address outside of the cluster, which show that this node's network works.
     pub(crate) witness: WitnessPings,
     probe_schedule: ProbeSchedule,
     /// The pause after the next round of greetings, the pings to servers that are not up.
@@ -119,10 +121,12 @@ pub(crate) struct Membership {
     /// Since when this node has seen a quorum without a break.
     quorum_since: Option<Time>,
     pub(crate) leaving: Option<LeaveState>,
+    /// The queries by which this node finds out whether the cluster has removed it.
     pub(crate) removal: RemovalDetector,
     pub(crate) seeds: SeedDiscovery,
     /// Reports that an older daemon has this server's id, by the member that sent the report.
     duplicate_reports: BTreeMap<usize, DuplicateReport>,
+    /// The voter sets of this process's earlier configs.
     pub(crate) former_voter_sets: FormerVoterSets,
     reassigned: ReassignedShortIds,
 }
@@ -160,7 +164,8 @@ impl Membership {
         }
     }
 
-    /// Remaps positions after a config change.
+    /// Remaps positions after a config change. All fields are listed, so that a new one cannot be
+    /// forgotten.
     pub(crate) fn reindex(&mut self, cx: &Ctx, to: &IndexMap) {
         let Self {
             swim: _,

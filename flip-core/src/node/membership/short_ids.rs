@@ -39,8 +39,8 @@ pub(super) struct ReassignedShortIds {
 }
 
 impl Membership {
-    /// Follows a change of short ids. [`Self::join_new_servers`] then tells the SWIM layer its
-    /// members.
+    /// Follows a change of short ids. The SWIM layer (the failure detector) knows servers by their
+    /// short ids, so it starts anew. [`Self::join_new_servers`] then tells it its members.
     pub(crate) fn renumber(&mut self, cx: &mut Ctx, to: &IndexMap) {
         self.view.renumber(to);
         self.former_voter_sets.renumber(to);
@@ -90,8 +90,9 @@ impl Membership {
         self.is_config_known(server) && !self.has_other_config(server)
     }
 
-    /// Returns whether a message may be about another server than it seems. Such messages are
-    /// repeated, or made up for by digests.
+    /// Returns whether a message may be about another server than it seems. Dropping it is safe:
+    /// such messages are repeated, or the periodic comparison of state (by digests) repairs the
+    /// loss.
     pub(crate) fn has_ambiguous_subject(&self, cx: &Ctx, sender: usize, message: &Message) -> bool {
         let about = match message {
             Message::Ballot(ballot) => ballot.about,

@@ -7,8 +7,8 @@
 //! - answer the edits that wait for the change (`answer_voter_edits`),
 //! - copy the agreed set into the config's list `voters`, for older releases (`copy_voters`).
 //!
-//! A *founding* is the sequence of voter sets that began with one bootstrap. Beside older releases
-//! there is no agreement, and the config's list decides.
+//! A *founding* is the sequence of voter sets that began with one bootstrap. While a member runs an
+//! older release, there is no agreement, and the config's list decides who votes.
 
 mod goal;
 
@@ -26,8 +26,10 @@ use crate::rules::voters::goal::VoterGoal;
 /// The part of a replica that only the agreement needs.
 #[derive(Default)]
 pub(super) struct AgreementState {
-    /// None beside older releases, where the config lists the voters.
+    /// None while a member runs an older release, because the config lists the voters then.
     pub(super) agreed_voters: Option<AgreedVoters>,
+    /// True if this node knew no voter set yet when the last write began. Some edits, such as an
+    /// operator's choice of a vote, have to wait for that set (`needs_first_voter_set`).
     pub(super) awaits_first_voter_set: bool,
     /// Edits that a majority has stored, and whose change of the voters is under way.
     pub(super) waiters: Vec<EditWaiter>,
@@ -55,14 +57,16 @@ pub(crate) enum VoterChangeProgress {
 }
 
 impl ReplicaManager {
-    /// Returns the voters of a set that may stay, and those of the config's list that wait for a
-    /// vote.
+    /// Returns the voters that the config's list should name: those of the agreed `set` that the
+    /// goal lets keep their vote, and those that are on the list already and that the goal wants as
+    /// voters, even if the set does not have them yet.
     pub(crate) fn intended_voters(&self, set: &VoterSet, goal: &VoterGoal) -> BTreeSet<String> {
         let staying = set.voters.iter().map(|voter| &voter.name).filter(|name| goal.allows(name));
         let waiting = self.listed_voters().filter(|name| goal.voters.contains(*name));
         staying.chain(waiting).cloned().collect()
     }
 
+    /// Returns the ids in the config's list `voters`, which may differ from the agreed set.
     fn listed_voters(&self) -> impl Iterator<Item = &String> {
         let wanted = &self.adoption.wanted;
         wanted.voters.iter().map(|voter| &wanted.servers[*voter].id)
@@ -82,15 +86,17 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns whether this server's own file named other voters at its start than before.
+    /// Returns whether the voters in this server's own config file were changed before this start.
     pub(crate) fn has_edited_voters(&self) -> bool {
         self.replica.as_ref().is_some_and(|replica| replica.catalog.has_edited_voters)
     }
 
-    /// Returns whether the catalog has an edit of a vote or a removal, which may shorten the list
-    /// of voters.
+    /// Returns whether an edit has given or taken a vote, or has removed a server. The config's
+    /// list may then lack servers that still vote, so a node without a voter set asks all members
+    /// for theirs before it founds one.
     pub(crate) fn has_vote_edits(&self) -> bool {
         let mut records = self.replica.iter().flat_map(|replica| replica.catalog.records());
+        // A record without a value marks a removal.
         records.any(|(key, record)| match record.value {
             Some(_) => catalog::is_desired_vote(key),
             None => matches!(key, CatalogKey::Server(_)),
@@ -114,6 +120,7 @@ impl ReplicaManager {
 
         let peer = base.cx.hash_of(server);
         if replica.agreement.finished_pull_start.get(&peer).is_some_and(|began| *began >= since) {
+            // The pull has ended, but its entries may still be on their way to the disk.
             return !replica.is_busy();
         }
 
@@ -141,6 +148,8 @@ impl ReplicaManager {
             return;
         }
 
+        // Pending voters are servers that are about to get a vote. They make the warning about too
+        // few voters below unnecessary.
         let has_pending_voters = !replica.pending_voters(&base.cx.config).is_empty();
         let is_done = progress == VoterChangeProgress::Done;
         let due: Vec<_> = replica
@@ -174,7 +183,8 @@ impl ReplicaManager {
     }
 }
 
-/// Returns whether an entry may take a vote from a server, or give it one.
+/// Returns whether an entry may take a vote from a server, or give it one: the removal of a server,
+/// the cluster's settings (which have the list `voters`), or the edit of a vote.
 pub(super) fn concerns_voters((key, record): &CatalogEntry) -> bool {
     match key {
         CatalogKey::Server(_) => record.value.is_none(),

@@ -6,6 +6,10 @@
 //!
 //! A *pull* fetches another server's entries in pages. The config normally waits for the last page,
 //! so that all pages share one config too.
+//!
+//! To *compose* a config is to compute it from the catalog and this server's local settings.
+//! `Replica::composed` caches the last result, with the keys that have changed since, so that the
+//! next config can be derived from it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +22,9 @@ use crate::config::{Config, ResolvedHosts};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager, WriteBatch, agreement};
 
-/// The most that the servers add to the pause between two configs. It is short, because no first
-/// voter set is chosen, and no item moves, until the members have the same config.
+/// The upper limit for the part of `min_apply_interval` that grows with the number of servers. It
+/// is short, because no first voter set is chosen, and no item moves, until the members have the
+/// same config.
 const MAX_SERVER_ADOPTION_DELAY: Duration = Duration::from_secs(2);
 
 /// How urgently the stored catalog must be applied.
@@ -54,6 +59,8 @@ impl ReplicaManager {
         let (catalog, local) = (&replica.catalog, &replica.local);
         let composed = match replica.composed.take() {
             Some(composed) if composed.is_current() => Ok(composed),
+            // The cached config is brought up to date. The empty list means no further changed
+            // keys.
             Some(composed) => composed.after(catalog, local, []),
             None => ComposedConfig::new(catalog, local),
         };
@@ -63,7 +70,8 @@ impl ReplicaManager {
                 let config = Arc::clone(composed.config());
                 replica.composed = Some(composed);
                 replica.config_error = None;
-                // A change of a note leaves the config as it is.
+                // Some entries (notes) are no part of the config. If only those have changed, the
+                // config is still the one that the node has adopted.
                 (!Arc::ptr_eq(&config, &self.adoption.wanted)).then_some(config)
             }
             Err(invalid) => {
@@ -79,7 +87,9 @@ impl ReplicaManager {
 }
 
 impl Replica {
-    /// Records how a batch, one write to the disk, changes the config, and how urgent that is.
+    /// Records how a batch, one write to the disk, changes the config, and how urgent that is. A
+    /// batch may have entries from other servers, edits that were requested from this node, and a
+    /// new config file (`file`, or `local` for the settings of this server alone).
     pub(super) fn track_config_change(&mut self, batch: &mut WriteBatch, debounces_server_changes: bool) {
         let has_file = batch.file.is_some() || batch.local.is_some();
         // A `Home` key says where an item belongs, or has other state that no config file has.
@@ -88,11 +98,13 @@ impl Replica {
                 .entries
                 .iter()
                 .all(|(key, _)| matches!(key, CatalogKey::Item(..) | CatalogKey::Home(..)));
-        // Only a batch with requests to this node comes with a composed config.
+        // This node composes the resulting config before it writes its own edits. So a batch
+        // without such a config, and without a file, has only entries of other servers.
         let is_from_others = !has_file && batch.composed.is_none();
         let may_wait = changes_only_items
             || (debounces_server_changes && is_from_others && batch.entries.iter().all(is_routine));
 
+        // `former_voters` is set if an edit on this node changes the voters that the config lists.
         let urgency = if may_wait && batch.former_voters.is_none() {
             ApplyUrgency::Debounced
         } else if batch.composed.is_some() {
@@ -105,6 +117,7 @@ impl Replica {
         self.apply_pending |= has_file || !batch.entries.is_empty() || batch.composed.is_some();
 
         if batch.entries.iter().any(|(key, _)| matches!(key.as_home(), Some(HomeKey::Home { .. }))) {
+            // Items have just got new homes, so the balancer starts its wait anew.
             self.balancer.note_new_homes();
         }
         if !changes_only_items {
@@ -113,6 +126,8 @@ impl Replica {
             self.rebalance_due = None;
         }
 
+        // The cache takes the batch's config if there is one. Otherwise a new file invalidates all
+        // of the cache, and entries invalidate only their keys.
         if let Some(composed) = batch.composed.take() {
             self.composed = Some(composed);
         } else if has_file {
@@ -140,6 +155,8 @@ impl Replica {
     /// config is not the last one that was composed.
     pub(super) fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Config>> {
         self.local.set_resolved_hosts(answers);
+        // The batch that is being written will replace the local settings and the cached config.
+        // Its copies get the addresses too, or the old ones would come back.
         if let Some(batch) = &mut self.storing {
             if let Some(local) = &mut batch.local {
                 local.set_resolved_hosts(answers);
@@ -156,7 +173,9 @@ impl Replica {
 }
 
 /// Returns the minimum time between two debounced configs. Applying one costs time for each item,
-/// and a datagram to each server.
+/// and a datagram to each server. So the interval is the sum of a delay per item, unless the config
+/// is small, and a delay per server, if changes of servers are debounced. The second part is longer
+/// while the members are overloaded.
 pub(super) fn min_apply_interval(base: &LowerLayers) -> Duration {
     let items = base.cx.config.item_count();
     let counted_items = if items > limits::MAX_SMALL_CONFIG_ITEMS { items as u32 } else { 0 };
@@ -170,8 +189,9 @@ pub(super) fn min_apply_interval(base: &LowerLayers) -> Duration {
     for_items + for_servers.min(MAX_SERVER_ADOPTION_DELAY)
 }
 
-/// Returns whether changes of servers are debounced like those of items. They never are beside
-/// older releases (rule R9), because there the config itself says who votes.
+/// Returns whether changes of servers are debounced like those of items. They are in a large
+/// cluster, but not while a member runs an older release (rule R9), because the config itself then
+/// says who votes.
 pub(super) fn debounces_server_changes(base: &LowerLayers) -> bool {
     base.cx.is_large_cluster() && !base.cx.voting.is_legacy()
 }

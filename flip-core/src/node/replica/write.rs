@@ -8,7 +8,11 @@
 //!    that other servers have *pushed* here, and pushes this node's own entries to them.
 //!
 //! A *pull* fetches the entries that this node lacks from another server. A *digest* is a hash of
-//! the catalog, by which the servers notice that they differ.
+//! the catalog, by which the servers notice that they differ. A catalog is *complete* if it is
+//! known to have everything that the others have, and that mark is stored too.
+//!
+//! Two files appear here. The catalog is stored in a file in the state dir. `batch.file` is
+//! something else: a new version of the operator's config file, on which the catalog is based.
 
 use std::time::Duration;
 
@@ -37,11 +41,14 @@ const MIN_COMPACTION_LEN: usize = 1 << 20;
 impl ReplicaManager {
     /// Begins to write the changes that wait, unless a write is under way.
     pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
+        // If this node has fetched a whole catalog to replace its own, that write goes first.
         self.store_fetched_catalog(&mut base.cx);
         let Some(mut replica) = self.replica.take() else { return };
 
         let mut answers = Vec::new();
         if replica.storing.is_none() && replica.batched_joins_due(base).is_none_or(|due| due <= base.cx.now) {
+            // `start_batch` has no access to the rest of the node, so it gets copies of these two
+            // facts.
             replica.agreement.awaits_first_voter_set = base.cx.voting.is_unfounded();
             replica.has_balancer = base.expects_balancer();
             answers = replica.start_batch(&self.adoption.wanted);
@@ -50,7 +57,8 @@ impl ReplicaManager {
             }
         }
 
-        // If nothing has to be written, the entries of the others are on disk already.
+        // If nothing has to be written, the entries that others have pushed are on disk already,
+        // and can be acknowledged at once.
         let is_idle = replica.storing.is_none();
         let acks = if is_idle { std::mem::take(&mut replica.queued.acks) } else { Vec::new() };
         let count = replica.catalog.count();
@@ -63,6 +71,8 @@ impl ReplicaManager {
             self.answer_edit(base, requester, result.map_err(CommandFailure::from));
         }
         self.acknowledge(base, acks, count);
+        // While a member runs an older release, an edit of the voters is first proposed to the
+        // present voters. This sends such a proposal, if there is a new one.
         self.propose(base);
     }
 
@@ -80,6 +90,7 @@ impl ReplicaManager {
             self.on_write_failed(base, batch, why);
             return None;
         }
+        // This was the write of a fetched catalog, which replaces the present one as a whole.
         if let Some(catalog) = batch.replacement {
             return self.switch_catalog(base, *catalog);
         }
@@ -95,7 +106,8 @@ impl ReplicaManager {
             replica.digest_due.get_or_insert(base.cx.now + DIGEST_DELAY);
         }
 
-        // The edits that a new file ends must be listed before the file is set.
+        // A config file with a higher version cancels the edits of the old file's entries. The
+        // event below lists those edits, and they can be found only before the new file is set.
         let adopted_file =
             batch.file.as_ref().map(|file| (file.version, replica.catalog.ended_by(file.version)));
         replica.track_config_change(&mut batch, debounces_server_changes(base));
@@ -106,12 +118,16 @@ impl ReplicaManager {
         if batch.entries.len() > MAX_LIGHT_BATCH_LEN {
             base.members.expect_load(base.cx.now);
         }
+        // In a large cluster, pushing a large batch to all members would take too long. Instead a
+        // few members get the digest, pull the entries, and pass the digest on.
         let is_rumor = exchange::is_spread_by_rumor(&base.cx, batch.entries.len());
         replica.merge_stored_entries(batch.entries);
 
         if let Some(local) = batch.local {
             replica.adopt_local_settings(local);
         }
+        // The batch had the changes of this server's own config file. That file is remembered, so
+        // that the next reload can be compared with it.
         if let Some(file) = batch.merged {
             replica.set_loaded(file);
             replica.save_loaded(&mut base.cx);
@@ -159,7 +175,8 @@ impl ReplicaManager {
         }
 
         self.write_next(base);
-        // The completeness is left to a later write. Starting one for it would spin on a failing
+        // If the batch was to store whether the catalog is complete, a later write does that. The
+        // flag is set after `write_next`, which would otherwise retry without end on a failing
         // disk.
         if let Some(replica) = &mut self.replica {
             replica.completeness_unsaved |= batch.saves_completeness;
@@ -181,9 +198,9 @@ impl ReplicaManager {
 }
 
 impl Replica {
-    /// Returns when the queued changes are written, if they are only joins to a large cluster.
-    /// Servers that join at once then come in few batches, and each batch costs a datagram between
-    /// all members.
+    /// Returns the time until which the queued changes are held back; none if they need not wait.
+    /// Only joins to a large cluster wait. Each batch costs a datagram between all members, so
+    /// servers that join at the same time should share few batches.
     pub(super) fn batched_joins_due(&self, base: &LowerLayers) -> Option<Time> {
         let QueuedChanges { entries, file, requests, .. } = &self.queued;
         let has_only_joins = entries.is_empty()

@@ -1,6 +1,10 @@
-//! Gives up the agreed voter set while a member runs an older release, which takes no part in the
-//! agreement (rule V17 in `rules::voters`). This node is then `Legacy`: like the older release, it
-//! takes its voters from the config. `VoterAgreement::advance` calls this.
+//! Gives up the agreed voter set while a member runs an older release (rule V17 in
+//! `rules::voters`). `VoterAgreement::advance` calls this.
+//!
+//! The *voters* are the servers that grant leases and declare others down. Normally they agree by
+//! Paxos on each change of their set. An older release takes no part in that agreement, and reads
+//! the voters from the config. All members must count the same voters, so this node then reads them
+//! from the config too. That state is called `Legacy`.
 //!
 //! A *founding* is the choice of a first voter set, with all sets that descend from it. A set is
 //! *settled* when the leases of the set before it are over.
@@ -27,8 +31,10 @@ impl VoterAgreement {
             return;
         }
         if self.is_legacy() {
-            // A founding that has begun would keep this server from consenting to changes of the
-            // config's voters, so its Paxos votes are dropped.
+            // This node may have accepted a proposal for a first voter set. That set may have been
+            // chosen, so the node refuses all changes of the config's voters meanwhile
+            // (`may_consent`). The older member rules out a founding, so the Paxos votes are
+            // dropped.
             self.update(|state| state.acceptor = Acceptor::default());
         } else if self.set().is_none_or(|set| set.is_settled() && base.cx.config.voters == wanted.voters) {
             // The fallback is safe only if the config lists exactly the agreed voters. Otherwise
@@ -37,7 +43,9 @@ impl VoterAgreement {
         }
     }
 
-    /// Returns whether a member answers, and takes no part in the agreement.
+    /// Returns whether a member runs an older release: it answers, its feature version is too low
+    /// for the agreement, and its present process has sent no voter status. A server that was
+    /// removed from the config (`retired`) does not count.
     pub(super) fn predates_agreement(&self, base: &LowerLayers, server: usize) -> bool {
         let spec = &base.cx.config.servers[server];
         !spec.retired
@@ -45,6 +53,8 @@ impl VoterAgreement {
             && self.peers.get(&spec.id).is_none_or(|peer| peer.status.is_none())
     }
 
+    /// Takes the voters from the config from now on. `abandoned` is the founding that is given up,
+    /// if any. This node's status names it, so that the members that still use it give it up too.
     pub(super) fn return_to_legacy(&mut self, base: &mut LowerLayers, abandoned: Option<ClusterFounding>) {
         self.change_source(base, VoterSource::Legacy { abandoned });
     }

@@ -5,7 +5,8 @@
 //! A server's own record (its log of observations) is searched first. Only if that explains nothing
 //! does the server get a line from what the others recorded about it.
 //!
-//! A *run* is the time in which one daemon process was recording. All times are in milliseconds.
+//! The evidence consists of *spans*: periods in which something was true of one server. A *run* is
+//! the span in which one daemon process was recording. All times are in milliseconds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

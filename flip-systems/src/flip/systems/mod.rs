@@ -35,7 +35,8 @@ pub struct Systems {
     drift: Arc<Drift>,
     bus: Arc<Bus>,
     leftovers: Vec<Leftover>,
-    /// How many servers before this one in the config share its host.
+    /// How many servers before this one in the config share its host. `open` passes it to the
+    /// systems, so that each daemon on a host marks its addresses differently.
     siblings: usize,
     /// The position of this server in the config.
     me: usize,
@@ -166,8 +167,8 @@ impl Systems {
         }
     }
 
-    /// Waits for the next change that no hook made: an item that was added or removed outside of
-    /// flip. Cancel safe.
+    /// Waits for the next change that no hook made: an item that was added (true) or removed
+    /// (false) outside of flip. Cancel safe.
     pub async fn drift(&self) -> (ItemRef, bool) {
         loop {
             let (item, present) = self.drift.next_change().await;
@@ -183,8 +184,8 @@ impl Systems {
         &self.drift
     }
 
-    /// Returns the place in the current config of an item that a system reports; `None` if it is no
-    /// longer served.
+    /// Returns the position in the current config of an item that a system has reported by its
+    /// stable numbers; `None` if it is no longer served.
     pub(crate) fn locate(&self, item: ItemRef) -> Option<ItemRef> {
         self.table.locate(item)
     }

@@ -70,6 +70,7 @@ impl IpManager {
     pub(crate) fn check_host_items(&self, state: &mut AddressState, found: &[AddressMatch]) {
         for item in 0..state.items.len() {
             let managed = &state.items[item];
+            // A vacant entry is that of an item which this server no longer serves.
             let host_copy = if managed.vacant {
                 None
             } else {
@@ -79,6 +80,8 @@ impl IpManager {
 
             let managed = &mut state.items[item];
             if text == managed.host_copy {
+                // If another system served the item before, the core's view may be stale, so the
+                // state is reported once although it has not changed.
                 if std::mem::take(&mut managed.needs_host_copy_report) {
                     self.core_reports.report(managed.item_ref, SystemReport::HostHas(text));
                 }

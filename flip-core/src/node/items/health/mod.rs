@@ -6,10 +6,11 @@
 //!  Unproven or Fit ──────── `fall` failures in a row ───▶ Unhealthy
 //! ```
 //!
-//! An item is as fit as the worst of its checks. An `Unproven` item is not taken, but stays if it
-//! is here, so that a restart of the daemon moves nothing. In the first second after the start, it
-//! counts as `Young` instead, and the other servers wait for it: most checks finish in that time,
-//! and the item need not move twice.
+//! A server is as fit for an item as the worst of the item's checks. If that check is `Unproven`,
+//! the server does not take the item, but keeps it if it has it, so that a restart of the daemon
+//! moves nothing. In the first second after the start, `Unproven` counts as `Young`, and the other
+//! servers do not take the items that belong here: most checks finish in that time, and the items
+//! need not move twice.
 //!
 //! `schedule` runs the checks, and `results` counts them. `inconclusive` handles runs that could
 //! not query the service, and `hold_down` delays the recovery of a check that flaps.
@@ -54,6 +55,7 @@ pub(crate) struct HealthChecks {
     running: BTreeMap<u64, usize>,
     /// Checks that are due, but have to wait because too many run.
     waiting: VecDeque<usize>,
+    /// The id of the next run.
     next_id: u64,
     /// Some item of the config has a health check.
     pub(crate) has_checks: bool,
@@ -189,6 +191,7 @@ struct CheckTracker {
     /// The item that must be active here for the check to succeed.
     required_item: Option<usize>,
     state: Fitness,
+    /// When `state` last changed.
     since: Time,
     /// Successes in a row, if the last result was one.
     successes: u32,
@@ -200,10 +203,11 @@ struct CheckTracker {
     inconclusive_runs: u32,
     /// At least one run was conclusive.
     ever_conclusive: bool,
-    /// When an edit of the config added the check; none once it has passed on some server.
+    /// When an edit of the config added the check; none once it has passed on some server. Until
+    /// then, `inconclusive` does not count its failures.
     added_at: Option<Time>,
     /// The failure that ended its healthy state was a timeout, while this server held an item that
-    /// depends on the check.
+    /// depends on the check. `hold_down` takes that as a sign of overload by the item's clients.
     timed_out_as_holder: bool,
     flaps: FlapCount,
     /// Since when it has succeeded again without counting as healthy yet.
@@ -277,10 +281,10 @@ impl CheckTracker {
     }
 }
 
-/// Returns the item that must be active on a server for a check to succeed there: one whose service
-/// runs only on its holder (`first`), or whose address the check connects to. `item` is none for a
-/// check of the whole system. Only the holder runs such a check, and the other servers count as
-/// fit.
+/// Returns the item that must be active on a server for a check to succeed there. That is the
+/// check's own item if it has commands that start its service on the holder (`first`), or else the
+/// item whose address the check connects to. `item` is none for a check of the whole system. Only
+/// the holder runs such a check, and the other servers count as fit.
 fn required_item(system: &System, item: Option<usize>, check: &Check) -> Option<usize> {
     if item.is_some_and(|item| !system.items[item].first.is_empty()) {
         return item;

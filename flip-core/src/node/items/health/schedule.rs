@@ -1,5 +1,6 @@
-//! Decides when each health check runs. The driver executes a run and reports to
-//! [`Items::on_check_done`], and `results.rs` counts the result.
+//! Decides when each health check runs. The *driver*, which does the node's I/O, executes a run and
+//! reports to [`Items::on_check_done`], and `results.rs` counts the result. A server is *fit* for
+//! an item (a resource that fails over) while the item's checks are healthy there.
 //!
 //! A check is identified by its index in `HealthChecks::trackers`, and has one timer: it starts the
 //! next run, or times out the current one. The interval varies by a tenth. At most 64 checks run at
@@ -53,6 +54,7 @@ impl Items {
 
     /// Starts a check that is due, or gives up a run of it that has taken too long.
     pub(crate) fn on_check_timer(&mut self, base: &mut LowerLayers, index: usize) {
+        // A node that has left the cluster and stopped runs no more checks.
         if base.members.leaving.as_ref().is_some_and(|leaving| leaving.done) {
             return;
         }
@@ -75,6 +77,9 @@ impl Items {
     /// Returns whether a check cannot succeed here, because its item is not active here.
     fn check_needs_absent_item(&self, base: &LowerLayers, index: usize) -> bool {
         let CheckTracker { at, spec, required_item, .. } = &self.health.trackers[index];
+        // A check may need one particular item, for example because it connects to that item's
+        // address. Or the config says that it passes only on the holder of the items that it
+        // checks.
         match *required_item {
             Some(item) => self.local_state(ItemRef { system: at.system, item }) != ItemState::Active,
             None => spec.passes_on == Some(PassesOn::Holder) && !self.holds_item_of(base, index),
@@ -86,13 +91,18 @@ impl Items {
         self.items_of_check(base, index).any(|at| self.local_state(at) == ItemState::Active)
     }
 
-    /// Skips a check whose item is not active here, and counts it as healthy. Exception: if the
-    /// check failed here recently, a fit peer keeps the item for now.
+    /// Skips a check whose item is not active here. The check counts as healthy, because otherwise
+    /// this server could never get the item. But if the check has become unhealthy here recently,
+    /// it keeps its state for as long as all its items are placed on fit peers, so that they do not
+    /// return to a server on which they have just failed.
     fn skip_check(&mut self, base: &mut LowerLayers, index: usize) {
         let tracker = &mut self.health.trackers[index];
         base.cx.timers.set(NodeTimer::Check(index), base.cx.now + tracker.spec.interval);
+        // With this, `end_hold_down_if_harmful` makes the check healthy if no fit peer is left.
         tracker.recovering_since = Some(base.cx.now);
+        // The check no longer counts as new, so its failures are not excused as inconclusive.
         tracker.added_at = None;
+        // A skipped run does not show that the check passes without the load of clients.
         tracker.timed_out_as_holder = false;
 
         let has_failed = tracker.flaps.recent(base.cx.now) > 0;
@@ -150,11 +160,15 @@ impl Items {
 
             let is_holder = self.holds_item_of(base, index);
             let tracker = &mut self.health.trackers[index];
+            // A timeout on the holder may come from the load of the item's clients. `hold_down`
+            // then delays the check's recovery, because the load would return with the item.
             if result.is_err() && tracker.state == Fitness::Fit {
                 tracker.timed_out_as_holder =
                     is_holder && base.cx.now.since(run.since) >= tracker.spec.timeout;
             }
 
+            // The failure of a check that an edit has added counts as inconclusive until the check
+            // has passed on some server.
             let result = self.downgrade_failure_of_new_check(base, index, result);
             self.count_run(base, index, result);
         }
@@ -208,6 +222,7 @@ impl Items {
     /// reports that it has it.
     pub(super) fn is_role_on_peer(&self, base: &LowerLayers, index: usize) -> bool {
         let tracker = &self.health.trackers[index];
+        // A check of a whole system has no item of its own, so the system's first item stands in.
         let at = ItemRef { system: tracker.at.system, item: tracker.at.item.unwrap_or_default() };
         let has_item = at.item < base.cx.config.systems[at.system].items.len();
         tracker.spec.tests_a_role() && has_item && self.has_fit_peer(base, at)

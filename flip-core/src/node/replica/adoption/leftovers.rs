@@ -2,9 +2,8 @@
 //! the new (*wanted*) config has removed or changed, but that may still be in use. After each
 //! input, `can_drop_leftovers` tells whether one of them is no longer needed.
 //!
-//! There are three kinds of leftovers. Retired items and servers come after everything that the
-//! wanted config names, so that all nodes place items alike, whichever leftovers each of them
-//! keeps.
+//! An *item* is a resource that fails over, such as a floating IP, and its *hooks* bring it up and
+//! down. There are three kinds of leftovers:
 //!
 //! - A *retired item* (`Item::retired`) has left the config. It is kept while it is on this server,
 //!   a server that is up reports holding it, or this voter has promised its lease to a server. It
@@ -14,6 +13,9 @@
 //!   others take over its items only when it is ready to release them.
 //! - An *outdated item* is one that its hooks would see differently in the new config. Its old form
 //!   is kept until it is released here.
+//!
+//! In the config's lists, retired items and servers come after everything that the wanted config
+//! names. So all nodes place items alike, whichever leftovers each of them keeps.
 
 use std::time::Duration;
 
@@ -72,10 +74,12 @@ impl ReplicaManager {
         })
     }
 
-    /// Returns whether a retired server is still needed: it is up and was heard within the time
-    /// that a verdict takes, a lease is promised to it, or the voter set still involves it.
+    /// Returns whether a retired server is still needed: it is up and has not been silent for as
+    /// long as it takes to declare a server down, a lease is promised to it, or the voter set still
+    /// involves it.
     pub(crate) fn is_server_needed(&self, base: &LowerLayers, server: usize, now: Time) -> bool {
         let peer = base.cx.hash_of(server);
+        // The silence is counted from the server's retirement at the earliest.
         let since = self.adoption.retired.get(&peer).copied().unwrap_or(now);
         let heard = base.members.last_heard(server).map_or(since, |heard| heard.max(since));
         let timeout = base.cx.startup_grace() + base.cx.config.timing.ping_timeout;
@@ -128,7 +132,8 @@ impl ReplicaManager {
         base.cx.timers.set(NodeTimer::DropLeftovers, at);
     }
 
-    /// Pings the retired servers, to find out whether they are still up.
+    /// Handles the timer `DropLeftovers`: pings the retired servers, to find out whether they are
+    /// still up. The timer is an input too, so `can_drop_leftovers` is asked afterwards.
     pub(crate) fn ping_retired_servers(&mut self, base: &mut LowerLayers, items: &mut Items) {
         if !items.table.has_config_leftovers {
             return;

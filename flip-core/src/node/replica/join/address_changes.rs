@@ -17,7 +17,8 @@ use crate::node::replica::requesters::NO_REQUESTER;
 
 impl ReplicaManager {
     /// Makes an edit with the new address of this server, of `server`, or of both, if they have
-    /// moved.
+    /// moved. Without a complete catalog or a quorum it does nothing, and a later summary repeats
+    /// the check.
     pub(crate) fn record_address_changes(&mut self, base: &mut LowerLayers, server: usize) {
         let Some(replica) = self.replica.as_ref().filter(|replica| replica.catalog.is_complete()) else {
             return;
@@ -26,9 +27,10 @@ impl ReplicaManager {
             return;
         }
 
-        // Servers may run different config files of one version. With such a conflict, the address
-        // is written even if this server's own file has it, because the files of the others may
-        // not.
+        // `address_changed` is true if this server had another address before its start. Its
+        // address is then written if the catalog has another one. It is also written if servers run
+        // different config files of one version (`file_conflicts`): the stored address may come
+        // from this server's own file, and the files of the others may lack it.
         let own_address = base.cx.local_addr();
         let must_record_own_address = base.members.removal.address_changed
             && replica.write_error.is_none()
@@ -47,6 +49,8 @@ impl ReplicaManager {
         }
 
         if !edits.is_empty() {
+            // Nobody waits for the answer, so this node's own disk is enough for it (`local`). The
+            // edit is replicated like any other.
             let command = Command::Edit { edits, local: true, force: false, timeout: limits::PROPOSAL_TTL };
             self.on_edit_command(base, NO_REQUESTER, &command);
         }

@@ -1,9 +1,10 @@
 //! Finds the neighbours that get a unicast announcement when an address moves to this server. Some
 //! hosts ignore gratuitous broadcasts, or never see them.
 //!
-//! The candidates are the entries of this host's ARP and NDP caches, and those that the other
-//! servers have reported. `report_neighbours` sends this host's entries to them in turn, over the
-//! *bus*, the channel for messages between servers. The announcer task calls both.
+//! `unicast_targets` chooses among the entries of this host's ARP and NDP caches, and those that
+//! the other servers have reported. `report_neighbours` sends this host's entries to the other
+//! servers, over the *bus*, the channel for messages between servers. The announcer task calls both
+//! functions.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -30,6 +31,8 @@ impl IpManager {
         // The setting `arp_cache` is the interval of the reports. Zero switches them off.
         let interval = state.announcer.settings.arp_cache;
         let members = bus.members();
+        // A member that has just come up may have missed the last report, so the next one comes
+        // early.
         if members.iter().any(|member| !state.announcer.members_up.contains(member)) {
             state.announcer.next_neighbour_report =
                 state.announcer.next_neighbour_report.min(now + FIRST_NEIGHBOUR_REPORT_DELAY);

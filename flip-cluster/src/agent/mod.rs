@@ -115,6 +115,7 @@ struct Agent {
     /// The systems whose items this process cannot serve, and has reported to the node as unusable.
     unserved: BTreeSet<String>,
     handlers: RunningHandlers,
+    /// The handlers that have started, and have not reported yet that they are ready.
     warm_ups: WarmUps,
     /// One task for each revoked handler, which waits until that handler has ended.
     releases: JoinSet<Release>,
@@ -124,6 +125,7 @@ struct Agent {
     failing: BTreeSet<ItemId>,
     /// The handlers that have not finished since this member began to leave.
     unfinished: UnfinishedHandlers,
+    /// Detects that the program's runtime is blocked, so that its handlers cannot run.
     watchdog: Option<Watchdog>,
     membership: Arc<ArcSwap<Membership>>,
     snapshot: SnapshotState,
@@ -133,6 +135,7 @@ struct Agent {
     config_readers: Vec<oneshot::Sender<Arc<Config>>>,
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
+    /// True if this member has no quorum, and is not just starting.
     is_isolated: bool,
     health: Arc<ArcSwap<Health>>,
     metrics: Metrics,
@@ -299,6 +302,7 @@ impl EffectHandler for Agent {
         match effect {
             Effect::Config(new_config) => {
                 self.config = Some(new_config);
+                // The new config may have ended any lease, so the next renewal checks each of them.
                 self.handlers.unshare_all();
                 self.systems_changed = true;
                 self.snapshot.invalidate();

@@ -41,7 +41,8 @@ pub(crate) fn peer_ips(config: &Config) -> Vec<IpAddr> {
 }
 
 impl AssignedItems {
-    /// Adds all items of a system.
+    /// Adds all items of a system. `mark` tells this daemon from others on the same host, and goes
+    /// into the names of its macvlans.
     pub(crate) fn push_system(&mut self, assigned: &SystemAssignment<'_>, mark: u8) -> Result<(), OpenError> {
         self.peer_ips = peer_ips(assigned.config);
         let system = assigned.system;

@@ -197,6 +197,7 @@ async fn supervise_task(
     if let Some(running) = all_tasks.upgrade() {
         lock(&running.0).remove(&at.item);
     }
+    // `false` reports that the item is not present.
     drift.put(at, false);
 }
 

@@ -121,7 +121,8 @@ fn parse_recording_file(path: &Path) -> anyhow::Result<Recording> {
     Ok(Recording::parse(&text)?)
 }
 
-/// Writes the file of `--record`, with the settings of the system and of the item.
+/// Writes the file of `--record`. The settings of the system and of the item are not written: they
+/// tell the recording which secrets to redact.
 fn write_recording(
     path: &Path,
     recording: &Recording,
@@ -160,14 +161,17 @@ fn run_hook(args: &HookRunArgs, config: &Arc<Config>, target: ItemRef, engine: A
 
     let label = format!("{} {} {}", system.name, hook.name(), args.item.as_deref().unwrap_or_default());
     let context = Context { reason, timeout, lifetime: Lifetime::ENDLESS };
+    // `scripted` is none if the system's hooks are native. A hook may take several calls of the
+    // same script, one for each address of a group.
     let scripted = LuaSystem::new(Arc::clone(&engine), system, timeout).ok();
     let calls =
         scripted.as_ref().map(|scripted| scripted.calls(hook, target.item, &context)).unwrap_or_default();
     let script = scripted.as_ref().zip(calls.first()).map(|(scripted, call)| (scripted, &call.script));
 
     let mut checks = system.checks.iter().chain(&system.items[target.item].checks);
-    // A recording replaces only the actions of scripts. So a native hook, or a check that is not
-    // written in Lua, would act on the host in spite of `--answers`.
+    // A recording replaces only the actions of scripts. `acts_for_real` is needed below only if no
+    // script has the function: a native hook, or a check that is not written in Lua, would then act
+    // on the host in spite of `--answers`.
     let acts_for_real =
         hook != ScriptHook::Check || checks.any(|check| !matches!(check.kind, CheckKind::Lua { .. }));
     let has_checks = !system.checks.is_empty() || !system.items[target.item].checks.is_empty();
@@ -181,7 +185,8 @@ fn run_hook(args: &HookRunArgs, config: &Arc<Config>, target: ItemRef, engine: A
         return run_script(scripted, calls, &label);
     }
 
-    // No script has the function, so only a native hook or the checks of the config remain.
+    // No script has the function. For `check`, the checks of the config run instead. For any other
+    // hook, a system with a script fails, and a system without one runs its native hook.
     let is_check = hook == ScriptHook::Check;
     if args.answers.is_some() && acts_for_real && (is_check || script.is_none()) {
         return cannot_run("error: --answers is for scripts, but this hook would act for real");
@@ -387,6 +392,7 @@ fn print_report(label: &str, report: &CallReport) -> Outcome {
     let cpu = format_millis(report.cpu);
     let took = format!("in {wall} ({cpu} CPU, {} KiB, {steps} steps)", memory / 1024);
     let result = match &report.result {
+        // `Absent` means that the script lacks a function which is optional.
         Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => Ok(()),
         Ok(ScriptOutcome::No(why)) | Err(why) => Err(why.clone()),
     };

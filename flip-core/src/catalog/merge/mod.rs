@@ -12,19 +12,25 @@
 //! | *applied* | the catalog | for each key, the value that a file gave it last (`history`) |
 //! | *seen* | the catalog | the hashes of all files that were loaded (`history`) |
 //!
-//! - F1: Only keys that differ from *loaded* count. Without a state dir, all keys count.
+//! - F1: Only keys that differ from *loaded* count. A server without a state directory has no
+//!   *loaded*, so all keys count.
 //! - F2: Of these, only keys that differ from *applied* become an edit. So a change that is
 //!   deployed to three hosts is made once.
 //! - F3: A file that is in *seen* may be a deliberate revert, or an old copy. It is a revert if
 //!   this server was up to date: *loaded* equals *applied* or the latest file. An old copy changes
 //!   nothing.
-//! - F4: Servers may merge files out of order. So a key that gets its previous value back counts as
-//!   a revert only if the order of the two values is known: each was replaced by a server that had
-//!   loaded it. Otherwise the file merely repeats an earlier change, and does not undo a later
-//!   command.
+//! - F4: A file that gives a key its previous value in *applied* may be a revert, or a late
+//!   repetition of an earlier change. It is a revert only if the order of the values is known: this
+//!   server has loaded the present value, and the server that set the present value had loaded the
+//!   previous one. A repetition does not undo a command.
 //!
-//! The file layer of the catalog stays the cluster's first file, the *base*. Later files are
-//! records on top of the base, like commands, so files and commands cannot hide each other.
+//! For example, files on server A set a key to 10 and then to 20, and a command sets the key to 30.
+//! Server B has loaded neither file, and now loads a new one that has 10. B has never loaded the
+//! 20, so by F4 its file is no revert, and the running value stays 30.
+//!
+//! The catalog consists of one file, the *base*, and of records that override it. The base stays
+//! the cluster's first file. Later files become records, like commands, so files and commands
+//! cannot hide each other.
 
 mod base_claims;
 mod differences;
@@ -62,7 +68,8 @@ pub enum MergeScope {
 /// The changes that a file is about to make in a catalog.
 pub(crate) struct MergePlan<'f> {
     file: &'f FileLayer,
-    /// The content of the file, and its hash.
+    /// The content of the file, and its hash. Like `applied` and `loaded`, the content lacks the
+    /// network interfaces of other servers, because only a server's own file sets its interface.
     entries: Entries,
     hash: u64,
     applied: Entries,
@@ -125,6 +132,8 @@ impl<'f> MergePlan<'f> {
         }
 
         let raises_version = file.version > cluster_version && catalog.loaded_file().is_some();
+        // A known file is recorded again if it changes *applied*, as a revert does, or if the
+        // catalog has to remember its higher `version`.
         let becomes_latest = !is_seen || !applied_changes.is_empty() || raises_version;
         Ok(Self { file, entries, hash, applied, loaded, applied_changes, running_changes, becomes_latest })
     }
@@ -139,9 +148,9 @@ impl<'f> MergePlan<'f> {
         self.loaded.as_ref().is_some_and(|loaded| loaded.value(key, path) != self.applied.value(key, path))
     }
 
-    /// Returns the keys of the changed entries. Those of the file are in its order, which new
-    /// entries keep. The removed ones come last, so that a new server finds the voters as they
-    /// were.
+    /// Returns the names of the changed entries, in the order in which to apply them. The entries
+    /// of the file come first and in its order, so that new entries keep that order. The removed
+    /// entries come last, so that a new server finds the voters as they were.
     fn changed_keys(&self) -> Vec<CatalogKey> {
         let changed: BTreeSet<_> = self.applied_changes.keys().chain(self.running_changes.keys()).collect();
         let removed = changed.iter().rev().filter(|key| !self.entries.0.contains_key(key));
@@ -151,8 +160,9 @@ impl<'f> MergePlan<'f> {
         keys
     }
 
-    /// Makes the changes, with stamps from `first` on. Returns what has changed in the running
-    /// config.
+    /// Makes the changes, and returns what has changed in the running config. Each record gets a
+    /// *stamp*, a logical time that decides between concurrent changes. The stamps count up from
+    /// `first`.
     ///
     /// # Errors
     /// If an entry cannot be stored. The resulting config is not checked here.
@@ -168,8 +178,8 @@ impl<'f> MergePlan<'f> {
 
         for key in &self.changed_keys() {
             stamp.count += 1;
-            // An entry's note in *applied* and its record in the running config share one stamp. So
-            // of two concurrent changes, the same change wins in both.
+            // The change of an entry in *applied* and its change in the running config share one
+            // stamp. So of two concurrent changes, the same change wins in both.
             if let Some(change) = self.applied_changes.get(key) {
                 changes.record_applied(catalog, key, change, self, stamp)?;
             }
@@ -194,8 +204,8 @@ impl<'f> MergePlan<'f> {
 /// Returns whether a file with this hash counts although it was seen before (F3). `loaded` is the
 /// file that this server had before it.
 fn is_latest_or_revert(catalog: &Catalog, hash: u64, loaded: &Entries, applied: &Entries) -> bool {
-    // The rest of the latest file still counts: a server that had missed an earlier one may have
-    // brought only a part of it.
+    // The latest file is never an old copy. It may still have changes to make: the server that
+    // merged it first applied only the keys that differed from that server's *loaded* (F1).
     let latest = catalog.latest_file_hash();
     if latest == Some(hash) {
         return true;

@@ -4,6 +4,9 @@
 //!
 //! Commands may have changed or removed the same entry meanwhile. So only the keys that the file
 //! has changed are written, as a JSON merge patch, and the other keys keep their running values.
+//!
+//! The running config is in the `Catalog`, where a `CatalogKey` names a whole entry. A `KeyPath`
+//! names one key within an entry, such as `config.interface`.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +46,7 @@ impl CatalogTransaction {
                     return self.merge_keys(catalog, target, paths, stamp);
                 }
 
-                // A list counts as one key, so it is replaced as a whole.
+                // An entry that is a list has no keys to patch, so it is replaced as a whole.
                 if running == in_file { None } else { replacement_edit(key, in_file) }
             }
             // The entry is not in the running config: a command has removed the entry or its
@@ -53,6 +56,7 @@ impl CatalogTransaction {
 
         let Some(edit) = edit else { return Ok(None) };
         let is_replaced = catalog.value(key).is_some() && *change != EntryChange::Remove;
+        // References to a removed entry stay for now. `MergePlan::apply` removes them at the end.
         self.apply_without_cleanup(catalog, &edit, stamp).map_err(FileRefusal::Conflict)?;
         // An entry that was replaced as a whole is reported as changed, without a list of keys.
         Ok(Some(if is_replaced { EntryChange::Change(BTreeSet::new()) } else { change.clone() }))
@@ -70,13 +74,16 @@ impl CatalogTransaction {
         let running = entries::expand_short_item(running, is_address(catalog, key));
         let running_settings = entries::settings_of(key, running.clone());
 
-        // The items of a federation are compared under a made-up key, which no entry may get.
+        // Keys that have the file's value already need no edit. `GLOBAL_ITEMS` is skipped too: it
+        // is a made-up key under which files are compared for the items that a federation of
+        // clusters shares, and those items are not stored in this catalog.
         let changed = paths.iter().filter(|path| {
             **path != [GLOBAL_ITEMS] && running_settings.get(*path) != file_settings.get(*path)
         });
         let changed: BTreeSet<_> = changed.cloned().collect();
         if *key == CatalogKey::Cluster && paths.iter().any(|path| *path == [VOTERS]) {
-            // A list in the file overrules what commands have said about single votes.
+            // Commands give or take the vote of a single server through *notes*, separate records
+            // in the catalog. A changed `voters` list in the file overrules all of those.
             for id in catalog.server_ids() {
                 self.remove_vote_notes(catalog, &id, stamp);
             }
@@ -88,13 +95,16 @@ impl CatalogTransaction {
         let change = merge_patch(&running, &file_settings, &changed);
         let result = apply_merge_patch(running, &change);
         let edit = match key.clone() {
-            // A script gets an item in the form in which it is written.
+            // The file has the item as a plain string, and the patched object would mean the same.
+            // The string is stored, because a script gets an item in the form in which it is
+            // stored.
             _ if in_file.is_string() && entries::settings_of(key, result.clone()) == file_settings => {
                 replacement_edit(key, in_file)
             }
             CatalogKey::Server(id) => Some(Edit::ChangeServer { id, change }),
             CatalogKey::System(name) => Some(Edit::ChangeSystem { name, change }),
             CatalogKey::Item(system, item) => Some(Edit::ChangeItem { system, item, change }),
+            // No `Edit` patches these entries, so they are patched directly.
             CatalogKey::Cluster | CatalogKey::Home(..) => {
                 self.patch_entry(catalog, key.clone(), &result, &change, stamp)
                     .map_err(FileRefusal::Conflict)?;

@@ -19,7 +19,8 @@ pub(crate) struct ConflictingFile {
     pub(crate) hash: u64,
     /// None until that server has sent it.
     pub(crate) file: Option<FileLayer>,
-    /// True if that server has answered since it has this file. Earlier releases do not send it.
+    /// True if that server has answered a request for the file with this hash. An earlier release
+    /// answers without the file, and must not be asked again and again.
     answered: bool,
 }
 

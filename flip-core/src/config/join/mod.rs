@@ -220,6 +220,8 @@ fn read_bootstrap_cluster(
 ) -> Option<()> {
     let (keys, _) = BootstrapKeys::parse(fields, problems);
     parsed.cluster = keys.cluster;
+    // Two kinds of item default to `"isolated": "drop"`, because they must never be on two servers:
+    // those of `flip run`, and those with the key `first`.
     handlers::apply_default_isolation(parsed, overrides.scripts);
     first::apply_default_isolation(parsed);
 

@@ -11,7 +11,7 @@ use crate::config::parsed::ParsedConfig;
 use crate::config::problem::Problems;
 
 /// Returns the positions of the servers that vote, ascending: those under `voters`, else the
-/// default choice.
+/// default choice, which is made from `shorts`, the short ids of all servers.
 pub(super) fn find_voters(parsed: &ParsedConfig, shorts: &[ShortId], problems: &mut Problems) -> Vec<usize> {
     let Some(named) = &parsed.voters else { return quorum::voters(shorts) };
 
@@ -63,6 +63,9 @@ pub(super) fn find_quorum(parsed: &ParsedConfig, voters: usize, problems: &mut P
         return Some(majority);
     }
 
+    // A quorum below the majority is meant for a pair of servers, and is easily forgotten when a
+    // third one joins. It is overruled only if the file opts in through its key `edition`, so that
+    // older files keep their meaning.
     if quorum < majority && voters > 2 && problems.edition.limits_quorum_to_pairs() {
         let message = format!("`quorum` {quorum} is not a majority of {voters} voters; using {majority}");
         problems.warning(&given.at, message, "remove `quorum`: only a pair may do with less than a majority");

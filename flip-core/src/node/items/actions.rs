@@ -68,6 +68,8 @@ impl Items {
                 return self.start_transition(base, at, HookAction::Down, Reason::Drift);
             }
             if base.needs_lease(at) {
+                // Only one server at a time can have the item's lease (the voters' permission to
+                // hold it), so the present holder is asked to release the item first.
                 self.request_handover(base, at);
             }
             return self.wait_to_acquire(base, at, blocker);

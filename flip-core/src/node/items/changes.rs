@@ -25,13 +25,18 @@ impl Items {
         );
 
         self.store_state(at, to, reason, base.cx.now);
+        // A server that was removed from the cluster has to report its releases separately, because
+        // the others ignore its facts. On any other server, `note_release` does nothing.
         if from == ItemState::Releasing && to == ItemState::Standby {
             base.members.note_release(&mut base.cx);
         }
-        // Only active items share one lease deadline, so the item gets its own deadline again.
+        // The leases (time-limited permissions to hold an item) of active items share one deadline.
+        // An item whose state changes leaves that group, and gets its own deadline again.
         base.leases.detach(base.cx.item_index.at(at));
         self.note_change_for_post(base, at, from);
 
+        // Placement has to be computed again if the item begins or ceases to fail here. It also
+        // prefers an item's present holder, so `outdates_placement` checks for a change of that.
         self.table.facts_dirty = true;
         self.table.own_change_affects_placement |= from == ItemState::Failing || to == ItemState::Failing;
         self.table.own_change_affects_placement |= self.outdates_placement(base.cx.config.me, at, Some(to));
@@ -48,6 +53,7 @@ impl Items {
         self.record_own_move(base, at, from, reason);
         base.cx.event(Event::Item { item: at, from, to, reason });
         if to == ItemState::Active {
+            // An item that must not fail back at once is recorded as staying here (`failback.rs`).
             self.schedule_stay_check_for(base, at);
             if base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
                 self.note_duplicate_holder(base, base.cx.item_id(at));
@@ -60,6 +66,8 @@ impl Items {
         let item = self.table.item_mut(at);
         item.state = to;
         item.since = now;
+        // An adopted item was merely found on the host at the start, so this node has not decided
+        // anything about it yet (see `awaits_first_decision`).
         item.has_transitioned |= reason != Reason::Adopted;
         item.holding.assigned_elsewhere_since = None;
 

@@ -3,8 +3,9 @@
 //! different configs ([`super::config_skew`]).
 //!
 //! Each holder decides for itself, in the item's step, from what the other holders (its *rivals*)
-//! have published. A holder *wants* the item if its own placement assigns the item to it. The
-//! delays differ, so that the holders do not all release the item at once:
+//! have published. A holder *wants* the item if its own *placement*, the assignment of items to
+//! servers that it computes from its config, puts the item on it. The delays differ, so that the
+//! holders do not all release the item at once:
 //!
 //! ```text
 //!  wants the item   has the lowest id   releases it after
@@ -86,8 +87,9 @@ impl Items {
 
     /// Settles which server keeps an item that others have too.
     ///
-    /// If this server remains the only holder, and a rival's script may have drawn the item away
-    /// meanwhile, the local `alive` script is scheduled to run again.
+    /// A rival's `alive` script may have redirected the item to that rival, for example at a cloud
+    /// provider (`maybe_displaced`). So once this server is the only holder again, its own `alive`
+    /// script is scheduled to run again.
     pub(crate) fn resolve_duplicate_holders(
         &mut self,
         base: &mut LowerLayers,
@@ -107,12 +109,16 @@ impl Items {
         let duplicate = self.table.item_mut(at).holding.duplicate_holder.get_or_insert_default();
         match outcome {
             DuplicateHolderOutcome::Undecided => {
-                // A silent server may be heard again, and then both have the item.
+                // The delay counts only while a rival answers, so it starts anew. The record itself
+                // stays, because a silent rival may be heard again and still have the item.
                 duplicate.heard_since = None;
                 DuplicateResolution::Keep
             }
             DuplicateHolderOutcome::Wait { until, rivals } => {
                 duplicate.heard_since.get_or_insert(now);
+                // The delay is over, and this server does not have to yield. A rival may run
+                // another config without this node knowing, so a ping asks each rival for its
+                // config.
                 if now >= until {
                     for server in rivals {
                         base.members.probe_config(&mut base.cx, server);
@@ -160,8 +166,8 @@ impl Items {
             (true, true) => 4,
         };
 
-        // An item that belonged here until a moment ago may be on a planned move, so the pause
-        // begins then.
+        // The delay begins when a rival was first heard, or when the item was assigned elsewhere if
+        // that is later. So a planned move that has just begun gets the whole delay.
         let heard_since = duplicate.heard_since.unwrap_or(base.cx.now);
         let since = heard_since.max(holding.assigned_elsewhere_since.unwrap_or(heard_since));
         let until = since + CONFIG_SKEW_DELAY * delay_factor;

@@ -29,7 +29,8 @@ impl Items {
 
         self.publish_facts(base);
         self.compute_placement(base);
-        // A leaving node ends its open suspicions (cases) about other servers.
+        // A leaving node stops probing the servers that it suspects of being down. Each such
+        // investigation is a *case*.
         for server in base.cx.others() {
             base.members.drop_case(&mut base.cx, server);
         }
@@ -39,6 +40,9 @@ impl Items {
     /// release waits until the successor holds it, for at most `HANDOVER_TIMEOUT`.
     pub(super) fn release_for_shutdown(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let since = base.members.leaving.as_ref().map_or(base.cx.now, |leaving| leaving.since);
+        // Waiting helps only if a successor can take the item while it is still here. That is not
+        // so for an item with a lease, which only one server may hold at a time. And only the items
+        // of a `Shard` system move: a replicated item needs no successor.
         let may_wait = self.local_state(at) == ItemState::Active
             && base.cx.now.since(since) < limits::HANDOVER_TIMEOUT
             && !base.needs_lease(at)
@@ -54,8 +58,9 @@ impl Items {
             }
         }
 
-        // The node stops trying after `fall` failures (see `is_ready_to_leave`). Earlier failures
-        // of the `alive` hook must not use up the attempts of the `down` hook.
+        // The node stops trying after as many failures as the system's setting `fall` allows (see
+        // `is_ready_to_leave`). Earlier failures of the `alive` hook must not use up the attempts
+        // of the `down` hook.
         self.table.item_mut(at).hooks.failures = 0;
         self.start_transition(base, at, HookAction::Down, Reason::Shutdown);
     }

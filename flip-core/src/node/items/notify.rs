@@ -1,8 +1,12 @@
 //! Keeps a released item from returning to this server while its `notify` program runs.
 //!
-//! `notify` is a program of the operator that the driver runs when an item changes its state. After
-//! a release, it may still be reconfiguring the service. Until it exits or times out, this server
-//! publishes that it is not ready for the item (`Fitness::Unproven`).
+//! `notify` is a program of the operator. The *driver*, which does the I/O for this node, runs it
+//! when an item changes its state. After a release, the program may still be reconfiguring the
+//! service. Until it exits or times out, this server publishes that it is not ready for the item
+//! (`Fitness::Unproven`).
+//!
+//! A network link that has just come back keeps an item away in the same manner. So these waits are
+//! stored with the link faults (`link_state.rs`), and share their timer `LinkRecovery`.
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -14,6 +18,7 @@ use crate::node::items::base::LowerLayers;
 /// A run of an item's `notify` program.
 #[derive(Debug)]
 pub(super) struct NotifyRun {
+    /// When the wait began. `link_state.rs` shows this in the item's status.
     pub(super) since: Time,
     pub(super) deadline: Time,
 }
@@ -31,6 +36,7 @@ impl Items {
     /// Keeps an item in standby from returning, for at most the timeout of a hook.
     pub(super) fn begin_notify_wait(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let system = &base.cx.config.systems[at.system];
+        // In a trial, another failover tool manages the items, and flip only observes them.
         let has_notify = system.items[at.item].notify.is_some() && !system.trial;
         if !has_notify || self.local_state(at) != ItemState::Standby {
             return;

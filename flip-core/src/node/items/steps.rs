@@ -6,7 +6,8 @@
 //! *sweep* gives every item a step, and with many items it is spread over several inputs.
 //!
 //! *Placement* computes which server should hold each item. *Facts* are what a server publishes
-//! about itself, such as the items that it holds.
+//! about itself, such as the items that it holds. Some items may only be held under a *lease*, a
+//! time-limited permission from a majority of the voting servers.
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -27,14 +28,20 @@ impl Items {
         if self.table.is_placement_pending && is_starting {
             self.compute_placement(base);
         }
+        // Whether any host has a copy of an item outside of flip is looked up once here, because
+        // very many steps may follow.
         self.update_any_external_copy_known(base);
         self.table.queue.begin_turn(base.cx.now);
 
         // Steps change facts, and new facts may make more steps due.
         loop {
             if self.has_due_items(base) {
+                // Without a quorum, the items that may be taken anyway are placed over the servers
+                // that this node can reach.
                 self.place_over_reachable(base);
                 self.step_due_items(base);
+                // This sets a timer if it is still too early to take items in the place of servers
+                // with another config (`config_skew.rs`).
                 self.schedule_inheritance(base);
                 // The start is over once a sweep has ended while there was a quorum.
                 self.table.is_startup_done |= base.members.has_quorum && self.table.queue.is_sweep_done();
@@ -56,13 +63,17 @@ impl Items {
 
     /// Takes the next step of an item: starts a hook, changes its state, or lets it wait.
     pub(crate) fn step(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        // These two come first, because they also apply while a hook runs or the item pauses.
+        // These two come first, because they also apply while a hook runs or the item pauses. The
+        // first shortens the pause of a failed item that no other server can take. The second asks
+        // the item's script periodically whether the item is still here.
         self.shorten_cool_down(base, at);
         self.observe_if_due(base, at);
         if self.table.item(at).hooks.running.is_some() {
             return;
         }
 
+        // An `alive` hook that has asked to be called again later has paused the item. That pause
+        // ends if the item no longer belongs here.
         self.cancel_deferred_alive(base, at);
         if let Some(end) = self.pause_end(base, at) {
             base.cx.timers.set_earlier(NodeTimer::Item(at), end);
@@ -76,8 +87,9 @@ impl Items {
             return;
         }
 
-        // If no other server can hold the item, this server counts as fit on weaker evidence. That
-        // is updated first, because the demand depends on it.
+        // Health checks can keep an item from this server. If no other server can hold the item,
+        // these calls relax some of those conditions. They come first, because the demand depends
+        // on them.
         if self.health.has_checks {
             self.end_hold_down_if_harmful(base, at);
             self.waive_inconclusive_checks(base, at);
@@ -86,8 +98,9 @@ impl Items {
         }
 
         let demand = self.demand(base, at);
-        // An item is stranded if only servers with another config are to hold it. The wait before
-        // this server takes it in their place has to be unbroken.
+        // An item is stranded if placement assigns it only to servers with another config. This
+        // server takes the item in their place only after it has been stranded for a while without
+        // a break, so any other demand resets that wait.
         if demand != ItemDemand::Stranded
             && let Some(item) = self.table.item_mut_if_allocated(at)
         {

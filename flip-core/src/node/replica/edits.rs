@@ -22,8 +22,9 @@ use crate::node::replica::{
 };
 
 impl ReplicaManager {
-    /// Queues the edits or the config file of a command, or refuses them. With `force`, it does not
-    /// wait for unreachable servers.
+    /// Queues the edits or the config file of a command, or refuses them. A forced command does not
+    /// wait for unreachable servers. It is also accepted if the catalog is incomplete
+    /// (`check_editable`), or if some member's release cannot read the change (`check_supported`).
     pub(crate) fn on_edit_command(&mut self, base: &mut LowerLayers, requester: u64, command: &Command) {
         match self.queue_edit(base, requester, command) {
             Ok(()) => self.write_next(base),
@@ -60,6 +61,7 @@ impl ReplicaManager {
                 AnswerAfter::LocalWrite,
                 limits::PROPOSAL_TTL,
             ),
+            // Callers pass only the two kinds of command above.
             _ => return Ok(()),
         };
 
@@ -75,6 +77,8 @@ impl ReplicaManager {
     /// Returns the replica, or the reason why it accepts no change now. `force` allows a change of
     /// an incomplete catalog, which may lack edits that the other servers have.
     pub(super) fn check_editable(&mut self, force: bool) -> Result<&Replica, CommandFailure> {
+        // This server's cluster has *yielded* if it has given way to another cluster, whose catalog
+        // is about to replace this one.
         let is_changing_cluster = self.has_yielded();
         let Some(replica) = &mut self.replica else {
             return Err(
@@ -85,14 +89,16 @@ impl ReplicaManager {
             return Err("this server is joining another cluster; try again in a moment".into());
         }
 
-        // A server without others is a majority by itself.
+        // A server without others cannot have missed any edit. `adoption.wanted` is the newest
+        // config, which the node may not have switched to yet.
         if self.adoption.wanted.servers.len() == 1 {
             replica.set_complete(true);
         }
 
-        // With an incomplete catalog, the next stamp may be below the floor of the others, the
-        // counter up to which they have purged removals. They would take the new entry for a
-        // removed one.
+        // Each edit is stamped with a counter. The other servers purge the records of old removals,
+        // and keep only a *floor*: an entry with a lower counter that they lack counts as removed.
+        // An incomplete catalog may be so far behind that its next counter is below that floor, and
+        // the others would then discard the new entry.
         if !replica.catalog.is_complete() && !force {
             let why = if replica.local.library.is_some() {
                 "this member still waits for the cluster's state from the others; if they are gone for good, \
@@ -137,6 +143,8 @@ impl ReplicaManager {
         });
         let change = RequestedChange::Stays(named.collect());
 
+        // Nothing is lost by returning here: `Items::collect_stay_updates` reports the stays again
+        // after a pause, until the config has them.
         let Some(replica) = self.replica.as_mut().filter(|replica| replica.catalog.is_complete()) else {
             return;
         };
@@ -152,7 +160,8 @@ impl ReplicaManager {
         result: Result<String, CommandFailure>,
     ) {
         // The two special requesters are above `FIRST_JOIN_REQUESTER` too, so they are tested
-        // first.
+        // first. `NO_REQUESTER` is above it as well: `on_join_done` finds no join for it, and drops
+        // the answer.
         if requester == FORGET_REQUESTER {
             forgetting::log_removal(&mut base.cx, result.map_err(|failure| failure.message));
         } else if requester == STARTUP_REQUESTER {

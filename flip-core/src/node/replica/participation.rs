@@ -41,8 +41,10 @@ impl ReplicaManager {
                 continue;
             }
 
-            // A system is not restored if this member now takes part in another version of it. An
-            // earlier run under this id may have served a version that the program no longer has.
+            // A system that `replaces` another one is a new *version* of it
+            // (`config/replacement.rs`). A system is not restored if this member now takes part in
+            // another version. The noted name may come from an earlier run under this id, whose
+            // version the program no longer has.
             let is_in_other_version =
                 config.other_versions(system).iter().any(|version| config.takes_part(config.me, *version));
             if !is_in_other_version {

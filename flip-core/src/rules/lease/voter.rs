@@ -11,7 +11,8 @@
 //! - `release` ends a promise early.
 //!
 //! Promises are not stored. So after a restart the voter is in *quarantine*: it grants nothing
-//! until any promise of its previous run has ended. R1 to R10 are in
+//! until any promise of its previous run has ended. Only the length of its promises is stored (by
+//! the caller), so that the next run knows how long to wait. R1 to R10 are in
 //! `docs/internals/guarantees.md`.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +30,9 @@ pub struct LeaseVoter {
     /// Until then, nothing is promised, because promises from before the restart may still be valid
     /// (R4).
     quarantined_until: Time,
-    /// True if the quarantine does not apply, because no lease counts on an earlier run (rule V3).
+    /// True if the quarantine does not apply, because this server has a new disk. It then counts as
+    /// a voter only after a change of the voter set, which outlasts the promises of its earlier
+    /// runs (rule V3 in `rules::voters`).
     skips_quarantine: bool,
     /// False if the length of promises cannot be stored. Then nothing is promised, because the next
     /// run would not know how long its quarantine must be (R4).
@@ -89,7 +92,8 @@ impl HolderPromises {
         self.recent.push_back((share, now));
     }
 
-    /// Drops the recent claims whose grants are worthless by now.
+    /// Drops the recent claims that were granted at least `lease` ago. Such a grant would have
+    /// expired on arrival, so a renewal no longer needs to be matched without it.
     fn prune_recent(&mut self, lease: Duration, now: Time) {
         let expired = self.recent.partition_point(|(_, granted_at)| now.since(*granted_at) >= lease);
         self.recent.drain(..expired);
@@ -136,8 +140,9 @@ impl LeaseVoter {
         self.quarantined_until = now + quarantine_duration(lease);
     }
 
-    /// Remaps positions after a change to a config with `items` items; `at` maps an old position to
-    /// the new one, and `id` to the item's id. Promises for items that are gone must be over.
+    /// Remaps positions after a change to a config with `items` items. `to` maps the positions of
+    /// servers, `at` maps an item's old position to the new one, and `id` maps it to the item's id.
+    /// Promises for items that are gone are dropped, so they must have ended before this call.
     pub fn reindex(
         &mut self,
         to: &IndexMap,
@@ -211,6 +216,7 @@ impl LeaseVoter {
         self.quarantined_until
     }
 
+    /// Ends the quarantine of a voter that cannot have had an earlier run.
     pub(crate) const fn end_quarantine(&mut self) {
         self.quarantined_until = Time::ZERO;
     }

@@ -4,9 +4,12 @@
 //! zone that a member names, or else its subnet.
 //!
 //! A free seat goes to the domain that has the fewest seats. Within a domain, the servers are
-//! ordered by a hash of their names, not alphabetically. If the number of voters follows that of
-//! the members, `grow_or_rebalance` also grows the set to five, and moves seats out of crowded
-//! domains.
+//! ordered by a hash of their names, not alphabetically. If the set is *autoscaled*, its size
+//! follows the number of members. Then `grow_or_rebalance` also grows it to five
+//! (`MAX_AUTO_VOTERS`), and moves seats out of crowded domains.
+//!
+//! Throughout, `current` is the present voter set, which may include spares. `VoterGoal::voters`
+//! are the servers that must vote, so their seats never move.
 
 use std::net::IpAddr;
 
@@ -15,7 +18,8 @@ use crate::base::hash::shuffle_key;
 use crate::base::limits::MAX_AUTO_VOTERS;
 use crate::base::voter_set::{Voter, is_majority};
 
-/// The fact, or the library's tag, in which a member names its zone.
+/// The key under which a member publishes the name of its zone. A program that embeds flip sets it
+/// as a tag.
 pub const ZONE_FACT: &str = "zone";
 
 /// Servers that may fail together.
@@ -60,7 +64,9 @@ impl VoterGoal {
         ranked.into_iter().map(|(_, _, name)| name).collect()
     }
 
-    /// Returns the spares with which the set would tolerate more failures, the best first.
+    /// Returns the spares with which the set would tolerate more failures, the best first. If the
+    /// set is below five and there are enough servers for five, these are all spares without a
+    /// seat. Otherwise they are the spares that would improve the spread.
     pub(crate) fn useful_spares(&self, current: &[Voter]) -> Vec<&str> {
         if !self.is_autoscaled {
             return Vec::new();
@@ -93,6 +99,8 @@ impl VoterGoal {
         if next.is_none() && lowest_name(current) == Some(proposer) {
             next = self.rebalance(current, &ready);
         }
+        // The new set must be able to work at once: a majority of it has to be ready, each voter
+        // with the disk (the identity of its stored state) that the set names for it.
         next.filter(|next| is_majority(next, |name| ready(name)?.disk))
     }
 

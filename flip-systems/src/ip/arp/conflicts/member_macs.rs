@@ -216,7 +216,9 @@ impl MemberMacs {
         self.reported.iter().find(|(_, macs)| macs.contains(&mac.0)).map(|(server, _)| *server)
     }
 
-    /// Returns the owner of a MAC address. `own` are this host's.
+    /// Returns the owner of a MAC address, by the reports and proxy tests so far. `own` are this
+    /// host's MAC addresses. The results `Foreign` and `Unknown` are provisional: the caller
+    /// (`identify_mac`) then runs a query, and treats the host as unknown until that has finished.
     pub(super) fn owner_of(&self, mac: Mac, mut own: impl Iterator<Item = Mac>, now: Time) -> MacOwner {
         if own.any(|own| own == mac) {
             MacOwner::ThisHost

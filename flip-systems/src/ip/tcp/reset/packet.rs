@@ -25,8 +25,9 @@ const WINDOW_SIZE: u16 = 1024;
 /// One end of a connection.
 pub(crate) type TcpEndpoint = (IpAddr, u16);
 
-/// Returns an acknowledgement from `holder` to `client` with these numbers, as a whole IP packet;
-/// `None` if the two are of different families.
+/// Returns an acknowledgement from `holder` to `client`, as a whole IP packet; `None` if the two
+/// are of different families. The client's receive window is unknown, so `tickle.rs` tries two
+/// values of `sequence` that cannot both be inside it.
 pub(crate) fn tickle(holder: TcpEndpoint, client: TcpEndpoint, sequence: u32) -> Option<Vec<u8>> {
     let mut segment = segment(holder, client, sequence);
     let addresses = [octets(holder.0), octets(client.0)].concat();
@@ -51,7 +52,7 @@ fn segment(holder: TcpEndpoint, client: TcpEndpoint, sequence: u32) -> [u8; TCP_
     segment[0..2].copy_from_slice(&holder.1.to_be_bytes());
     segment[2..4].copy_from_slice(&client.1.to_be_bytes());
     segment[4..8].copy_from_slice(&sequence.to_be_bytes());
-    // The acknowledgement number is arbitrary too.
+    // The acknowledgement number does not matter, so it repeats the sequence number.
     segment[8..12].copy_from_slice(&sequence.to_be_bytes());
     segment[12] = (TCP_HEADER_LEN as u8 / 4) << 4;
     segment[13] = TCP_FLAG_ACK;

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use flip_core::time::format_duration;
 
-/// Formats the sum of `since_ms` and `older` like [`format_millis`].
+/// Formats an age from a daemon's status like [`format_millis`]. `since_ms` is the age that the
+/// status reports, and `older` is the time that has passed since that status.
 pub fn format_age(since_ms: u64, older: Duration) -> String {
     format_millis(since_ms.saturating_add(u64::try_from(older.as_millis()).unwrap_or(u64::MAX)))
 }

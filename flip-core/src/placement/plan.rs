@@ -58,6 +58,7 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
     for at in config_after.item_refs() {
         // An item that an event has added has no place before.
         let from = placed_before[at.system].get(at.item).map_or(&[][..], Vec::as_slice);
+        // `placed_after` assumes a quorum. `seen` says whether enough voters remain for one.
         let to = if quorum.seen {
             placed_after[at.system][at.item].clone()
         } else {
@@ -88,6 +89,7 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
     if !quorum.seen {
         notes.push(no_quorum_note(&quorum));
     }
+    // The node fills in `against` afterwards (`node::explain::plan`).
     Ok(Plan { what_if, quorum, moves, unheld, loads, notes, against: Vec::new() })
 }
 

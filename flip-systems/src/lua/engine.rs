@@ -136,8 +136,8 @@ pub struct CallReport {
 pub struct EngineSetup {
     /// The id of this server, as `flip.node`.
     pub node: String,
-    /// How many servers before this one in the list share its address, as in
-    /// `system::SystemAssignment`.
+    /// How many servers before this one in the config have the same IP address, and so share its
+    /// host. It is passed on to `ScriptAddresses`, through which scripts manage addresses.
     pub siblings: usize,
     /// Whether calls measure their processor time: reading the clock of a thread is slow on some
     /// machines.
@@ -191,7 +191,8 @@ pub struct Engine {
     pub(super) shared: Arc<EngineContext>,
     /// The scripts for new calls; running calls keep theirs.
     scripts: RwLock<Scripts>,
-    /// Signals that the scripts were replaced, so that the preflights run again.
+    /// Signals that the scripts were replaced. The tasks that call a script's `preflight`, its test
+    /// of whether this server could take an item over, then repeat that test.
     reloads: watch::Sender<()>,
 }
 
@@ -205,7 +206,7 @@ impl Drop for Engine {
 }
 
 impl Engine {
-    /// Starts the threads: one for each processor, but at least two.
+    /// Starts the threads: one for each processor, but at least 2 and at most 16.
     ///
     /// # Errors
     /// When threads cannot be started.
@@ -273,7 +274,7 @@ impl Engine {
         self.call_entry_point(call, EntryPoint::Hook)
     }
 
-    /// Like `call`, for any entry point of the script.
+    /// Like `call`, but `entry` can select a function that is no `ScriptHook`, such as `preflight`.
     pub(super) fn call_entry_point(
         &self,
         call: ScriptCall,
@@ -302,7 +303,8 @@ impl Engine {
         // Dropping the set aborts its task.
         let mut task = JoinSet::new();
         if let Some(runtime) = &self.runtime {
-            // The fencing token is task-local, so it has to be handed on to the new task.
+            // The fencing token, the number by which a resource tells the item's present holder
+            // from earlier ones, is task-local. So it has to be handed on to the new task.
             task.spawn_on(with_token(fencing_token(), work), runtime.handle());
         }
 

@@ -83,6 +83,7 @@ enum AddressOrigin {
 fn configured_addresses(config: &Config, pool: &EtcdPool) -> BTreeMap<IpAddr, AddressOrigin> {
     let mut addresses = BTreeMap::new();
     for system in &config.systems {
+        // A retired item has been removed, and stays in the config only until it is released.
         for item in system.items.iter().filter(|item| !item.retired) {
             let is_of_pool = system.name == pool.system && item.of_pool;
             for part in item.ip.iter().flat_map(|ip| &ip.parts) {

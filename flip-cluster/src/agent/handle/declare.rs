@@ -79,6 +79,8 @@ impl AgentHandle {
         let config = self.config().await?;
         declaration.check(&config).map_err(Error::of_conflict)?;
 
+        // Without a handler, this process only observes the system. It gets none of the items, so
+        // it makes no edits.
         let is_observer = system.handler.is_none();
         if !is_observer {
             declarations.mark_served(declaration, &config)?;

@@ -24,6 +24,8 @@ impl ComposedConfig {
         local: &LocalSettings,
         changed: &ChangedKeys<'_>,
     ) -> Option<Self> {
+        // A freeze (`flip freeze`) is applied to each item, and another config file may change
+        // anything, so both are left to the full rebuild.
         if self.config.frozen.is_some()
             || !self.has_file_of(catalog)
             || !self.are_items_independent_of_servers()
@@ -31,6 +33,8 @@ impl ComposedConfig {
             return None;
         }
 
+        // All changed keys that are not servers have to be homes. If an item itself has changed,
+        // its previous version cannot be copied.
         let (server_keys, home_keys): (ChangedKeys<'_>, ChangedKeys<'_>) =
             changed.iter().partition(|key| matches!(key, CatalogKey::Server(_)));
         let patches = self.plan_patches(catalog, &home_keys)?;
@@ -43,12 +47,17 @@ impl ComposedConfig {
             ..EffectiveEntries::clone(&self.without_items)
         };
         let LoadedEntries { config, mut warnings, .. } = compose::load_effective(&entries, local).ok()?;
+        // This load has seen no items, so only its warnings about servers are taken. All other
+        // warnings are carried over.
         warnings.retain(|warning| matches!(warning.key, CatalogKey::Server(_)));
         let about_others =
             self.warnings.iter().filter(|warning| !matches!(warning.key, CatalogKey::Server(_)));
         warnings.extend(about_others.cloned());
 
-        // The estimate only grows, until a full rebuild corrects it.
+        // The config, rendered as text, has a size limit, which the load without items could not
+        // check. `max_text_len` is an upper bound for that size: changed servers are added to it,
+        // and nothing is subtracted. If the bound exceeds the limit, a full rebuild measures the
+        // real size.
         let added_len: usize = server_keys.iter().filter_map(|key| server_line_len(catalog, key)).sum();
         let max_text_len = self.max_text_len + added_len;
         if max_text_len > bounds::CATALOG_BYTES {
@@ -61,6 +70,7 @@ impl ComposedConfig {
             without_items: Arc::new(entries),
             created_stamps: self.created_stamps.clone(),
             max_text_len,
+            // `copy_items_with_new_homes` sets this again if it finds such a home.
             has_dangling_homes: false,
             stale_keys: BTreeSet::new(),
             warnings: Arc::new(warnings),
@@ -73,6 +83,9 @@ impl ComposedConfig {
     }
 
     /// Returns whether a change of the servers can affect nothing in an item but its home.
+    ///
+    /// The config also has to set `lease` itself. The default depends on the items, so a load
+    /// without items could choose another one.
     fn are_items_independent_of_servers(&self) -> bool {
         let Config { lease_is_given, systems, .. } = &*self.config;
         let is_independent = |item: &Item| {
@@ -85,7 +98,9 @@ impl ComposedConfig {
             return false;
         }
 
-        // An item that names a missing server has no trace of that, except for a warning.
+        // The loader drops a reference to a server that does not exist, and only warns of it
+        // (`is_dangling`). Such an item looks independent above, but changes when that server
+        // joins.
         let mut dangling = self.warnings.iter().filter(|warning| warning.is_dangling);
         dangling.all(|warning| matches!(warning.key, CatalogKey::Server(_)))
     }
@@ -116,6 +131,9 @@ impl ComposedConfig {
             let may_get_home = item.home.is_none() && self.has_dangling_homes;
             let has_new_home = patch.is_some_and(|patch| patch.homes.contains_key(&item.id));
 
+            // In these cases the home is read from the catalog again. An item without automatic
+            // failback may also have a server on which it stays, which `update_home` reads too. For
+            // any other item, it is enough to translate the position of its home.
             if may_get_home || has_new_home || item.policy.failback != Failback::Auto {
                 patched.has_dangling_homes |= patched.update_home(catalog, at, item) == StoredHome::Dangling;
             } else if let Some(home) = item.home {

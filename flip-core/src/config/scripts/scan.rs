@@ -43,6 +43,7 @@ pub(crate) fn script_names_in(text: &str) -> ScriptNames {
         for property in &systems.properties {
             let name = property.name.as_str();
             let system = JsonNode::root(&property.value);
+            // A system without these keys uses the handlers `<system>_up` and `<system>_down`.
             mentioned.push(handler_name(&system, "alive").unwrap_or_else(|| format!("{name}_up")));
             mentioned.push(handler_name(&system, "down").unwrap_or_else(|| format!("{name}_down")));
         }
@@ -52,6 +53,7 @@ pub(crate) fn script_names_in(text: &str) -> ScriptNames {
 
     let mut names = Vec::new();
     for name in mentioned {
+        // The same keys can name a handler that is built into flip, or an external program.
         if !is_native(&name) && !is_program(&name) && !names.contains(&name) {
             names.push(name);
         }

@@ -6,9 +6,9 @@
 //! 3. `Ctx::send_datagram` hands the result to the driver, once for each network path in use
 //!    (`paths`).
 //!
-//! A receiver ignores a *session* (a process) until that has answered a challenge. So until the
-//! handshake with a server is done, each body begins with a hello, and the last body is kept to be
-//! sent again.
+//! A *session* is one process of a server. A receiver ignores a session until that has answered a
+//! challenge, and from then on calls it *live*. So until the handshake with a server is done, each
+//! body begins with a hello, and the last body is kept to be sent again.
 
 use std::net::SocketAddr;
 
@@ -35,7 +35,8 @@ pub(crate) struct Outbox {
     bodies: Vec<(usize, Vec<u8>)>,
     /// Empty buffers, which are used again to save allocations.
     spare: Vec<Vec<u8>>,
-    /// Destinations that get a ping or a pong.
+    /// Destinations that get a ping or a pong. Before the flush, a lease renewal that is nearly due
+    /// is added to their datagrams.
     pinged: Vec<usize>,
 }
 
@@ -46,7 +47,7 @@ impl Ctx {
         self.send_encoded(to, message.kind(), |body| message.encode(body));
     }
 
-    /// Queues a message that servers below feature version 5 skip.
+    /// Queues an `ItemMessage`. Servers of older releases (below feature version 5) skip it.
     pub(crate) fn send_item_message(&mut self, to: usize, message: &ItemMessage) {
         self.send_content(to, ITEM_MESSAGE_KIND, &message.encode());
     }
@@ -99,8 +100,8 @@ impl Ctx {
         Hello { challenge, proof, wire: self.channel.seals.newest() }
     }
 
-    /// Sends all queued messages. This node's keys go along if the receiver may not have them and
-    /// there is room.
+    /// Sends all queued messages. If the cluster's keys have changed and a receiver may not know
+    /// that, the ids of this node's keys go along, provided that there is room.
     pub(crate) fn flush(&mut self) {
         let mut list = std::mem::take(&mut self.channel.outbox.bodies);
         for (to, mut body) in list.drain(..) {
@@ -140,6 +141,7 @@ impl Ctx {
             return;
         }
 
+        // Paths are tracked only for servers that have several addresses or need TCP.
         if self.channel.paths.is_empty() {
             return self.send_on_path(PathTarget::by_udp(to), data);
         }

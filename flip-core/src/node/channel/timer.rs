@@ -11,8 +11,8 @@ use crate::config::index_map::IndexMap;
 /// The timers of a node. Each comment describes what is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NodeTimer {
-    /// The next step of the case (the suspicion) about this server: a ping, a ballot or the end of
-    /// a window.
+    /// The next step of the *case* about this server, the suspicion that it is down: ping it again,
+    /// or vote it down if it has been silent for long enough.
     Case(usize),
     /// Check whether this server answered its routine ping.
     ProbeTimeout(usize),
@@ -28,9 +28,10 @@ pub(crate) enum NodeTimer {
     Discovery,
     /// Ping the voters, because this node's event loop has stalled.
     StallProbe,
-    /// Open cases about servers that were never seen.
+    /// Begin to suspect the servers that this node has never heard from.
     NeverSeen,
-    /// Compute the placement, which has waited long enough for other cases.
+    /// Compute the placement, which was put off because the last one was a moment ago, or because
+    /// further servers were under suspicion.
     DeferredPlacement,
     /// Tell the voters again that this server was voted down, until they acknowledge that.
     Verdict(usize),
@@ -44,9 +45,10 @@ pub(crate) enum NodeTimer {
     Digest,
     /// Repeat or give up long messages.
     Fragments,
-    /// Try again the paths to other servers that do not work.
+    /// Try again the network paths to other servers that do not work. A server has one *path* for
+    /// each of its addresses, and may have one by TCP.
     TransportProbe,
-    /// Send path reports to servers with several paths.
+    /// Tell the servers that have several paths which of these work.
     PathReport,
     /// Retransmit the leave message.
     Leave,
@@ -77,9 +79,10 @@ pub(crate) enum NodeTimer {
     LinkRecovery,
     /// This node's own address has been gone for long enough to give up items.
     OwnAddress,
-    /// Take a step of every item, because a wait that many of them share is over.
+    /// Run the state machine of every item, because a wait that many of them share is over.
     StepAll,
-    /// Check whether leftovers of an earlier config are still needed.
+    /// Check whether servers and items that have left the config, but were still in use, can be
+    /// dropped now.
     DropLeftovers,
     /// Repeat entries of the catalog, and answer commands whose entries were not confirmed in time.
     Catalog,

@@ -34,6 +34,9 @@ impl Observer<'_> {
             }
         }
 
+        // The plan places all items, even those that something other than flip has set up on a
+        // host, so a note names these. Systems in a `trial` are left out, because there another
+        // tool is meant to have the items.
         let names: Vec<_> = cx
             .item_refs()
             .filter(|at| !cx.config.systems[at.system].trial)
@@ -53,6 +56,7 @@ impl Observer<'_> {
     fn reason_against_stop(&self, server: usize, now: Time) -> Option<String> {
         let config = &self.base.cx.config;
         let mut impact = impact_of_stop(config, &self.items.cluster_state(self.base, now), server);
+        // An item that is set up outside of flip does not depend on the daemon that stops.
         impact.lost_items.retain(|at| self.items.external_owner(self.base, *at).is_none());
         let first = *impact.lost_items.first()?;
 
@@ -66,8 +70,9 @@ impl Observer<'_> {
     /// Returns what has to happen before a server can stop without the loss of an item.
     fn stop_advice(&self, server: usize, lost: ItemRef, impact: &StopImpact) -> String {
         let config = &self.base.cx.config;
-        // With a quorum left, the item lacks a standby. Without one, the stopped voters are
-        // lacking.
+        // If a quorum remains after the stop, the item is lost because no other server is ready for
+        // it, so the advice is about the servers that may hold it. If no quorum remains, the advice
+        // is about the voters that are stopped already.
         let mut required_servers: Vec<_> = if impact.has_quorum {
             config.allowed_servers(lost).collect()
         } else {

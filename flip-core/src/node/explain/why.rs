@@ -33,6 +33,8 @@ impl Observer<'_> {
         let spec = &system.items[at.item];
         let status = self.item_status(at, now);
 
+        // Without a quorum, an item with `"isolated": "take"` still goes to one of the servers that
+        // this node can reach.
         let is_isolated = !members.has_quorum && cx.isolation_policy(at) == IsolationPolicy::Take;
         let scope = if is_isolated { PlacementScope::ReachableServers } else { PlacementScope::LiveServers };
         let assigned = self.items.assigned_holders(self.base, at).to_vec();
@@ -53,6 +55,10 @@ impl Observer<'_> {
             replicated: system.kind == SystemKind::Replicate,
             home: home.map(|home| HomeExplanation {
                 server: cx.server_name(home),
+                // A home has one of three sources. The config names it (`preferred`), or it was
+                // stored at runtime, as by `flip move` (`kept`). Otherwise the items are dealt
+                // round-robin, and the home follows from the item's `place` in its system and the
+                // servers in `dealt_over`.
                 preferred: spec.prefer == Some(home),
                 kept: spec.prefer != Some(home) && spec.home == Some(home),
                 place: at.item + 1,
@@ -151,6 +157,8 @@ impl Observer<'_> {
     pub(crate) fn unfit_home_reason(&self, at: ItemRef) -> Option<Reason> {
         let home = self.items.table.home(at)?;
         let unfit = self.items.fitness_on(self.base, home, at) == Fitness::Unhealthy;
+        // An item without health checks can be unhealthy too, for example if its interface has no
+        // carrier.
         let reason = if self.base.cx.has_health_check(at) { Reason::HealthCheck } else { Reason::Unusable };
         (self.base.members.view.is_up(home) && unfit).then_some(reason)
     }

@@ -29,7 +29,7 @@ impl LowerLayers {
         self.cx.isolation_policy(at) == IsolationPolicy::Drop
     }
 
-    /// Returns the state that a server has published for an item in its current generation.
+    /// Returns the state that a server has published for an item since its daemon last started.
     pub(crate) fn published_state(&self, server: usize, at: ItemRef) -> Option<ItemState> {
         self.gossip.published_state(&self.members, server, self.cx.item_id(at)).map(|(state, _)| state)
     }
@@ -47,13 +47,14 @@ impl LowerLayers {
         leases.lease_allows_holding(cx, at, now) || leases.awaits_first_lease(cx, members, gossip, at, now)
     }
 
-    /// Schedules another step of a waiting item, after the retry interval.
+    /// Sets a timer to run the state machine of a waiting item again after the retry interval.
     pub(crate) fn retry_step_later(&mut self, at: ItemRef) {
         self.cx.timers.set_earlier(NodeTimer::Item(at), self.cx.now + self.cx.item_retry_interval());
     }
 
-    /// Returns the voters that can balance the items of programs that embed flip: such a voter
-    /// writes each item's home server to the catalog.
+    /// Returns the voters that can act as a *balancer*. Programs that embed flip add items at
+    /// runtime, and a balancer spreads these over the servers: it writes a home server for each
+    /// item to the catalog, the cluster's replicated config.
     pub(crate) fn balancers(&self) -> impl Iterator<Item = usize> {
         let Self { cx, members, gossip, .. } = self;
         cx.config.voters.iter().copied().filter(|voter| {
@@ -74,8 +75,13 @@ impl LowerLayers {
             || self.cx.other_voters().any(|voter| self.members.awaits_feature_version(voter))
     }
 
-    /// Sends the messages that this input has caused. A lease renewal that is nearly due is
-    /// piggybacked on each ping, and a change of the membership wakes the leases.
+    /// Ends the handling of one input of the node, such as a datagram or a timer, and sends the
+    /// messages that the input has caused.
+    ///
+    /// Before that, the leases get their turn. A renewal that is nearly due joins each outgoing
+    /// ping, which saves a datagram. The other calls show the leases what the input may have
+    /// changed in the membership: whether the cluster is overloaded, which servers are up, and
+    /// whether all voters run this node's config.
     pub(crate) fn flush(&mut self) {
         for to in self.cx.channel.outbox.take_pinged() {
             self.leases.piggyback_renewal(&mut self.cx, &self.members, to);

@@ -53,6 +53,7 @@ impl PreflightFailures {
         self.0.is_empty()
     }
 
+    /// Returns this server's fitness for an item, as far as the preflight decides it.
     pub(crate) fn fitness(&self, at: ItemRef) -> Fitness {
         match self.0.get(&at) {
             Some(failure) if !failure.is_waived => Fitness::Unproven,
@@ -107,15 +108,19 @@ impl Items {
             }
         }
 
-        // The error itself is not for readers of the events.
+        // The event has a fixed text. The script's own error is reported by `status` instead.
         let trouble = result.is_err().then(|| "the `preflight` hook has failed".to_owned());
         base.cx.event(Event::Usable { item: at, trouble });
         self.table.mark_fitness_changed();
     }
 
-    /// Waives a failed preflight while placement finds no server for the item. The waiver ends when
-    /// the item is active here or placed on a fit peer. Only an item with health checks needs that:
-    /// placement gives any other item to an unproven server by itself.
+    /// Waives a failed preflight while no server is assigned the item, so that this server counts
+    /// as fit and tries anyway. Only an item with health checks needs this, because the placement
+    /// gives any other item to an unproven server by itself.
+    ///
+    /// The waiver has to outlast its cause: once this server counts as fit, the item is assigned to
+    /// it, and ending the waiver then would take the item away again. So the waiver ends only when
+    /// the item is active here, or is assigned to another server that is fit.
     pub(crate) fn update_preflight_waiver(&mut self, base: &LowerLayers, at: ItemRef) {
         let Some(was_waived) = self.preflights.0.get(&at).map(|failure| failure.is_waived) else { return };
 

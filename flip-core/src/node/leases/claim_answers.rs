@@ -1,9 +1,13 @@
 //! Handles the voters' answers to this node's *claims*, its requests for the leases of items. A
 //! voter grants or refuses each item, and the grants of a quorum are a lease.
 //!
-//! A claim is *pending*, and is repeated, until all voters have granted it. A `position` is an
-//! item's index in `ItemIndex`. Settled leases share one deadline, from which a claim is *detached*
-//! before its grants change (`shared.rs`).
+//! A claim is *pending*, and is repeated, until all voters have granted it. A claim that cannot
+//! become a lease is given up, and begins anew after a random pause. This file schedules these
+//! attempts, whereas `self.holder` counts the grants and computes until when each lease is valid.
+//!
+//! A `position` is an item's index in `ItemIndex`. Many leases share one deadline, so that a
+//! renewal need not touch each of them (`shared.rs`). An answer changes the grants of a single
+//! claim, so that claim is first *detached* from the shared deadline.
 
 use std::time::Duration;
 
@@ -20,11 +24,14 @@ impl NodeLeases {
     /// Handles a voter's answer to a claim of this node.
     pub(crate) fn on_grant(&mut self, cx: &mut Ctx, voter: usize, grant: &Grant) {
         let sent = Time::from_nanos(grant.sent);
-        // The answer may be for an earlier process, or from a disk that no longer votes.
+        // The answer is ignored if it is for an earlier process of this node. It is also ignored if
+        // a voter has got another disk since the claim was sent, because the grant may then be from
+        // the old disk, which no longer votes.
         if grant.session != self.holder.session() || sent < self.disks_changed_at {
             return;
         }
         self.note_round_trip(voter, sent, cx.now);
+        // Renewals to this voter were postponed while it had claims to answer.
         self.renewals.entry(voter).or_default().claims_sent_at = None;
 
         for &(id, counter) in &grant.granted {
@@ -53,8 +60,9 @@ impl NodeLeases {
         cx.counters.leases.got += 1;
         cx.changes.step_items.push(id);
 
-        // While the voters change, new voters may be asked only once the former ones have granted
-        // the item.
+        // While the set of voters changes, the new voters may be asked only after a quorum of the
+        // former voters has granted the item. If that quorum is there and the lease is not, the
+        // claim is sent again at once, to reach the new voters.
         let awaits_new_voters = cx.voting.former.is_some() && self.holder.deadline(position) <= Some(cx.now);
         if awaits_new_voters && self.holder.has_former_quorum(position, cx.now) {
             self.expedite_claim(cx, id);
@@ -71,16 +79,21 @@ impl NodeLeases {
             return;
         }
 
+        // The next attempt is brought forward to the end of the first refusal, because that voter
+        // may grant the item then. But it comes no sooner than `earliest`, which is at most a
+        // sixteenth of a lease away, however long this voter refuses.
         let earliest = cx.now + wait.min(self.lease / 16);
         let pending = self.pending_claims.entry(position).or_insert(PendingClaim::new(earliest));
         let refused_until = pending.note_refusal(wait, cx.now);
+        // Fast retries keep their pace. They follow a release by the former holder, which may reach
+        // the voter at any moment and end the refusal early.
         if pending.fast_retries == 0 {
             pending.retry_at = pending.retry_at.min(refused_until).max(earliest);
         }
         cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
     }
 
-    /// Records when a claim got its first grant.
+    /// Records when a claim got its first grant. `stalled_claims` measures its timeout from then.
     pub(crate) fn record_first_grant(&mut self, position: usize, answer: ClaimResponse, now: Time) {
         if answer == ClaimResponse::Granted
             && let Some(pending) = self.pending_claims.get_mut(&position)
@@ -89,14 +102,18 @@ impl NodeLeases {
         }
     }
 
-    /// Returns the claims that have to begin anew: those that some voters granted a while ago, but
-    /// no quorum, and those whose lease has had a gap, which voids its fencing token.
+    /// Returns the claims that have to begin anew. A claim is *split* if some voters granted it a
+    /// while ago, but no quorum, as when two nodes claim the same item and each gets half of the
+    /// votes. A claim has *lapsed* if its lease has had a gap. That voids its fencing token, the
+    /// number by which a resource tells the present holder from earlier ones.
     pub(crate) fn stalled_claims(&self, now: Time) -> Vec<usize> {
         // The other grants may be on their way.
         let slowest = self.renewals.values().map(|renewal| renewal.round_trip).max().unwrap_or_default();
         let timeout = self.lease / 4 + 2 * slowest;
 
         let split = self.pending_claims.iter().filter_map(|(&position, pending)| {
+            // The first grant is old, the item has no address in this host's kernel, it is still
+            // claimed (it has an epoch), and it has no valid lease.
             let is_split = pending.first_granted_at.is_some_and(|since| now.since(since) > timeout)
                 && !self.kernel_lifetimes.contains_key(&position)
                 && self.holder.epoch(position).is_some()

@@ -1,8 +1,11 @@
 //! Turns the queued changes of the catalog (the cluster's replicated config) into a *batch*, which
 //! is one write to the local disk. `write_next` calls `start_batch` whenever the disk is free.
 //!
-//! No change may take effect before it is on disk. So `start_batch` works on the catalog
-//! tentatively:
+//! The catalog has a *record* for each key: a value with a Lamport *stamp*, which decides between
+//! concurrent changes. An *entry* is a key with its record.
+//!
+//! No change may take effect before it is on disk, but a change can only be checked by applying it.
+//! So `start_batch` changes the catalog in memory, and undoes that before it returns:
 //!
 //! 1. It merges the entries and the config file that other servers have sent.
 //! 2. It adds the new *homes* of a rebalance. A home is the server to which an item belongs when
@@ -31,15 +34,18 @@ use crate::node::replica::{EditRequest, QueuedChanges, Replica, WriteBatch, agre
 /// Answers to requests: the number of the requester, and the text of its success or its error.
 type EditResults = Vec<(u64, Result<String, String>)>;
 
-/// An upper bound for the average number of edits in a cluster per millisecond. A generation, the
-/// number of a server's run, is at least its start time in milliseconds. So `generation *
+/// An upper bound for the average number of edits in a cluster per millisecond.
+///
+/// A *generation* is the number of one run of a server, and is at least the start time of that run
+/// in milliseconds. Stamp counters grow by one with each edit, so `generation *
 /// MAX_EDITS_PER_GENERATION` is above every counter that was used before that start.
 const MAX_EDITS_PER_GENERATION: u64 = 1_000;
 
 /// Number of warnings in the answer to a change.
 const MAX_WARNINGS: usize = 3;
 
-/// The config file and the local settings that the requests of a batch have staged.
+/// The config file and the local settings that the requests of a batch want to put in effect. A
+/// `CatalogTransaction` covers only records, so these are collected beside it.
 #[derive(Clone, Default)]
 pub(crate) struct StagedFile {
     file: Option<FileLayer>,
@@ -49,11 +55,17 @@ pub(crate) struct StagedFile {
 }
 
 impl Replica {
-    /// Begins a batch with everything that waits. Returns answers to the requests that are refused.
+    /// Turns all queued changes into a batch, and leaves it in `self.storing` for the caller to
+    /// write. If nothing has to be written, `self.storing` stays empty. Returns the answers to the
+    /// requests that are refused.
     pub(crate) fn start_batch(&mut self, running: &Config) -> EditResults {
         debug_assert!(self.storing.is_none(), "only one batch may be written at a time");
         let mut queued = std::mem::take(&mut self.queued);
         let mut refusals = EditResults::new();
+        // Two things in the queue only wait for the received entries to be on disk: the
+        // acknowledgements to their senders (`acks`), and the note that this node has caught up
+        // with those servers. With nothing to write, both are due now. The acknowledgements go back
+        // into the queue, from which `write_next` sends them.
         if !queued.has_changes() && !self.completeness_unsaved {
             self.queued.acks = queued.acks;
             self.record_caught_up(queued.caught_up_with, running);
@@ -104,7 +116,7 @@ impl Replica {
         );
 
         if batch.is_empty() {
-            // Everything was here already.
+            // The disk has all of these changes already, so this ends like the early return above.
             self.queued.acks = batch.acks;
             self.record_caught_up(batch.caught_up_with, running);
             return refusals;
@@ -114,9 +126,11 @@ impl Replica {
         refusals
     }
 
-    /// Takes those received entries out of the queue that can go to the disk without a tentative
-    /// merge, which would treble their cost. These are the new items and the homes of a long batch
-    /// in which this node edits nothing.
+    /// Takes those received entries out of the queue that can go straight into the batch. Merging
+    /// an entry, rolling it back and merging it again after the write would treble its cost.
+    ///
+    /// The shortcut is only for a long batch in which this node edits nothing, and only for new
+    /// items and for homes. Those that would change nothing in the catalog are dropped.
     fn take_conflict_free_entries(&self, queued: &mut QueuedChanges) -> Vec<CatalogEntry> {
         let has_edits = !queued.requests.is_empty() || !queued.homes.is_empty() || queued.file.is_some();
         if has_edits || queued.entries.len() <= limits::MAX_SMALL_CONFIG_ITEMS {
@@ -125,13 +139,16 @@ impl Replica {
 
         let conflict_free = queued.entries.extract_if(.., |(key, record)| match key {
             // The record has added the item (`born == stamp`), so there are no concurrent changes
-            // of single keys to merge into it.
+            // of single settings to merge into it. It also overrides no item of the config file
+            // (`bound`).
             CatalogKey::Item(..) => record.born == record.stamp && record.bound.is_none(),
             _ => matches!(key.as_home(), Some(HomeKey::Home { .. })),
         });
         conflict_free.filter(|(key, record)| self.catalog.wants(key, record)).collect()
     }
 
+    /// Merges the entries of other servers. Concurrent changes to different settings of one entry
+    /// are combined, unless the combination makes the config invalid.
     fn add_received_entries(&mut self, entries: &[CatalogEntry], changes: &mut CatalogTransaction) {
         let makes_valid_config = |catalog: &Catalog, changes: &CatalogTransaction| match &self.composed {
             Some(composed) => composed.after(catalog, &self.local, changes.keys()).is_ok(),
@@ -187,9 +204,9 @@ impl Replica {
         } else if let Some(composed) = &batch.composed
             && self.agreement.agreed_voters.is_none()
         {
-            // Without an agreed voter set, a majority of the previous voters has to store a change
-            // of the voters too. A forced change is exempt, because those voters may be gone for
-            // good.
+            // The servers have not agreed on a set of voters, so the config alone says who votes. A
+            // majority of the previous voters then has to store a change of the voters too. A
+            // forced change is exempt, because those voters may be gone for good.
             batch.former_voters = voter_edits::former_voters(running, composed.config());
         }
     }

@@ -3,10 +3,14 @@
 //! it could be part of a majority that knows nothing of an edit which an earlier majority has
 //! stored.
 //!
-//! The server catches up by pulling the records of others (`exchange`). A *full sync* is a pull of
-//! all records, and not only of the differing ones. It also shows which records the other server no
-//! longer has. That matters below the *floor*, the stamp counter up to which that server has purged
-//! its records of removals.
+//! The server catches up by pulling the *records* of other servers (`exchange`). A record is the
+//! value of one key, with a stamp whose counter grows with each edit.
+//!
+//! A removal is a record too, but it is purged after a while. A server's *floor* is the counter up
+//! to which it has purged them. A server that was away meanwhile learns of such a removal only by a
+//! *full sync*, a pull of all records instead of the differing ones. For example, if this server
+//! has a key with the counter 70, and a full sync from a server with the floor 100 lacks that key,
+//! then the key was removed, and `purge_removed` drops it here too.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +29,8 @@ impl Replica {
     pub(super) fn record_caught_up(&mut self, mut sources: CatchUpSources, config: &Config) {
         self.has_caught_up |= !sources.is_empty();
         for full in sources.values_mut().filter_map(Option::take) {
-            // Removed entries may have come from another server while the pages waited for the
-            // disk.
+            // The pulled records had to wait for the disk. Meanwhile a third server may have sent
+            // entries that were removed long ago, so those are purged now.
             self.purge_removed(full.floor, &full.keys);
             self.catalog.raise_floor(full.floor);
         }
@@ -55,6 +59,8 @@ impl Replica {
         };
 
         let synced = voters.iter().filter(|voter| self.caught_up_with.contains_key(voter)).count();
+        // With 5 voters, a majority is this server and 2 of the 4 others. Any 3 of those 4 include
+        // one of the 2.
         let overlaps_every_majority = if voters.len() > 1 && me.is_some_and(|me| voters.contains(&me)) {
             synced > voters.len() - quorum::majority(voters.len())
         } else {
@@ -85,8 +91,12 @@ impl Replica {
         }
     }
 
-    /// Returns the counter up to which this catalog is known to have no gaps. Before the first
-    /// sync, newer records prove nothing about older ones.
+    /// Returns the stamp counter up to which this catalog is known to miss no edit. If another
+    /// server's floor is higher, this catalog may have missed a removal.
+    ///
+    /// Until this node has caught up with another server, only the counter that it had on disk at
+    /// its start is certain. Receiving a newer record does not show that the ones before it have
+    /// arrived.
     pub(super) const fn gapless_count(&self) -> u64 {
         if self.has_caught_up { self.catalog.count() } else { self.count_at_start }
     }
@@ -111,10 +121,12 @@ impl Replica {
             composed.outdate(removed);
         }
 
-        // The disk still has these records. Marking the completeness as unsaved causes a write,
-        // which then replaces the whole file.
+        // The disk still has these records, so the next write has to replace the whole file
+        // (`needs_compaction`). No change may be queued to cause that write, so
+        // `completeness_unsaved` is set to force one.
         self.needs_compaction = true;
         self.completeness_unsaved = true;
+        // The running config has to follow too, at the latest when the current pull has ended.
         self.apply_pending = true;
         self.urgency = self.urgency.max(ApplyUrgency::AfterPull);
     }

@@ -1,12 +1,14 @@
-//! Writes this server's state in the agreement on the voters (its voter set, its Paxos votes and
-//! its token ceiling) to the disk, one version at a time.
+//! The *voters* are the servers whose majority decides, and they agree by Paxos on changes of their
+//! own set. This file writes this server's state in that agreement (its voter set, its Paxos votes
+//! and its token ceiling) to the disk, one version at a time.
 //!
 //! 1. `VoterAgreement::advance` calls `StateWriter::write`, which queues the bytes.
 //! 2. The driver gets them through `take_write`, and writes the file.
 //! 3. `on_written` takes the result, and sends the votes that have waited for the disk.
 //!
-//! The *ceiling* is a stored upper bound for the fencing tokens that this voter accepts. A
-//! restarted voter continues above it, so that tokens grow without a write for each.
+//! A *fencing token* is a number that has to grow with each new holder of an item, even if voters
+//! restart. To avoid a write for each token, a voter stores only a *ceiling*, an upper bound for
+//! the tokens that it accepts. After a restart, it continues above that ceiling.
 
 use std::time::Duration;
 
@@ -25,7 +27,7 @@ pub(super) struct StateWriter {
     /// The bytes of `writing`, until the driver has taken them.
     queued: Option<Vec<u8>>,
     retry_at: Time,
-    /// True if the last write has failed.
+    /// True if the last write has failed. Only the status reads this, to report a failing disk.
     pub(super) is_failing: bool,
 }
 
@@ -38,7 +40,9 @@ impl StateWriter {
         self.stored.as_ref().is_some_and(|stored| stored.revision == state.revision)
     }
 
-    /// Begins to write a state, unless it is stored or another write is under way.
+    /// Begins to write a state, unless it is stored, another write is under way, or the pause after
+    /// a failed write is not over. A skipped state is not remembered: a later call of `advance`
+    /// offers the state that is current then.
     pub(super) fn write(&mut self, state: &VoterState, now: Time) {
         if self.writing.is_none() && !self.has_stored(state) && now >= self.retry_at {
             self.queued = Some(state.encode());
@@ -53,10 +57,14 @@ impl VoterAgreement {
         self.writer.queued.take()
     }
 
-    /// Returns the higher ceiling that this voter should store now, if any (rule V11). Right after
-    /// a start, it waits until a token really exceeds the old ceiling. Each write raises the
-    /// state's revision, and only a low revision shows the others that this disk is a restored
-    /// snapshot.
+    /// Returns the higher ceiling that this voter should store now, if any (rule V11 in
+    /// `rules::voters`). A server that is neither a voter nor a former one stores none.
+    ///
+    /// The ceiling is normally raised before the tokens reach it. But right after a start (until
+    /// `listens_until`), it is raised only if a token really exceeds it. The reason is that the
+    /// disk may have been restored from a snapshot. The other servers detect that by a revision
+    /// lower than one they have seen, and each write raises the revision, so early writes could
+    /// hide it.
     pub(crate) fn token_ceiling_to_store(&self, base: &LowerLayers) -> Option<u64> {
         let counter = &base.leases.token_counter;
         let ceiling = self.state.token_ceiling;
@@ -70,6 +78,7 @@ impl VoterAgreement {
     pub(crate) fn on_written(&mut self, base: &mut LowerLayers, succeeded: bool) {
         let written = self.writer.writing.take();
         self.writer.is_failing = !succeeded;
+        // This makes `advance` run again, because the state may have changed during the write.
         self.is_due = true;
 
         if succeeded && let Some(written) = written {

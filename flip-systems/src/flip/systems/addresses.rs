@@ -3,7 +3,11 @@
 //!
 //! A *fence* is a rule in the kernel that blocks an address when this server's lease on it expires.
 //! A *draining connection* is a TCP connection that stays with the former holder of an address
-//! after a planned move. The `IpManager`, which these systems share, is found through the bus.
+//! after a planned move.
+//!
+//! The systems of addresses share one `IpManager`, which is found through the `bus`, the state that
+//! all systems have in common. The manager knows a server by a *number*, whereas the node knows it
+//! by its *position* in the current config, so this file translates between the two.
 
 use std::sync::atomic::Ordering;
 

@@ -37,7 +37,8 @@ pub(crate) async fn run_mac_exchange(manager: Weak<IpManager>) {
         let Some(manager) = manager.upgrade() else { return };
         manager.request_missing_macs();
         if is_new_round {
-            // A member that was asked may have gone down.
+            // Probes that waited for a member's report are repeated here too, because that member
+            // may have gone down, so that no report will come.
             manager.reprobe_inconclusive();
             round = round.wrapping_add(1);
             if round.is_multiple_of(MAC_REPORT_REFRESH_ROUNDS) {
@@ -50,6 +51,8 @@ pub(crate) async fn run_mac_exchange(manager: Weak<IpManager>) {
 impl IpManager {
     /// Handles a member's report of its MAC addresses.
     pub(crate) fn handle_mac_report(&self, from: usize, report: &[u8]) {
+        // An ARP or NDP probe is inconclusive if the MAC address that answered may belong to a
+        // member. With this report, a repeated probe may be able to tell.
         let wants_reply = self.lock().conflicts.member_macs.receive_report(from, report);
         self.reprobe_inconclusive();
         if wants_reply {
@@ -57,8 +60,8 @@ impl IpManager {
         }
     }
 
-    /// Sends our MAC addresses to members that may not know them or have not reported theirs, and
-    /// asks for theirs.
+    /// Sends our MAC addresses, and asks for theirs, to two groups of members: the *unreported*
+    /// ones, whose addresses we lack, and the *outdated* ones, which may lack ours.
     pub(super) fn request_missing_macs(&self) {
         let to: BTreeSet<_> = {
             let mut state = self.lock();

@@ -41,7 +41,8 @@ pub(super) enum DrainMessageBody {
     Report(DrainReport),
     /// The receiver has to reset the connections that it is draining.
     Terminate,
-    /// A path probe for the address has reached the sender from this MAC address.
+    /// A path probe for the address has reached the sender from this MAC address. A *path probe* is
+    /// a test segment from the new holder, which shows whether forwarded packets get through.
     ProbeAck(Mac),
     /// The sender has the address, and cannot forward to the receiver.
     ForwardRefused,
@@ -65,7 +66,8 @@ pub(super) struct DrainReport {
     pub(super) report_timeout: Duration,
     /// The MAC address to which their packets have to be forwarded.
     pub(super) mac: Mac,
-    /// The MAC address to which the sender itself forwards; zero if it does not.
+    /// The MAC address to which the sender itself forwards; zero if it does not. After two moves in
+    /// a row, a former holder forwards to the holder before it.
     pub(super) next_hop: Mac,
 }
 

@@ -500,12 +500,12 @@ pub enum Output {
     /// Something happened.
     Event(Event),
     /// The node uses this config from here on. Positions in later inputs and outputs refer to it.
-    /// Retired entries still need the driver's work. Entries that the previous config does not have
-    /// are new.
+    /// *Retired* entries were removed from the config but may still be in use, so they still need
+    /// the driver's work. Entries that the previous config does not have are new.
     Config(Arc<Config>),
-    /// Store this generation durably, because the next start must use a larger one. If that fails,
-    /// the driver logs the failure and continues: the generation of the next start then comes from
-    /// the clock.
+    /// Store this *generation* (the number of this run of the daemon) durably, because the next
+    /// start must use a larger one. If that fails, the driver logs the failure and continues: the
+    /// generation of the next start then comes from the clock.
     StoreGeneration(u64),
     /// Store this lease duration durably, before any later output. The next start passes it to
     /// [`Node::set_longest_lease`](crate::node::Node::set_longest_lease), because it has to wait
@@ -549,8 +549,8 @@ pub enum Output {
     /// Give items that are here a new lifetime, at once and before any later output. Answer with
     /// [`Input::Refreshed`] before any other input.
     Refresh(RefreshCall),
-    /// Send one ICMP echo request to the witness of the config. Pass its reply on as
-    /// [`Input::WitnessAnswered`].
+    /// Send one ICMP echo request to the *witness* of the config, an outside address whose replies
+    /// show that this host has a network. Pass its reply on as [`Input::WitnessAnswered`].
     PingWitness {
         /// Repeated in the answer.
         nonce: u16,

@@ -273,7 +273,8 @@ impl Driver {
     }
 
     /// Does the writes to the state dir that are due, and tells the node whether the length of its
-    /// leases is stored. Returns when failed writes are to be repeated.
+    /// leases is stored. (The next start needs that length, to wait until the leases that this run
+    /// has granted are over.) Returns when failed writes are to be repeated.
     fn end_turn_of_store(&mut self) -> Option<Time> {
         let store = self.store.as_mut()?;
         let retry_at = store.end_turn(&self.node, self.env.now());

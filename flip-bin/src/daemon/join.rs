@@ -77,7 +77,8 @@ pub fn enter_cluster(
     Ok(Some(server))
 }
 
-/// Returns the config file with the effects of `--join` and `--empty`.
+/// Returns the config file with the effects of `--join`, which replaces its seeds, and of
+/// `--empty`, with which the server joins without systems and thus gets no items.
 fn server_file(bundle: &ConfigBundle, args: &DaemonArgs) -> anyhow::Result<ServerFile> {
     if bundle.joining.is_none() && !args.join.is_empty() {
         let file = bundle.files.file();

@@ -61,6 +61,7 @@ fn convert_vippy(source: &SourceFile) -> anyhow::Result<String> {
     resolve_servers(&mut cluster, source, |name| {
         (name, 0).to_socket_addrs().map(Iterator::collect).unwrap_or_default()
     })?;
+    // `lost` lists the addresses that the converted config lacks.
     anyhow::ensure!(report.lost.is_empty(), "{}", report.lost.join("; "));
     Ok(write::render_config(cluster, ImportSource::Vippy, files, &mut report))
 }

@@ -198,8 +198,9 @@ pub const MAX_CONCURRENT_CHECKS: usize = 64;
 pub const CHECK_STAGGER_INTERVAL: Duration = Duration::from_millis(5);
 /// Extra time after its timeout before a check without a result is abandoned.
 pub const CHECK_TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
-/// Hold-down for which a recovered check must succeed while another server is taking its item
-/// permanently. After its second failure it needs twice as long, if `mature` is not longer.
+/// Time for which a recovered check must keep succeeding before it counts as healthy, if another
+/// server has just taken its item and is to keep it. The wait keeps the item from moving back
+/// before the config records that it stays.
 pub const CHECK_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(5);
 /// Maximum interval between two runs of a role check that gets no response, while another server
 /// has that role.

@@ -10,7 +10,8 @@
 //! says that a *case* is opened. During the rest of that time, the *suspicion window*, the server
 //! is pinged repeatedly. If it stays silent, each voter casts a *ballot*, a vote that it is down.
 //!
-//! `rows.rs` explains the syntax of `settings!`.
+//! In `settings!`, the quoted number of a row is an example for the reference, and not the default,
+//! which comes from the profile. `rows.rs` explains the rest of the syntax.
 
 use std::time::Duration;
 
@@ -187,6 +188,7 @@ impl Profile {
 struct Preset {
     /// The probe interval for up to nine servers. It can be shorter, because two servers that take
     /// turns need half of the pings.
+    // In such a cluster, the two servers of each pair take turns to ping each other.
     small_probe_interval_ms: u64,
     /// The probe interval for more servers.
     large_probe_interval_ms: u64,

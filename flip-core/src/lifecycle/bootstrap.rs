@@ -36,6 +36,7 @@ use crate::rules::join::{Bootstrap, BootstrapStep, Joiner};
 const DEAD_SEED_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct BootstrapRounds {
+    /// The rules, which decide each next step.
     bootstrap: Bootstrap<'static>,
     deadline: Option<Time>,
     /// None if the driver has no socket for datagrams.
@@ -110,6 +111,7 @@ impl BootstrapRounds {
         if let (Some(listener), LifecycleInput::Datagram { from }) = (&mut self.listener, &input) {
             listener.on_datagram(cx, *from);
         }
+        // While it listens, this server neither proposes nor votes, because a cluster may exist.
         self.bootstrap.set_listening(self.listening_end(cx.now).is_some());
 
         match (&mut self.state, input) {
@@ -178,6 +180,7 @@ impl BootstrapRounds {
     }
 
     fn query_seeds(&mut self, cx: &mut Context, seeds: &[SocketAddr]) -> Option<JoinResult> {
+        // Each seed counts as silent from its first lookup on, until `on_responses` sees an answer.
         self.silent_since.retain(|seed, _| seeds.contains(seed));
         for seed in seeds {
             self.silent_since.entry(*seed).or_insert(cx.now);
@@ -191,6 +194,8 @@ impl BootstrapRounds {
         for (seed, _) in frames {
             self.silent_since.remove(seed);
         }
+        // If the seeds come from DNS, a round needs the answers of all of them, except for a
+        // minority that has been silent for so long that it counts as dead.
         let dead = self.silent_since.iter().filter(|(_, since)| cx.now.since(**since) >= DEAD_SEED_TIMEOUT);
         self.bootstrap.set_dead_seeds(dead.map(|(seed, _)| *seed).collect());
 
@@ -200,16 +205,18 @@ impl BootstrapRounds {
         if matches!(next, BootstrapStep::Wait(_))
             && let Some(end) = self.listening_end(cx.now)
         {
-            // Listening is part of each start, so it is not reported. Seeds that have started
-            // together must not propose at the same time.
+            // The wait for beacons is part of each start, so it is not reported to the operator.
+            // The pause is random, because seeds that have started together must not propose at the
+            // same time.
             self.state = State::Pausing(end + cx.rng.random_range(Duration::ZERO..RETRY_DELAY / 4));
             return None;
         }
         self.carry_out(cx, next)
     }
 
-    /// Forgets the founders for which this server has voted, if the seeds have long lacked most of
-    /// them.
+    /// Withdraws this server's vote for a list of founders, if most of them have long been missing
+    /// from the seeds. Paxos would otherwise keep choosing that list, and all seeds would wait for
+    /// those founders forever.
     fn forget_missing_founders(&mut self, now: Time) {
         if !self.bootstrap.lacks_founders() {
             self.lacks_founders_since = None;
@@ -254,8 +261,8 @@ impl BootstrapRounds {
     }
 
     fn on_attempt_end(&mut self, cx: &mut Context, peer: SocketAddr, end: AttemptEnd) -> Option<JoinResult> {
-        // A stranger is certainly no member of this cluster, so its datagrams need not hold up the
-        // bootstrap.
+        // A *stranger* is a peer that is certainly no member of this cluster: it lacks the key, or
+        // refuses the connection. Its datagrams need not hold up the bootstrap.
         let (why, is_stranger) = match end {
             AttemptEnd::Joined(catalog) => return Some(Ok(catalog)),
             AttemptEnd::Refused(why) => return Some(Err(JoinError::Failed(why))),

@@ -64,7 +64,8 @@ enum Phase {
 }
 
 impl Lifecycle {
-    /// Creates the state machine, whose first timeout is due at once. `seed` must be random.
+    /// Creates the state machine, whose first timeout is due at once. `seed` is for its random
+    /// number generator, and must be random.
     #[must_use]
     pub fn new(server: Server, join_timeout: Option<Duration>, seed: [u8; 32], now: Time) -> Self {
         let deadline = join_timeout.map(|timeout| now + timeout);

@@ -46,9 +46,11 @@ pub struct ServerFile {
 pub struct StoredMembership {
     /// The catalog, even if it no longer names this server.
     pub catalog: Option<Catalog>,
-    /// The last [`StateWrite::LoadedFile`](crate::interface::StateWrite::LoadedFile).
+    /// A copy of the config file that was last merged into the catalog, from the last
+    /// [`StateWrite::LoadedFile`](crate::interface::StateWrite::LoadedFile).
     pub loaded_file: Vec<u8>,
-    /// The vote on the founders. It counts only while there is no catalog.
+    /// This server's vote on which servers found a new cluster (`bootstrap.rs`). It counts only
+    /// while there is no catalog.
     pub vote: Vec<u8>,
     /// Where the server listened.
     pub address: Option<SocketAddr>,
@@ -179,6 +181,8 @@ impl Server {
         // An invalid config is reported by the start itself.
         let startup = catalog::load_at_start(layer, local, self.stored.catalog.clone()).ok()?;
         let listed = startup.config.my();
+        // The server can also start at its address in the catalog, at that of its last run, or at
+        // one of its additional addresses.
         let mut addresses = vec![listed.addr, own.addr];
         if let Some(last) = self.stored.address {
             addresses.push(last);
@@ -236,29 +240,37 @@ impl Server {
         {
             // The file gives this server a new address, which the catalog gets only when the
             // running node merges the file. A daemon cannot change its address then, so it listens
-            // there from the start. The notes for the operator that this call adds are dropped.
+            // there from the start. `listen` is told that only the new address is on this host. It
+            // therefore adds a note that the catalog's address is missing, which may be untrue and
+            // is dropped.
             let note_count = startup.notes.len();
             startup.listen(local, file_addr, None, |addr| addr == file_addr);
             startup.notes.truncate(note_count);
         } else {
+            // Listens at the first address that this host has: the catalog's, the file's, or that
+            // of the last run.
             startup.listen(local, file_addr, self.stored.address, is_local);
         }
         Ok(startup)
     }
 
-    /// Returns what the node starts with. Its host is set up as for the library
-    /// (`HostSetup::in_process`).
+    /// Returns what the node starts with. Its `host` has the defaults for a program that embeds
+    /// flip as a library (`HostSetup::in_process`).
     #[must_use]
     pub fn node_setup(&self, run: NodeRun) -> NodeSetup {
         let NodeRun { mut startup, local, seed_addresses, stored, generation, entropy } = run;
         let StoredNodeState { mut keys, flags, longest_lease, voter_state, has_leftover_commands } = stored;
 
+        // A program that embeds flip may accept a second key while it changes its secret. That key
+        // is not in the catalog, so it comes from the program's own settings. `for_library` decides
+        // which of the stored keys still apply.
         if local.library.is_some() {
             startup.config.accepted_key.clone_from(&self.file.config.accepted_key);
             keys = keys.and_then(|keys| keys.for_library(&startup.config));
         }
 
         let mut members = self.other_addresses_in(&self.file.config);
+        // The node also looks for members at these addresses, beside those in the catalog.
         members.extend(&self.stored.members);
         members.extend(seed_addresses);
         let mut local = local.with_members(members);

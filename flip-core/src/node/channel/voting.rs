@@ -7,10 +7,13 @@
 //! detection and for edits of the config, but is no *granter* of leases until a set names its new
 //! disk.
 //!
-//! After a change, the *former* set counts too, until the new one is *settled*: the leases of the
-//! former set are over. Without any set, a node is *unfounded* (it waits for the first set) or
-//! *legacy* (the config lists the voters, because a member runs an older release). The rules R9
-//! and V3 are in `docs/internals/guarantees.md` and `rules::voters`.
+//! After a change, the *former* set counts too, until the new one is *settled*, which means that
+//! the leases of the former set are over.
+//!
+//! A node without any set is either *unfounded* (it waits for the first set) or *legacy* (the
+//! config lists the voters, because a member runs an older release).
+//!
+//! Rule R9 is in `docs/internals/guarantees.md`, and rule V3 in `rules::voters`.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +30,7 @@ use crate::wire::voters::{VoterMessage, VoterSource};
 pub(crate) struct ActiveVoters {
     /// This server's disk; none in a node that takes no part in the agreement.
     pub(crate) disk: Option<DiskId>,
+    /// The agreed set, or whether this node is unfounded or legacy.
     pub(crate) source: VoterSource<VoterSet>,
     /// The servers that are asked for leases, each with the disk that has to answer.
     pub(crate) granters: BTreeMap<usize, DiskId>,
@@ -41,7 +45,8 @@ pub(crate) struct ActiveVoters {
 /// The voters of one set.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VoterPositions {
-    /// The servers with the voters' names, ascending. They count for verdicts and edits.
+    /// The servers with the voters' names, ascending. They count when the voters declare a server
+    /// down, and when they acknowledge an edit.
     pub(crate) servers: Vec<usize>,
     /// Those that also have the voters' disks. Only they count for leases.
     pub(crate) granters: Vec<usize>,
@@ -71,11 +76,15 @@ impl ActiveVoters {
     }
 
     /// Returns whether this server may consent to a change of the voters that the config lists.
+    /// After it has accepted a proposal it may not, because a voter set may have replaced that list
+    /// already.
     pub(crate) const fn may_consent(&self) -> bool {
         self.is_legacy() && !self.has_accepted_proposal
     }
 
-    /// Returns the feature version that this node states.
+    /// Returns the *feature version* that this node announces, which tells the others which
+    /// messages it reads. A node that takes no part in the agreement announces the last version
+    /// before the agreement was added.
     pub(crate) const fn feature_version(&self) -> u16 {
         if self.disk.is_some() { ITEM_MESSAGE_VERSION } else { FEATURE_VERSION }
     }
@@ -90,7 +99,7 @@ impl ActiveVoters {
     }
 
     /// Replaces the voters of a config by those of the set. A voter that the config does not name
-    /// becomes a retired server, so that this node can talk to it.
+    /// is added as a *retired* server: one that gets no items, but to which this node can talk.
     pub(crate) fn apply_to(&mut self, config: &mut Config) {
         let VoterSource::Member(set) = &self.source else { return };
         for voter in set.all_voters() {
@@ -119,9 +128,10 @@ impl ActiveVoters {
         }
     }
 
-    /// Returns the hash by which *ballots* (votes that a server is down) name their voters.
-    /// `wanted` is the config before `apply_to`. If it lists the voters of the set, this is its own
-    /// hash. Otherwise the names of the set's voters are mixed in.
+    /// Returns the hash that *ballots* (votes that a server is down) carry, so that they count only
+    /// among nodes with the same voters. `wanted` is the config before `apply_to`. If that config
+    /// lists the voters of the set, the result is the config's own hash. Otherwise the names of the
+    /// set's voters are mixed in.
     pub(crate) fn voters_hash(&self, wanted: &Config) -> u32 {
         let set = match self.set() {
             Some(set) if wanted.voters != self.current.servers => set,
@@ -135,7 +145,8 @@ impl ActiveVoters {
     /// Returns how many more of the former voters must agree, besides those that `agrees` selects.
     pub(crate) fn former_missing(&self, agrees: impl Fn(usize) -> bool) -> usize {
         let Some(former) = &self.former else { return 0 };
-        // If only disks have changed, the config's quorum says how many names are enough.
+        // If only disks have changed, both sets have the same servers. The quorum of the current
+        // set is then enough.
         if former.servers == self.current.servers {
             return 0;
         }

@@ -49,6 +49,7 @@ impl Observer<'_> {
         // is complete again, so the commands of the hints have to run on other servers.
         let refuses_edits = self.catalog_status().is_some_and(|catalog| !catalog.complete);
         for hint in &mut hints {
+            // In a *federation* the members are whole sites, and commands need `--global`.
             hint.global = cx.is_federation;
             if refuses_edits {
                 hint.redirect_edits(&cx.ids(&self.base.members.up_others(cx)));
@@ -77,6 +78,7 @@ impl Observer<'_> {
         let edit = Edit::SetServer { id: me.id.clone(), value, new: true };
 
         let intent = StepPrecondition::Wish("to add this server again".into());
+        // The `false` below leaves `--force` out of the suggested command.
         let hint = OperatorHint::new("this server is not in the cluster's config, so it holds no items")
             .act("if the removal is intended, stop this daemon")
             .run_on(cx.other_ids(), intent, Command::from_edits(vec![edit], false));

@@ -20,10 +20,13 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::node::voters::VoterAgreement;
 
-/// A read-only view of a node. No rule depends on it.
+/// A read-only view of a node. It serves only for answers: no decision of the node depends on it.
 pub(crate) struct Observer<'n> {
+    /// The parts below the items, such as membership, gossip and leases.
     pub(crate) base: &'n LowerLayers,
     pub(crate) items: &'n Items,
+    /// This node's replica of the cluster's config.
     pub(crate) cluster: &'n ReplicaManager,
+    /// The agreement on who votes; none in a node that takes the voters from its config.
     pub(crate) voters: Option<&'n VoterAgreement>,
 }

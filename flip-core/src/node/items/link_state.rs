@@ -21,8 +21,9 @@
 //! not help. Without such a server, the holder keeps the item, so that the restart of a switch
 //! costs no more than the time that it takes.
 //!
-//! Only the driver looks at the kernel: it reports each fault and its end to
-//! `Items::on_link_report`.
+//! Only the driver, the event loop around this node, looks at the kernel: it reports each fault and
+//! its end to `Items::on_link_report`. The node itself reports a missing script in the same way
+//! (`check_missing_scripts`).
 
 #[cfg(test)]
 mod tests;
@@ -111,7 +112,8 @@ impl Items {
     pub(crate) fn check_missing_scripts(&mut self, base: &mut LowerLayers) {
         let config = Arc::clone(&base.cx.config);
         for (system, spec) in config.systems.iter().enumerate() {
-            // The faults of addresses come from the driver, and must not be cleared here.
+            // Items that the kernel releases are addresses. Their faults come from the driver, and
+            // must not be cleared here.
             if spec.release == ReleaseMechanism::Kernel || !config.takes_part(config.me, system) {
                 continue;
             }

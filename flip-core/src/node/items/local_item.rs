@@ -38,6 +38,7 @@ pub(crate) struct LocalItem {
 /// The hooks of an item: the one that runs, and the results of the last ones.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct HookRuns {
+    /// The id of the hook that is running.
     pub(crate) running: Option<u64>,
     /// When its last `alive` hook began.
     pub(crate) alive_started_at: Option<Time>,
@@ -49,7 +50,8 @@ pub(crate) struct HookRuns {
     /// The error of the last hook that failed, until one succeeds.
     pub(crate) error: Option<String>,
     /// The delay that the running `alive` hook has asked for. If the hook ends unfinished, it is
-    /// called again after that delay. If it succeeds, the delay is the interval of `observe`.
+    /// called again after that delay. If it succeeds, the delay is the interval of `observe`, the
+    /// periodic call that checks whether the item is still here.
     pub(crate) requested_delay: Option<Duration>,
     /// Since when the `alive` hook has asked to be called later.
     pub(crate) deferred_since: Option<Time>,

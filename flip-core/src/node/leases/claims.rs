@@ -5,8 +5,13 @@
 //! The lease timer calls `NodeLeases::send_claims`. A voter answers in `grants.rs`, and
 //! `claim_answers.rs` handles the answer. A node that is a voter asks itself without a message.
 //!
-//! A `position` is an item's index in `ItemIndex`. A *tick* is a 32nd of the lease's length. Each
-//! claim also proposes a fencing *token*, on which the voters vote (`tokens.rs`).
+//! - A `position` is an item's index in `ItemIndex`.
+//! - A *tick* is a 32nd of the lease's length.
+//! - `self.holder` records the items that this node claims, and the grants that it has got. The
+//!   *epoch* of an item numbers its present claim, and is none if the item is not claimed.
+//! - A claim also proposes a fencing *token*, on which the voters vote (`tokens.rs`).
+//! - Granted claims are not sent again, but extended by *renewals* (`renewals.rs`), which carry
+//!   only a checksum of them. A voter that has another checksum gets all claims again (a *resync*).
 
 use rand::RngExt;
 
@@ -80,6 +85,8 @@ impl NodeLeases {
         }
 
         let tick = self.tick_interval();
+        // No claim is repeated before its answers can have arrived. So the time until the next
+        // attempt is `max(pause, timeout)`, where `pause` is the backoff that is chosen below.
         let timeout = (2 * self.quorum_round_trip(cx)).min(self.lease / 4);
         // All claims get the same jitter, so that they stay in the same datagrams.
         let mut jitter = None;
@@ -113,9 +120,10 @@ impl NodeLeases {
         due
     }
 
-    /// Returns the earliest time for more claims in a large cluster; none in a small one. Each
-    /// holder then has one batch under way, so that voters which fall behind get fewer claims
-    /// instead of more.
+    /// Returns the earliest time for the next batch of claims in a large cluster; none in a small
+    /// one, which has no such limit. A node waits for one round trip if a majority has answered its
+    /// last batch, and otherwise backs off. So voters that fall behind get fewer claims instead of
+    /// more.
     pub(crate) fn next_claim_batch(&self, cx: &Ctx, members: &Membership) -> Option<Time> {
         let pause = if self.has_majority_answered_claims(cx) {
             self.quorum_round_trip(cx).max(FAST_RETRY_INTERVAL)
@@ -140,6 +148,7 @@ impl NodeLeases {
     pub(crate) fn claim_from(&mut self, cx: &mut Ctx, members: &Membership, voter: usize, items: &[usize]) {
         let mut items: Vec<_> =
             items.iter().copied().filter(|position| self.may_claim_from(cx, voter, *position)).collect();
+        // A datagram carries only one token, so claims with the same token have to be adjacent.
         items.sort_by_key(|position| self.tokens[*position].proposed);
 
         if voter == cx.config.me {
@@ -174,12 +183,16 @@ impl NodeLeases {
     pub(crate) fn claim_from_self(&mut self, cx: &mut Ctx, members: &Membership, items: &[usize]) {
         let me = cx.config.me;
         if !items.is_empty() {
+            // Grants are not stored. After a restart, this node grants nothing until its earlier
+            // grants must have ended, so it has to know how long they were.
             self.persist_promise_length(cx, self.lease);
         }
 
         for position in items {
             let Some(epoch) = self.holder.epoch(*position) else { continue };
-            // The claim leaves the deadline that settled leases share, because its grants change.
+            // Leases whose grants do not change share one deadline, so that a renewal need not
+            // touch each of them. The grants of this one are about to change, so it gets its own
+            // deadline.
             self.detach(*position);
 
             let id = cx.item_index.id(*position);
@@ -189,6 +202,7 @@ impl NodeLeases {
             let (answer, retry_after) = match decision {
                 ClaimDecision::Granted => (ClaimResponse::Granted, None),
                 ClaimDecision::Refused(wait) => (ClaimResponse::Refused, Some(wait)),
+                // The claim is outdated, so the refusal names no time for a retry.
                 ClaimDecision::Stale => (ClaimResponse::Refused, None),
             };
 
@@ -200,20 +214,24 @@ impl NodeLeases {
                 && let Some(pending) = self.pending_claims.get_mut(position)
             {
                 let refused_until = pending.note_refusal(wait, cx.now);
-                // The quorum may lack only this vote, and then no other refusal brings the retry
-                // forward.
+                // Retry as soon as this node's own refusal ends. If all other voters have granted
+                // the claim, no answer of theirs would bring the retry forward.
                 pending.retry_at = pending.retry_at.min(refused_until);
                 cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
             }
+            // The item layer has to look at the item again, which may have its lease now.
             cx.changes.step_items.push(id);
         }
     }
 
     /// Stops sending the claims that all voters have granted. A claim that only a quorum has
-    /// granted is repeated every quarter of a lease, and also as soon as a voter's refusal ends. In
-    /// a rolling restart, the next voter may stop right after the previous one has begun to grant
-    /// again.
+    /// granted is repeated every quarter of a lease, and also as soon as a voter's refusal ends.
+    /// The missing grant is urgent in a rolling restart: the next voter may stop right after the
+    /// previous one has begun to grant again, and the lease then depends on the previous one.
     fn slow_down_granted_claims(&mut self, cx: &Ctx) {
+        // In *legacy* mode the config lists the voters, and `lease_granters` also has servers that
+        // are only about to become voters. A claim does not stay pending for those. Tokens exist
+        // only if the servers have agreed on a voter set.
         let voters = if cx.voting.is_legacy() { cx.config.voters.clone() } else { cx.lease_granters() };
         let has_token =
             |position: usize| cx.voting.set().is_none() || self.tokens[position].confirmed.is_some();

@@ -27,7 +27,8 @@ use crate::wire::message::{Leave, Message};
 pub(crate) struct LeaveState {
     /// When the departure began.
     pub(crate) since: Time,
-    /// When this node last let a server join since then.
+    /// When this node last let a server join during its departure. `voters/stopping.rs` then waits
+    /// anew, so that the new server has time to come up.
     pub(crate) admitted_at: Option<Time>,
     /// Members that have not acknowledged the leave message; none until the items are released.
     pub(crate) unacknowledged: Option<BTreeSet<usize>>,
@@ -44,7 +45,8 @@ pub(crate) struct LeaveState {
 }
 
 impl Membership {
-    /// Handles the leave message of a server.
+    /// Handles the leave message of a server. `generation` numbers the run of its daemon that has
+    /// left.
     pub(crate) fn accept_leave(&mut self, cx: &mut Ctx, server: usize, generation: u64) {
         if server == cx.config.me {
             return;
@@ -54,9 +56,12 @@ impl Membership {
             return;
         }
 
+        // Failure detection is done with this server: SWIM (the gossip protocol) learns that it is
+        // down, and an open suspicion (a *case*) and its pings end.
         self.swim.declare_down(Peer { id: cx.config.servers[server].short, generation }, cx.now);
         self.drop_case(cx, server);
         self.pings.gone(server);
+        // A server that has left no longer counts as one whose state differs from this node's.
         cx.history.record_digest_comparison(cx.hash_of(server), false, cx.now);
         cx.event(Event::MemberLeft { server, generation });
         cx.changes.needs_placement = true;

@@ -59,11 +59,14 @@ impl NodeParts {
             Command::File { .. } => {
                 return replica.on_file_command(base, request, command, MergeScope::Changes);
             }
+            // `split_force` has removed every `ByForce`, so that pattern only completes the match.
+            // The replica gets the original command, from which it reads `force` itself.
             Command::Edit { .. } | Command::ByForce(_) => {
                 return replica.on_edit_command(base, request, command);
             }
         };
 
+        // The items react to the command, for example to a drain, before the answer goes out.
         items.apply_pending_changes(base);
         base.cx.complete_command(request, result);
     }
@@ -74,9 +77,11 @@ impl NodeParts {
         self.items.leave(&mut self.base);
 
         if let Some(voters) = &mut self.voters {
+            // The agreement on who votes has to run again, because the others may still need this
+            // server's vote. `stop_at` is the time at which this server stops even then.
             voters.is_due = true;
-            // Only with `forget_after` does a voter that stops hand its vote over, which may take
-            // longer.
+            // With `forget_after` (which removes absent servers), a voter that stops hands its vote
+            // over. That may take longer, so no such time is set here.
             if self.base.cx.config.forget_after.is_none() {
                 voters.stop_at.get_or_insert(self.base.cx.now + limits::HANDOVER_TIMEOUT);
             }

@@ -163,6 +163,7 @@ fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {
     let change = Map::from_iter([("servers".to_owned(), Value::Null)]);
     let allow_all = Edit::ChangeItem { system: system.into(), item: item.into(), change };
     let remove = Edit::RemoveItem { system: system.into(), item: item.into() };
+    // Neither edit needs `--force`.
     let command = |edit| Command::from_edits(vec![edit], false);
 
     OperatorHint::new(problem)

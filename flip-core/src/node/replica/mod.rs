@@ -5,8 +5,9 @@
 //! - The *catalog* is the cluster's replicated config: the config file plus the edits made at
 //!   runtime.
 //! - A catalog is *complete* if it is known to contain every acknowledged edit.
-//! - A removal leaves a *tombstone*. The *floor* is the stamp counter up to which all servers have
-//!   all entries, so that older tombstones can be purged.
+//! - Each entry has a *stamp*, a Lamport counter that orders the edits. A removal leaves a stamped
+//!   *tombstone*. The *floor* is the counter up to which all servers have all entries, so that
+//!   older tombstones can be purged.
 //! - A *push* sends this node's new entries to the others. A *pull* fetches the entries that this
 //!   node lacks, after a *digest* (a hash of a catalog) has shown a difference.
 //! - An item's *home* is the server to which the item belongs when all is well.
@@ -85,10 +86,11 @@ pub(crate) struct ReplicaManager {
     pub(crate) replica: Option<Replica>,
     pub(crate) joins: JoinTable,
     pub(crate) lookups: HostLookups,
-    /// The systems in which this member of the library has taken part since its start.
+    /// In a program that embeds flip as a library: the systems in which this member has taken part
+    /// since its start.
     declared_systems: BTreeSet<String>,
-    /// True if this server had a vote when it started. Otherwise it has accepted no change of the
-    /// voters recently.
+    /// True if this server had a vote when it started. If it had none, it cannot have accepted a
+    /// change of the voters shortly before its restart, and then forgotten that.
     was_voter_at_start: bool,
     /// The hash of the voters at the start, if this server was the only voter. It cannot have
     /// accepted a proposal for any other voter set before its restart.
@@ -110,11 +112,11 @@ pub(crate) struct Replica {
     storing: Option<WriteBatch>,
     /// The number of the next batch or push. Later generations of this server do not use it again.
     next_id: u64,
-    /// True if the next write must replace the file on disk, because it may be damaged.
+    /// True if the next write must replace the catalog's file on disk, because it may be damaged.
     file_may_be_damaged: bool,
-    /// True if the next write must replace the file on disk, because it contains purged records.
+    /// True if the next write must replace the catalog's file, because it contains purged records.
     needs_compaction: bool,
-    /// Bytes that were appended since the whole file was written.
+    /// Bytes that were appended since the catalog's file was last written as a whole.
     appended_bytes: usize,
     /// The reason why the last write failed.
     pub(crate) write_error: Option<String>,
@@ -148,7 +150,7 @@ pub(crate) struct Replica {
     out_of_sync: BTreeSet<ServerHash>,
     /// A higher floor that waits for absent servers.
     pending_floor: Option<tombstones::PendingFloor>,
-    /// How often another server had a file of the same version with different content.
+    /// How often another server had a config file of the same version with different content.
     pub(crate) conflict_count: u64,
 
     // Whether the catalog is complete.
@@ -177,12 +179,14 @@ pub(crate) struct Replica {
     // Checks of requests.
     /// The privileges that this program kept when it started; none if it gave up nothing.
     retained_privileges: Option<PrivilegePlan>,
-    /// None if the driver has no scripts. It has no effects, so a `Node` stays `UnwindSafe`, as
-    /// released.
+    /// Checks the systems of a new config against the driver's scripts; none if the driver has no
+    /// scripts. The validator has no side effects, so it is asserted to be unwind safe. That keeps
+    /// `Node` `UnwindSafe`, which is part of its released API.
     validator: Option<AssertUnwindSafe<validation::SystemValidator>>,
 }
 
-/// Servers whose complete catalog was pulled, each with its keys and floor if that was a full sync.
+/// Servers whose complete catalog was pulled. If the pull fetched the whole catalog (a *full
+/// sync*), the value has that catalog's keys and floor.
 type CatchUpSources = BTreeMap<ServerHash, Option<FullSyncProgress>>;
 
 /// Changes that wait for the disk.
@@ -197,7 +201,7 @@ pub(crate) struct QueuedChanges {
     /// The pushes to acknowledge once these changes are stored, each as its sender and its id.
     acks: Vec<(ServerHash, u64)>,
     requests: VecDeque<EditRequest>,
-    /// The homes and notes of a rebalance.
+    /// The entries of a rebalance: new homes, and *notes* (entries that are no part of the config).
     homes: Vec<(CatalogKey, String)>,
 }
 
@@ -262,7 +266,8 @@ enum RequestedChange {
     ReplaceFile(String, Vec<ResolvedScript>),
     /// A file with `"reload": "merge"`.
     MergeFile(Box<file_merge::MergeRequest>),
-    /// The copy of the agreed voters for older releases.
+    /// Copies the voters on which the servers have agreed into the config, where older releases
+    /// look for them.
     CopyVoters(Vec<String>),
     /// The removal of servers that have been away for this long.
     RemoveAbsent(Vec<String>, Duration),
@@ -302,7 +307,7 @@ struct WriteBatch {
     /// The server that sent the file; none if it is this server's own.
     file_sender: Option<ServerHash>,
     local: Option<LocalSettings>,
-    /// This server's own file, if its changes are among the entries.
+    /// This server's own config file, if its changes were merged into `entries`.
     merged: Option<FileLayer>,
     caught_up_with: CatchUpSources,
     acks: Vec<(ServerHash, u64)>,
@@ -476,6 +481,7 @@ impl Replica {
             queued: QueuedChanges::default(),
             storing: None,
             next_id,
+            // The driver can append only after it has written the whole file once in this run.
             file_may_be_damaged: true,
             needs_compaction: false,
             appended_bytes: 0,

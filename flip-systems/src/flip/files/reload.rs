@@ -48,6 +48,8 @@ impl ConfigFiles {
         }
 
         let files = Self { text, script_names: names, ..self.clone() };
+        // `load` needs the content of a key file. If there is none, a stand-in lets the rest of the
+        // config be validated.
         let key_file = match &key {
             ReloadedKey::InFile(content) => content.as_slice(),
             ReloadedKey::InConfig | ReloadedKey::Unreadable => PLACEHOLDER_KEY,

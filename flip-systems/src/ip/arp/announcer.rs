@@ -7,7 +7,8 @@
 //! 1. It sends the announcements that the *pacer*, a schedule with a rate limit, allows.
 //! 2. It chooses the neighbours that also get a unicast announcement of an address.
 //! 3. It probes for hosts that use an item's virtual MAC address or its IP address.
-//! 4. It reports this host's neighbours to the other servers, over the *bus*.
+//! 4. It reports this host's neighbours to the other servers, over the *bus*, which carries
+//!   messages between the systems of different servers.
 //! 5. It runs the *takeover check*: another server tests which MAC address answers for an address
 //!    that was announced here.
 //! 6. It runs the *LAN watch*, which tests whether this server reaches the clients' network.
@@ -65,13 +66,15 @@ pub(crate) struct AnnouncerState {
     pending_mac_checks: BTreeSet<usize>,
     /// Addresses that were announced by broadcast, and whose unicast targets are yet to be chosen.
     pending_unicast: BTreeSet<usize>,
-    /// Items whose conflict probe is waiting for the ARP budget.
+    /// Items whose probe for another host with their IP address waits for the rate limit.
     pub(crate) pending_probes: BTreeSet<usize>,
-    /// Addresses that another server has confirmed, with that server.
+    /// Addresses whose takeover check has succeeded, with the server that made the check.
     pub(crate) confirmed_by: BTreeMap<usize, usize>,
-    /// When `defend_after_delay` last scheduled a defence, by address.
+    /// When `defend_after_delay` last scheduled a *defence*, by address: a new announcement,
+    /// because a member that counts as down has claimed the address.
     delayed_defences: BTreeMap<usize, Time>,
-    /// The networks of this host's links, each with the host's address there.
+    /// A cache of the directly connected networks, each as the index of its link and this host's
+    /// address there; none if it has to be read again.
     networks: Option<Vec<(u32, IpNet)>>,
     /// This host's neighbours, with the time at which they were read.
     neighbour_cache: Option<(Time, Arc<[NeighbourEntry]>)>,
@@ -202,6 +205,7 @@ impl IpManager {
         self.send_requests(state, &work.requests, now);
         self.send_resolve_responses(bus, work.results);
 
+        // The setting `arp_cache` is the interval of these reports, and zero turns them off.
         let reports_neighbours = !state.announcer.settings.arp_cache.is_zero();
         if reports_neighbours {
             next = next.min(state.announcer.next_neighbour_report);
@@ -223,6 +227,7 @@ impl IpManager {
 
         match message_topic {
             topic::NEIGHBOURS => {
+                // Of the reported neighbours, only those in this host's networks are of use.
                 let mut subnets: Vec<_> =
                     state.connected_networks().iter().map(|(_, net)| net.trunc()).collect();
                 // This server may have no address of its own where the clients of an item are.
@@ -231,6 +236,8 @@ impl IpManager {
                 state.announcer.reported_neighbours.receive_report(message, &subnets, interval, now);
             }
             topic::RESOLVED => {
+                // Another server has resolved addresses for this one. The request came from a LAN
+                // watch or from a takeover check, so both get the results, and tell by the id.
                 let Some((request_id, results)) = decode_response(message) else { return };
                 for (ip, result) in results {
                     state.announcer.lan_watches.handle_witness_response(request_id, ip, &result);

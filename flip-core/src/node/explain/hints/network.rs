@@ -47,6 +47,7 @@ impl Observer<'_> {
 
         // A server that does not vote also gets the hint if it reaches no voter at all.
         let lacks_voter = !cx.is_voter() && members.unreachable_voters(cx).len() == cx.config.voters.len();
+        // A server that was removed from the cluster has a hint of its own (`removed_hint`).
         if (members.has_quorum && !lacks_voter) || members.is_removal_confirmed(cx.now) {
             return None;
         }
@@ -78,7 +79,9 @@ impl Observer<'_> {
         Some(hint)
     }
 
-    /// Returns the servers that last reported holding an item and are now unreachable.
+    /// Returns the servers that last reported holding an item and are now unreachable. They still
+    /// count as up, because no quorum has declared them down. A server that enough other voters
+    /// still hear is left out.
     pub(crate) fn silent_holders(&self, at: ItemRef) -> Vec<usize> {
         let LowerLayers { cx, members, .. } = self.base;
         cx.others()
@@ -101,6 +104,7 @@ impl Observer<'_> {
         }
 
         let ids: Vec<String> = cx.ids(&missing).into_iter().map(str::to_owned).collect();
+        // The text has no prefix, and the suggested removal has no `--force`.
         Some(OperatorHint::unreachable_servers("", &ids).with_removal_step(&ids, false))
     }
 

@@ -4,6 +4,9 @@
 //! - If this server has a later edit of the same entry, it answers that the push is *beaten*.
 //! - If it has all entries already, it acknowledges the push at once.
 //! - Otherwise it queues the entries, and acknowledges the push once they are on its disk.
+//!
+//! Each entry has a *stamp*, a Lamport counter that orders the edits. A removal leaves a stamped
+//! record too, a *tombstone*, which is purged once all servers have it.
 
 use crate::base::id::ServerHash;
 use crate::base::voter_set::VoterSet;
@@ -20,6 +23,7 @@ impl ReplicaManager {
         let EntriesPush { push, mut entries } = pushed;
         let peer = base.cx.hash_of(server);
         let Some(replica) = &mut self.replica else { return };
+        // A push with an oversized entry or an impossible stamp is dropped as a whole.
         if !entries.iter().all(Catalog::is_sound) {
             return;
         }
@@ -30,8 +34,9 @@ impl ReplicaManager {
         }
 
         let beaten = is_beaten(catalog, &entries);
-        // Only the new entries are stored. The exception is a patch log (an entry's list of changed
-        // keys): even if it loses, it may have changes to merge.
+        // Only the new entries are stored. The exception is a *patch log*, which lists the fields
+        // that edits have changed in another entry. Even if the pushed log is older than the one
+        // here, it may have changes to merge.
         entries.retain(|(key, record)| {
             catalog.wants(key, record) || (key.is_patch_log() && catalog.get(key) != Some(record))
         });
@@ -39,6 +44,8 @@ impl ReplicaManager {
         let count = catalog.count();
         if beaten {
             replica.queued.entries.extend(entries);
+            // The author reads `runs` (whether the new config is valid here) only if its push was
+            // not beaten.
             base.cx.send(server, &Message::Kept(EntriesAck { push, count, beaten, runs: true }));
         } else if entries.is_empty() {
             self.acknowledge(base, vec![(peer, push)], count);
@@ -57,9 +64,10 @@ impl ReplicaManager {
     /// Acknowledges pushes, each given as its sender and its id, whose entries are on this disk.
     /// `count` is the highest stamp counter in this catalog.
     ///
-    /// A server that lost its catalog acknowledges nothing before it has everything again that it
-    /// may have acknowledged earlier. Otherwise, a majority with it could contradict an earlier
-    /// one. The others send their entries again.
+    /// A server that lost its catalog acknowledges nothing until the catalog is *complete*: it
+    /// again has every entry that this server may have acknowledged earlier. Otherwise, a majority
+    /// with this server could contradict an earlier majority. The authors repeat the pushes that
+    /// get no answer.
     pub(crate) fn acknowledge(&mut self, base: &mut LowerLayers, acks: Vec<(ServerHash, u64)>, count: u64) {
         let Some(replica) = self.replica.as_ref().filter(|replica| replica.catalog.is_complete()) else {
             return;
@@ -69,6 +77,8 @@ impl ReplicaManager {
         for (server, push) in acks {
             let Some(server) = base.cx.server_with(server) else { continue };
             let ack = EntriesAck { push, count, beaten: false, runs: is_applied };
+            // If the servers have agreed on a set of voters, the acknowledgement names that set,
+            // and counts only for an author that knows the same set.
             match base.cx.voting.set().map(VoterSet::id) {
                 Some(set) => base.cx.send_to_voter(server, &VoterMessage::Ack(set, ack)),
                 None => base.cx.send(server, &Message::Kept(ack)),
@@ -77,9 +87,10 @@ impl ReplicaManager {
     }
 }
 
-/// Returns whether a push from a removed (`retired`) server has to go unanswered. The others do not
-/// wait for such a server when they purge their records of removals, and would then refuse its
-/// entries with older stamps. A push with the sender's own removal is always accepted.
+/// Returns whether a push from a removed (`retired`) server has to go unanswered. The other servers
+/// do not wait for a removed one before they purge their tombstones. After the purge, they would
+/// refuse its entries whose stamps are not newer than those tombstones, so this server must not
+/// acknowledge such entries. A push with the sender's own removal is always accepted.
 fn is_too_old_from_removed_server(catalog: &Catalog, sender: &Server, entries: &[CatalogEntry]) -> bool {
     let Some(purgeable_up_to) = catalog.purgeable_up_to() else { return false };
     sender.retired
@@ -100,8 +111,9 @@ fn is_beaten(catalog: &Catalog, entries: &[CatalogEntry]) -> bool {
         return false;
     }
 
-    // Helper entries such as an item's home (any `HomeKey`) mostly follow from the real edit. A
-    // push that loses only such entries still succeeds, unless it contains nothing else.
+    // `Home` keys are for helper entries, such as the server to which an item belongs, which mostly
+    // follow from the real edit. A push that loses only such entries still succeeds, unless it
+    // contains nothing else.
     let loses_only_homes = lost.iter().all(|(key, _)| matches!(key, CatalogKey::Home(..)));
     !loses_only_homes || lost.len() == entries.len()
 }

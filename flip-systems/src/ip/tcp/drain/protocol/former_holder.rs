@@ -10,7 +10,8 @@
 //! ```
 //!
 //! While it drains, the address is *hidden*: the kernel accepts its packets, but no longer answers
-//! ARP or NDP for it. `Report(n)` tells the other servers that n connections are left.
+//! ARP or NDP for it. `Report(n)` tells the other servers that n connections are left. All messages
+//! of this file go to all servers, which is the meaning of `send(None, ..)`.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -29,6 +30,7 @@ const REPORT_AFTER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 impl DrainProtocol {
     /// Begins a planned move of addresses with open connections away from this server.
     pub(in crate::ip::tcp::drain) fn request_forwarding(&mut self, addresses: Vec<IpAddr>) -> PendingRequest {
+        // A refusal from an earlier move must not count as the answer to this request.
         self.refused.clear();
         PendingRequest { kind: RequestKind::ForwardRequest, addresses, attempts: 0, retry_at: Time::ZERO }
     }
@@ -38,7 +40,8 @@ impl DrainProtocol {
         self.confirmed.contains(&address)
     }
 
-    /// Acknowledges a path probe that came from the MAC address `prober`.
+    /// Acknowledges a *path probe* that came from the MAC address `prober`. The new holder sends
+    /// this TCP segment before it starts to forward, to test that forwarded packets arrive here.
     pub(in crate::ip::tcp::drain) fn on_path_probe(&mut self, address: IpAddr, prober: Mac) {
         self.send(None, vec![DrainMessage { address, body: DrainMessageBody::ProbeAck(prober) }]);
     }
@@ -81,6 +84,8 @@ impl DrainProtocol {
             }
         }
 
+        // Other programs may have deleted the routes and rules that hidden addresses need, so these
+        // are repaired after each count.
         if !self.draining.is_empty() {
             self.actions.push_back(DrainAction::RestoreRouting);
         }
@@ -101,6 +106,8 @@ impl DrainProtocol {
         self.send(None, messages);
     }
 
+    /// Moves the deadline of an address to now, so that the next `on_connections_counted` ends its
+    /// draining.
     pub(super) fn end_draining_at_next_count(&mut self, address: IpAddr, now: Time) {
         if let Some(draining) = self.draining.get_mut(&address) {
             draining.until = now;
@@ -110,6 +117,8 @@ impl DrainProtocol {
     pub(super) fn stop_draining(&mut self, address: IpAddr) {
         self.confirmed.remove(&address);
         if self.draining.remove(&address).is_some() {
+            // The hidden addresses of one IP family share routing rules, which go with the last
+            // one.
             let is_last = self.draining.keys().all(|other| other.is_ipv4() != address.is_ipv4());
             self.actions.push_back(DrainAction::RemoveHiddenAddress { address, is_last });
         }
@@ -136,7 +145,9 @@ impl DrainProtocol {
         DrainMessage { address, body: DrainMessageBody::Report(report) }
     }
 
-    /// Returns the MAC address to which this server forwards an address; zero if it does not.
+    /// Returns the MAC address to which this server forwards an address; zero if it does not. After
+    /// two moves in a row (A to B to C), B drains its own connections and still forwards those of
+    /// A. The next hop in B's report tells C that A's packets are taken care of.
     fn next_hop(&self, address: IpAddr) -> Mac {
         self.forwardings.get(&address).map_or(Mac([0; 6]), |session| session.path.to)
     }

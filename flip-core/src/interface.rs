@@ -6,9 +6,13 @@
 //! them without `_` stops compiling when the node needs something new. [`Input`](crate::Input) and
 //! [`Output`](crate::Output) are the released subset, and document the variants that both have.
 //!
-//! An *item* is a resource that fails over, such as a floating IP, and a *hook* is a call of the
-//! code that brings it up or down. The *catalog* is the cluster's replicated config. A `usize` for
-//! a server is its position in the present config. Rules such as R7 are in
+//! An *item* is a resource that fails over, such as a floating IP. A *system* is a list of items
+//! with the code that brings them up (`alive`) and down, and a *hook* is one call of that code. The
+//! *catalog* is the cluster's replicated config, and the *voters* are the servers whose majority
+//! grants leases on items. The *program* is the process around the node: flip's daemon, or an
+//! application that embeds flip as a library.
+//!
+//! A `usize` for a server is its position in the present config. Rules such as R7 are in
 //! `docs/internals/guarantees.md`.
 
 use std::collections::BTreeMap;
@@ -38,8 +42,9 @@ pub enum NodeInput<'a> {
     Leave,
     /// An authorized command. The answer is a [`NodeOutput::Response`].
     Command { request: u64, command: Command },
-    /// Like a [`Command::File`], with or without [`Command::ByForce`], but the running config
-    /// becomes equal to the file. The answer is a [`NodeOutput::Response`].
+    /// Like a [`Command::File`], with or without [`Command::ByForce`], which loads a config file.
+    /// But instead of merging only the file's changes, it makes the running config equal to the
+    /// file. The answer is a [`NodeOutput::Response`].
     ReplaceConfig { request: u64, command: Command },
     /// The program vouches that the silent voters are gone. The answer is a
     /// [`NodeOutput::Response`].
@@ -87,11 +92,14 @@ pub enum NodeInput<'a> {
 
     /// An item has appeared on this host or vanished, without a hook.
     Observed { item: ItemRef, present: bool },
-    /// A local dependency of an item has failed or recovered.
+    /// A local dependency of an item, such as its link, has failed, or has recovered (`trouble` is
+    /// none).
     Usable { item: ItemRef, trouble: Option<String> },
-    /// The `preflight` hook of the item's script has ended.
+    /// The `preflight` hook of the item's script has ended. It tests whether this server could take
+    /// the item over.
     Preflight { item: ItemRef, result: Result<(), String> },
-    /// The item's `notify` program has started or finished.
+    /// The item's `notify` program has started or finished preparing this host as a standby. While
+    /// it runs, the item stays on its current holder.
     Preparing { item: ItemId, runs: bool },
     /// A command of an item has failed right after its start, or a program's handler has failed.
     CommandFailed { item: ItemId, why: String },
@@ -103,7 +111,8 @@ pub enum NodeInput<'a> {
     SameMac { item: ItemRef, with: Option<String> },
     /// Something other than flip has set the item up on this host, or removed it.
     HostHas { item: ItemRef, found: Option<String> },
-    /// A host outside of the cluster uses an item that is here.
+    /// A host outside of the cluster uses an item that is here. `give_up` is true if the config
+    /// says that this server releases the item then.
     Conflict { item: ItemRef, with: String, give_up: bool },
     /// Another member has checked which host answers for an item that is here.
     Confirmed { item: ItemRef, by: usize, answered: AddressResponder },
@@ -161,7 +170,8 @@ pub enum StateWrite {
     LongestLease(Duration),
     /// The key ring. It is stored before any later output.
     Keys(StoredKeys),
-    /// Drained servers and unclean items. They are stored soon.
+    /// The drained servers, and the *unclean* items, whose `down` hook has failed. They are stored
+    /// soon.
     Flags(StoredFlags),
     /// Replaces the catalog's file if `whole`, or else appends to it. Only one such write is in
     /// progress at a time.
@@ -196,7 +206,8 @@ pub enum Effect {
     StopAnnouncing { item: ItemRef },
     /// Probe with ARP or NDP whether a host still has an item.
     Probe { item: ItemRef },
-    /// Send an ICMP echo request to the witness.
+    /// Send an ICMP echo request to the witness, a host that must answer for this node's votes
+    /// against other servers to count.
     PingWitness { nonce: u16 },
     /// A message from the same system on another node.
     Message { from: usize, topic: u8, data: Vec<u8> },
@@ -230,7 +241,7 @@ pub enum Alert {
     SplitBrain { other: SocketAddr, prevails: bool },
     /// These systems of this server's former cluster conflict with the config of its new one.
     SystemsNotMerged { systems: Vec<String> },
-    /// A member of the library has no quorum, because these voters are missing.
+    /// A node that is embedded as a library has no quorum, because these voters are missing.
     NoQuorum { missing: Vec<String> },
     /// This member has given up on these voters, and has started a new set of voters without them.
     Recovered { missing: Vec<String>, cause: RecoveryCause },

@@ -12,6 +12,7 @@
 //! - A *standby* is a server that could take an item over.
 //! - The *catalog* is the cluster's stored config: a file and all later edits.
 //! - A *federation* is a group of clusters (*sites*) that fail items over between each other.
+//! - *LINK* is another failover tool, whose item states are reported for users who come from it.
 
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,8 @@
 //!   case. (foca 2.0.0 also fires this timer for a suspicion that was refuted in time. With
 //!   `notify_down_members`, it then tells a healthy node that it is dead.)
 //! - The codec turns every `Down` into a suspicion unless the *gate* (`VerdictGate`) knows that a
-//!   quorum has agreed on it. The codec does not know `TurnUndead` either.
+//!   quorum has agreed on it. It also rejects `TurnUndead`, foca's message that tells a member that
+//!   it is down.
 //! - A `Down` on which a quorum has agreed comes from the node, by [`Swim::declare_down`].
 //!
 //! A member's identity includes its *generation*, the number of its daemon's run.
@@ -59,7 +60,9 @@ pub enum SwimOutput {
     Send(Peer, Vec<u8>),
     /// Gossip reports that this member is alive.
     Up(Peer),
-    /// This member did not answer its direct probe in time. The probe was sent at the given time.
+    /// The answer to the direct probe that was sent at the given time is due. This is reported even
+    /// if the answer has arrived: the node opens a case only if it has not heard from the member
+    /// since.
     ProbeFailed(Peer, Time),
     /// Gossip reports that some member suspects this peer.
     Suspected(Peer),
@@ -169,6 +172,7 @@ impl Swim {
     /// Continues with a new generation of this node.
     pub fn change_identity(&mut self, me: Peer, now: Time) {
         self.runtime.now = now;
+        // The old identity is down for certain, so the gate may let that news pass.
         self.gate.agree(*self.foca.identity());
         let _ = self.foca.change_identity(me, &mut self.runtime);
 
@@ -215,8 +219,10 @@ fn foca_config(timing: &Timing, everybody_probed: bool) -> foca::Config {
         probe_rtt: timing.open_after().min(period / 2),
         num_indirect_probes: const { NonZeroUsize::new(2).unwrap() },
         max_transmissions: const { NonZeroU8::new(10).unwrap() },
+        // This only delays `ChangeSuspectToDown`, which never reaches foca.
         suspect_to_down_after: period * 3,
         remove_down_after: None,
+        // A datagram also holds the encryption overhead, and a message header of 3 bytes.
         max_packet_size: NonZeroUsize::new(limits::MAX_DATAGRAM_LEN - OVERHEAD - 3)
             .unwrap_or(NonZeroUsize::MIN),
         notify_down_members: false,

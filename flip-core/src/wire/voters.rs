@@ -1,11 +1,17 @@
 //! The messages with which servers agree on the voter set, and a server's stored state in that
 //! agreement. Releases before feature version 4 skip both kinds of messages.
 //!
-//! `node::voters` sends and handles them, and `rules::voters` has the rules (V1 to V19). The voters
-//! of each numbered *set* choose the next set by Paxos, beginning with a *founding* (a bootstrap).
-//! A *disk* is the random id of a server's state dir. A *claim* asks a voter for leases, and a
-//! *promise* is the voter's side of a lease. A set is *settled* when the promises under the former
-//! set are over.
+//! The *voters* are the servers whose majority grants leases. `node::voters` sends and handles
+//! these messages, and `rules::voters` has the rules (V1 to V19).
+//!
+//! Voter sets are numbered. The first set is chosen in a bootstrap, the *founding*, and the voters
+//! of set n choose set n+1 by Paxos. A voter is identified by its name and its *disk*, the random
+//! id of its state dir, so a server that has lost its state does not count as the same voter.
+//!
+//! A server asks for the leases of items with a *claim*. A voter that grants a lease makes a
+//! *promise* to grant it to nobody else for a time. A new set is *settled* when the promises under
+//! the former set are over. Each new holder of a lease also gets a *fencing token*, a number that
+//! is higher than those of all earlier holders.
 
 use bincode::{Decode, Encode};
 
@@ -40,7 +46,8 @@ pub(crate) enum VoterMessage {
     Claim(SetId, DiskId, Option<u64>, Claim),
     /// A renewal under this set, for the voter with this disk.
     Renew(SetId, DiskId, RenewRequest),
-    /// Acknowledges catalog entries. It counts only for a receiver that knows this set.
+    /// Acknowledges entries of the catalog, the cluster's replicated config. It counts only for a
+    /// receiver that knows this set.
     Ack(SetId, EntriesAck),
     /// Follows the grant of a claim that proposes a token.
     TokenVote(TokenVote),
@@ -52,6 +59,7 @@ pub(crate) enum VoterMessage {
 /// A voter's answer to a proposed fencing token (rule V11).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct TokenVote {
+    /// The random id of the claimant's process, repeated from the claim.
     pub(crate) session: u64,
     pub(crate) token: u64,
     /// When the grants of the claim end, in nanoseconds of the claimant's clock.
@@ -68,11 +76,12 @@ pub(crate) struct VoterStatus {
     pub(crate) disk: DiskId,
     /// The sender's [`VoterState::revision`] on its disk.
     pub(crate) revision: u64,
-    /// The disk and the highest revision that the sender has seen of the receiver.
+    /// The disk and the highest revision that the sender has seen of the receiver. They let the
+    /// receiver notice that its state was restored from a snapshot.
     pub(crate) seen: Option<(DiskId, u64)>,
     pub(crate) source: VoterSource<SetSummary>,
-    /// For how many more milliseconds the sender's promises under earlier sets may last. None
-    /// before it has the catalog, and its set is on its disk.
+    /// For how many more milliseconds the sender's promises under earlier sets may last. None until
+    /// the sender has both received the catalog and stored its set.
     pub(crate) promises_ms: Option<u32>,
     /// True if it has fetched the catalogs of a quorum of the former voters.
     pub(crate) is_caught_up: bool,
@@ -104,8 +113,9 @@ pub(crate) struct SetSummary {
 pub(crate) enum VoterSource<S> {
     /// It started without state and knows no set yet. It neither grants nor claims leases.
     Unfounded,
-    /// It takes them from the config (rule R9), because the cluster has or had members of an older
-    /// release. `abandoned` is the founding that it gave up for them.
+    /// It takes them from the config, because the cluster has or had members of an older release
+    /// (rule R9 in `docs/internals/guarantees.md`). `abandoned` is the founding that it gave up for
+    /// those members.
     Legacy { abandoned: Option<ClusterFounding> },
     /// It takes them from this set.
     Member(S),
@@ -114,13 +124,14 @@ pub(crate) enum VoterSource<S> {
 /// One instance of Paxos.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Instance {
-    /// The choice of the first set, among the founders of a config with this `voters_hash`.
+    /// The choice of the first set. The number is the `voters_hash` of a config, whose voters make
+    /// that choice.
     Founding(u32),
     /// The choice of the set after this one, which is settled.
     After(SetId),
 }
 
-/// The number of a proposal. The random session of its proposer makes it unique.
+/// The number of a proposal. `session`, the random id of the proposer's process, makes it unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(crate) struct ProposalNumber {
     pub(crate) round: u64,
@@ -145,7 +156,8 @@ pub(crate) struct Acceptor {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct VoterState {
     pub(crate) disk: DiskId,
-    /// Grows with each change. If another server has seen a higher one, this disk is a snapshot.
+    /// Grows with each change. If another server has seen a higher one, this state was restored
+    /// from an older snapshot.
     pub(crate) revision: u64,
     /// This server has voted for no higher fencing token.
     pub(crate) token_ceiling: u64,

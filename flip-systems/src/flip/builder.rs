@@ -301,6 +301,7 @@ impl Builder {
         let Self { config, mut registry, checks: mut check_scripts, program, ports, handle, inbox, .. } =
             builder;
 
+        // With the validator, the node asks the scripts whether they accept an edit of the config.
         let validator = builder.engine.as_ref().map(|engine| engine.validator());
         if let Some(engine) = builder.engine {
             if check_scripts.is_none() {

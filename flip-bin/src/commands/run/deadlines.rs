@@ -13,6 +13,9 @@
 //!
 //! So the command ends in time even if this process hangs. At the deadline, an `EgressFence` also
 //! blocks the command's outgoing traffic.
+//!
+//! The running *job* is either the user's command, or the *prerequisites* of a floating IP: pairs
+//! of `start` and `stop` commands for services that must run before the address is added.
 
 use std::time::Duration;
 
@@ -44,6 +47,8 @@ impl CommandSupervisor<'_> {
             Some(schedule) => Some(schedule.ask),
             None => job.away_since.map(|since| since + DAEMON_RESTART_GRACE_PERIOD),
         };
+        // When this process gets SIGTERM, it first asks the daemon to remove the address, because
+        // the address must go before its service. The prerequisites wait only briefly for that.
         if self.prerequisites.is_some() {
             terminate_at = earlier(terminate_at, job.signalled_at.map(|at| at + ADDRESS_REMOVAL_TIMEOUT));
         }
@@ -51,6 +56,8 @@ impl CommandSupervisor<'_> {
             self.terminate(now, "this server may no longer hold the item");
         }
 
+        // SIGKILL follows when the lease ends, or `--grace` seconds after SIGTERM if that is
+        // sooner.
         let Some(job) = &self.job else { return next_poll };
         let lease_ends = schedule.map(|schedule| schedule.kill);
         let grace_ends = job.stopping_since.map(|since| since + Duration::from_secs(self.args.grace.into()));
@@ -64,7 +71,9 @@ impl CommandSupervisor<'_> {
         due.map_or(next_poll, |due| due.min(next_poll))
     }
 
-    /// Returns how long to wait for an event if no deadline comes first.
+    /// Returns how long to wait for an event if no deadline comes first. Three things need polling:
+    /// reconnecting to the daemon, checking whether another server holds the item (`--no-wait`),
+    /// and stopping services that an earlier `flip run` may have left running.
     fn poll_interval(&self) -> Duration {
         if self.connection.is_none() {
             RECONNECT_INTERVAL
@@ -92,6 +101,8 @@ impl CommandSupervisor<'_> {
         job.stopping_since.get_or_insert(now);
         job.processes.kill();
 
+        // The report `stuck` tells the daemon that a service may still be running. It is sent only
+        // if the prerequisites have not reported a failed `stop` themselves.
         self.forward_progress();
         if let (Some(prerequisites), Some(connection)) = (&self.prerequisites, &mut self.connection)
             && !prerequisites.is_stuck

@@ -132,7 +132,7 @@ fn lease_event(
     };
 
     // A client that reconnects names the token with which its command runs. That token counts only
-    // while the client's last lease lasts.
+    // while the client's last lease lasts. If the event has another token, the command must stop.
     let has_lease_left = query.token.is_some() && query.until_ns > Some(clock::now().as_nanos());
     let token_in_use = if has_lease_left { query.token } else { None };
     let deadline =

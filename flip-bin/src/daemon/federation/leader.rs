@@ -40,7 +40,10 @@ const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// This server's role while it is the site leader.
 pub struct SiteLeader {
+    /// The settings of this site, and the cache of responses to repeated requests.
     pub(super) federation: FederationHandle,
+    /// The site's state. It is stored in the catalog of this site's own cluster, so that the next
+    /// leader can resume from it.
     pub(super) store: Arc<SiteStore>,
     /// The site's node in the federation.
     pub(super) site_node: Handle,
@@ -96,6 +99,7 @@ impl SiteLeader {
             SiteMembership::Invited { .. } => {
                 let _ = self.store.set_site(SiteMembership::Standalone, None).await;
             }
+            // The flag is set when a site that has a quorum does not list this site.
             SiteMembership::Member if self.store.maybe_removed.load(Ordering::Relaxed) => {
                 self.leave_if_removed().await
             }
@@ -152,7 +156,7 @@ impl SiteLeader {
         self.store.maybe_removed.store(false, Ordering::Relaxed);
         if catalog.value(&CatalogKey::Server(own.clone())).is_none() {
             tracing::warn!("site {own} was removed from its federation while it was offline");
-            // If the write fails, the next generation finds out again.
+            // If the write fails, the restarted node finds out again that it was removed.
             let _ = self.store.update_for_restart(StoredSiteState::leave).await;
             self.restart.notify_one();
         }
@@ -236,7 +240,9 @@ impl SiteLeader {
         }
     }
 
-    /// Passes a request to the API of the site's node.
+    /// Passes a request to the API of the site's node. Edits are first checked against the
+    /// membership state, and preceded by the edits that create an item's system if the federation
+    /// lacks it.
     async fn forward_to_node(&self, mut request: FederationRequest) -> FederationResponse {
         if request.path == "/v1/edit"
             && let Ok(mut body) = serde_json::from_str::<Value>(&request.body)

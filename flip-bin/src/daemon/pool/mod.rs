@@ -45,6 +45,8 @@ pub async fn watch(node: Handle, engine: Arc<Engine>, problems: PoolProblems, di
 
         let mut reconcilers = JoinSet::new();
         for pool in &pools {
+            // The config may name the password file of another server, so this server's copy is
+            // used.
             let own = etcd_discovery::with_own_password(pool, &dir);
             reconcilers.spawn(PoolReconciler::new(node.clone(), own).run(problems.clone()));
         }

@@ -4,8 +4,9 @@
 //! A server without state starts with its own file as the base, which may be an old copy or a new
 //! edit. When it meets servers with another base, the base that has been in use longer wins:
 //!
-//! 1. Each side writes a *claim* into the replicated catalog: the note `base HASH`, with the time
-//!    in milliseconds since which it has that base (`base_claim`).
+//! 1. Each side writes a *claim* into the catalog, the cluster's replicated config (`base_claim`).
+//!    The claim is a *note*, a named text that is copied to all servers whatever their base. Its
+//!    name is `base HASH`, and its text is the time (in ms) at which the side got that base.
 //! 2. A server that sees an earlier claim than its own adopts that base (`prefers_base`).
 
 use crate::catalog::edit::Edit;
@@ -40,12 +41,16 @@ impl Catalog {
         }
         let Some(their_time) = self.claimed_base_time(their_hash) else { return false };
 
+        // `self.file()` is the base. Its age is known from a claim, or from `loaded_file`, the
+        // record of the file that this server has loaded. The earlier time counts, and the hash
+        // breaks a tie.
         let own_times = [self.claimed_base_time(own_hash), self.loaded_file().map(|loaded| loaded.since)];
         match own_times.into_iter().flatten().min() {
             Some(own_time) => (their_time, their_hash) < (own_time, own_hash),
-            // This server knows no time for its own base. If its own file is merged, it yields to
-            // the claim. A server that has joined waits for the claims of both bases instead,
-            // because the first claim to arrive may be a newcomer's.
+            // This server knows no time for its own base. If it has a config file of its own with
+            // `"reload": "merge"`, it yields to the claim. Otherwise it has joined and got its base
+            // from the cluster. It then waits for the claims of both bases, because the first claim
+            // to arrive may be a newcomer's.
             None => local.merges,
         }
     }

@@ -1,14 +1,18 @@
-//! Renewals of leases, on both sides. The lease timer of a holder calls
-//! `NodeLeases::send_renewals`.
+//! Renewals of leases, on both sides. A *holder* may keep an item while a majority of the *voters*
+//! grant it a lease. It asks for each lease with a *claim*, and a voter that grants the claim
+//! records a *promise*. `self.holder` and `self.voter` are this node's state in the two roles.
 //!
-//! 1. The holder sends each voter a *digest*: a checksum of all its claims (requests for leases)
-//!    that the voter has granted.
+//! The lease timer of a holder calls `NodeLeases::send_renewals`:
+//!
+//! 1. The holder sends each voter a *digest*: a checksum of all its claims that the voter has
+//!    granted.
 //! 2. If the voter's promises give the same digest, the voter extends them all.
 //! 3. The holder extends the grants, counted from when it *sent* the renewal. If the voter has
 //!    disagreed, the holder sends it all claims again (a *resync*).
 //!
 //! So a renewal costs the same for one item as for thousands. A *tick* is a 32nd of the lease's
-//! length.
+//! length. `has_many_holders` is true in a cluster of more than 16 servers, where holders renew and
+//! retry less often to spare the voters.
 
 use std::time::Duration;
 
@@ -40,7 +44,8 @@ impl NodeLeases {
             return;
         }
 
-        // With many holders, the load on the voters matters more.
+        // With many holders, no renewal is sent early: the load on the voters matters more than the
+        // wake-ups.
         let pause = if self.has_many_holders { interval } else { interval / 2 };
         for voter in voters {
             if self.is_renewal_due(members, voter, pause, cx.now) {
@@ -72,8 +77,9 @@ impl NodeLeases {
         Some(due.max(postponed).unwrap_or(Time::ZERO))
     }
 
-    /// Returns after how long an unanswered renewal is repeated. Late answers must not raise a
-    /// voter's load.
+    /// Returns after how long an unanswered renewal is repeated: after one tick, or with many
+    /// holders after two ticks plus one for each repetition, so that a slow voter does not get even
+    /// more load. The result is at least two round trips, but at most the usual interval.
     fn renewal_timeout(&self, renewal: &RenewalState) -> Duration {
         let ticks = if self.has_many_holders { 2 + renewal.unanswered } else { 1 };
         (self.tick_interval() * ticks).max(2 * renewal.round_trip).min(self.renewal_interval())
@@ -103,6 +109,8 @@ impl NodeLeases {
             lease_ms: self.lease_ms(),
             digest,
         };
+        // If the servers have agreed on a voter set, the renewal names that set and the id of the
+        // voter's disk. Otherwise it has the format of release 0.1.0 (see `on_renew`).
         match cx.voting.claim_target(voter) {
             Some((set, disk)) => cx.send_to_voter(voter, &VoterMessage::Renew(set, disk, renew)),
             None => cx.send(voter, &Message::Renew(renew)),
@@ -125,6 +133,7 @@ impl NodeLeases {
     pub(crate) fn renew_own(&mut self, cx: &mut Ctx, members: &Membership) {
         let me = cx.config.me;
         let Some(digest) = self.holder.digest(me) else { return };
+        // After a restart, this voter must know how long its earlier promises may last.
         self.persist_promise_length(cx, self.lease);
 
         let index = &cx.item_index;
@@ -176,6 +185,8 @@ impl NodeLeases {
     pub(crate) fn grant_renewal(&mut self, cx: &mut Ctx, from: usize, renew: &RenewRequest) {
         let lease = Duration::from_millis(u64::from(renew.lease_ms)).min(limits::MAX_LEASE_TTL);
         self.persist_promise_length(cx, lease);
+        // A renewal also serves to detect clock drift, and as a heartbeat: a holder whose next
+        // renewal is overdue is suspected.
         self.compare_clocks(cx, from, renew.session, renew.sent);
         self.expect_renewal(cx, from, lease);
 
@@ -187,6 +198,8 @@ impl NodeLeases {
     /// Handles a voter's answer to a renewal. If it disagrees about its grants, it gets all claims
     /// again.
     pub(crate) fn on_renewed(&mut self, cx: &mut Ctx, voter: usize, renewed: RenewResponse) {
+        // The session is a random id of this process. An answer to an earlier process is ignored,
+        // because its `sent` and its digest are not this holder's.
         if renewed.session != self.holder.session() {
             return;
         }
@@ -201,7 +214,9 @@ impl NodeLeases {
         if renewed.done {
             self.holder.renewed(voter, sent, cx.now);
             // The lease timer passes the new deadline on to the packet filter. With few items that
-            // is cheap, so it runs at once, while the process is awake anyway.
+            // is cheap, so it runs at once, while the process is awake anyway. Its work grows with
+            // the claims that it checks one by one (`detached`), and with the addresses whose
+            // lifetime in the kernel it refreshes.
             let has_many =
                 self.shared.detached().len().max(self.kernel_lifetimes.len()) > SLOW_REFRESH_THRESHOLD;
             let pause = if has_many { self.tick_interval() } else { Duration::ZERO };

@@ -1,10 +1,14 @@
 //! The state of a *case*: this node's investigation of a suspected server, its *subject*.
 //! [`cases`](super::cases) drives it.
 //!
-//! A case pings its subject in *rounds*, and a series of rounds is a *window*. Each round also
-//! sends *contact pings* to other voters. Their answers show that this node is not cut off itself,
-//! and how many packets get lost. After a window without a pong from the subject, a voter casts a
-//! *ballot*, its vote that the subject is down.
+//! A case pings its subject in *rounds*, and a series of rounds is a *window*. After a window
+//! without a pong from the subject, a voter casts a *ballot*, its vote that the subject is down. It
+//! takes a quorum of ballots to declare the subject down.
+//!
+//! Each round also sends *contact pings* to other voters, which serve two purposes. If too few
+//! voters answer, this node may be cut off itself, and abstains (`recent_contacts`). If some of the
+//! pings get lost, the window is extended by more rounds, so that loss is not taken for a death
+//! (`contact_loss`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +33,7 @@ pub(crate) struct Case {
     pub(super) suspicion_sent: bool,
     /// When this node last sent its Down ballot; none if it has none.
     pub(super) ballot_sent_at: Option<Time>,
-    /// The generation that the ballot is about.
+    /// The subject's generation (the number of its daemon's run) that the ballot is about.
     pub(super) ballot_generation: u64,
     /// True while this node gets no answer, but may be cut off itself.
     pub(crate) abstained: bool,
@@ -103,13 +107,17 @@ impl Case {
         self.window.contacts.values().filter(|sent| **sent >= since).count()
     }
 
-    /// Returns the share of this window's contact pings that were lost, without the newest ones,
-    /// which may still be answered. If nobody answers at all, it is an outage and counts as no
-    /// loss: a node that is cut off would otherwise need ten times as long to notice.
+    /// Returns the share of this window's contact pings that were lost. The newest `per_round`
+    /// pings do not count, because they may still be answered.
+    ///
+    /// If nobody answers at all, that is an outage, and the result is zero. Counting it as loss
+    /// would extend the window, and a node that is cut off would need ten times as long to notice.
     pub(super) fn contact_loss(&self, per_round: u32, quorum: usize) -> f64 {
         let CaseWindow { pings_sent, contact_sent, contact_answers, .. } = self.window;
         let old_enough = contact_sent.saturating_sub(per_round);
         let is_outage = contact_answers == 0 && pings_sent + old_enough > MAX_CONSECUTIVE_LOSSES;
+        // With a quorum of one, this node may cast a ballot without any contact. It would not
+        // abstain in an outage, so there the outage does count as loss.
         let needs_contacts = !quorum::has_contact(0, quorum);
         if old_enough == 0 || (is_outage && needs_contacts) {
             return 0.0;

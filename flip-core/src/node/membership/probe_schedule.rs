@@ -1,9 +1,10 @@
 //! The probe schedule of a full mesh: the two servers of each pair take turns to ping each other.
 //!
 //! ```text
-//!  ping sent             ─▶ the peer's turn, an interval later; if it misses it, this node pings
-//!  ping received         ─▶ this node's turn, an interval later
-//!  two in half that time ─▶ the peer may not receive from this node: ping it at once
+//!  ping sent                 ─▶ the peer's turn, an interval later; if it is late, this node pings
+//!  ping received             ─▶ this node's turn, an interval later
+//!  two received within half  ─▶ the peer may not be getting the pongs, so this node pings it at
+//!  an interval                  once
 //! ```
 //!
 //! A ping proves to its receiver that the sender is alive, and the pong proves the same in the
@@ -60,7 +61,15 @@ pub(crate) struct ProbeTimers {
 }
 
 impl ProbeTiming {
-    /// Returns how late a ping of the peer may be.
+    /// Returns how late a ping of the peer may be. The two servers of a pair wait for different
+    /// multiples of this margin, so that they do not keep pinging at the same moment. The next ping
+    /// is due one interval after the last one, plus:
+    ///
+    /// ```text
+    ///                        after a received ping    after its own ping
+    ///  the node goes first   nothing                  2 margins
+    ///  the other node        half a margin            1 margin
+    /// ```
     fn margin(self) -> Duration {
         let (least, most) = MARGIN_BOUNDS;
         (self.interval / 16).clamp(least, most) + self.round_trip.min(self.interval / 4)
@@ -158,7 +167,8 @@ impl ProbeSchedule {
         to.by_server(&mut self.peers);
     }
 
-    /// Forgets all outstanding pings after a stall. Returns the peers that had one.
+    /// Forgets all outstanding pings after a stall, a time in which this process did not run.
+    /// Returns the peers that had one.
     pub(crate) fn clear_unanswered(&mut self) -> Vec<usize> {
         let mut servers = Vec::new();
         for (server, peer) in &mut self.peers {

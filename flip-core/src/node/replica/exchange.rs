@@ -1,11 +1,20 @@
-//! Anti-entropy between the replicas of the catalog, the cluster's replicated config. Servers send
-//! each other *digests*, summaries of their catalogs. If a digest differs, `on_catalog_digest`
-//! schedules a *pull* of the sender's records. The submodule `pull` runs it, and `page` answers it.
+//! Anti-entropy between the replicas of the catalog, the cluster's replicated config. A catalog is
+//! a config *file* with a version, plus one *record* for each key that an edit has changed. Each
+//! record has a Lamport stamp, whose *counter* orders the edits.
 //!
-//! A digest also shows whether this catalog has missed a removal. A removal leaves a *tombstone*,
-//! and the *floor* is the stamp counter up to which a catalog has purged its tombstones. A
-//! *complete* catalog is known to contain every acknowledged edit, so a record below its floor that
-//! it lacks was removed. A *full sync* pulls all records, to find those removals.
+//! Servers send each other *digests*, summaries of their catalogs. If a digest differs,
+//! `on_catalog_digest` schedules a *pull* of the sender's records. The submodule `pull` runs it,
+//! and `page` answers it.
+//!
+//! A digest also shows whether this catalog has missed a removal. A removal leaves a record, the
+//! *tombstone*, which is purged once all known servers have it. The *floor* is the counter up to
+//! which a catalog has purged its tombstones, and a catalog is *complete* if it is known to contain
+//! every acknowledged edit.
+//!
+//! For example, this server was restored from a snapshot that has an item with the counter 5. The
+//! item was removed at counter 8. The other catalog has the floor 10, so it has neither the item
+//! nor the tombstone, and an ordinary pull does not reveal the removal. A *full sync* pulls all
+//! records instead. If the other catalog is complete and lacks the item, the item was removed.
 
 mod page;
 mod pull;
@@ -24,7 +33,8 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager};
 use crate::wire::message::Message;
 
-/// Up to this product of entries and servers, the author of a batch pushes it to all.
+/// Up to this product of entries and servers, the author of a batch of edits pushes it to all
+/// servers. Above it, the batch spreads by *rumor*, from member to member (`spread_rumor`).
 const MAX_PUSHED_ENTRIES: usize = 20_000;
 
 /// How many random members a server tells of a batch that spreads by rumor.
@@ -53,9 +63,12 @@ impl DigestComparison {
 impl ReplicaManager {
     /// Compares another server's catalog with this one, and asks for its records if they differ.
     pub(crate) fn on_catalog_digest(&mut self, base: &mut LowerLayers, server: usize, theirs: CatalogDigest) {
+        // If this server or the sender has moved to another address, an edit records that.
         self.record_address_changes(base, server);
         if base.members.has_quorum && self.catalog_digest().is_some_and(|own| own.records == theirs.records) {
-            // This server is part of a quorum again, and has no edit that the sender lacks.
+            // While this server was away, the others may have recovered from a lost quorum without
+            // it, and so without its edits. That concern is over: this server is part of a quorum
+            // again, and has no edit that the sender lacks.
             self.set_missed_recovery(false);
         }
 
@@ -63,6 +76,7 @@ impl ReplicaManager {
         let Some(replica) = &mut self.replica else { return };
         let comparison = replica.compare_digest(peer, theirs);
         let is_new_conflict = replica.update_file_conflict(&comparison);
+        // `adoption.wanted` is the newest config, even if the node does not run it yet.
         replica.update_completeness(&comparison, self.adoption.wanted.servers.len());
         if theirs.floor > comparison.own.floor {
             replica.on_higher_floor(&comparison);
@@ -75,7 +89,8 @@ impl ReplicaManager {
         }
 
         let Some(replica) = &mut self.replica else { return };
-        // The number of voters may have gone down since the last pull.
+        // A catalog also becomes complete by pulling from enough voters. The number of voters may
+        // have gone down since the last pull, so the earlier pulls may be enough now.
         if !replica.catalog.is_complete() {
             replica.check_completeness(&self.adoption.wanted, &lost_voters(base));
         }
@@ -105,10 +120,13 @@ impl ReplicaManager {
         }
     }
 
-    /// Handles another file of the same version. Where files are merged, that is normal for a
-    /// server without state, and ends by itself.
+    /// Handles a different config file of the same version. With `"reload": "merge"`, that is
+    /// normal for a server that has started without state, and the catalog timer begins to settle
+    /// it (see `prefers_file`). Otherwise the conflict is reported to the operator.
     fn on_file_conflict(&mut self, base: &mut LowerLayers, server: usize, version: u64) {
         let Some(replica) = &mut self.replica else { return };
+        // `local.merges` means that this server's own file has that setting. `local.joins` means
+        // that this server joins the cluster, so the cluster's file has to be asked instead.
         if replica.local.merges || (replica.local.joins && replica.catalog.merges_files()) {
             self.schedule_catalog_timer(base);
         } else {
@@ -117,7 +135,9 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns the digest as a message; none in a node that has no catalog to offer.
+    /// Returns the digest as a message. There is none without a catalog, or if this server's
+    /// cluster has yielded to another one after a split brain: its catalog is then exchanged with
+    /// nobody.
     pub(crate) fn digest_message(&self) -> Option<Message> {
         if self.has_yielded() {
             return None;
@@ -129,7 +149,8 @@ impl ReplicaManager {
     pub(crate) fn broadcast_digest(&mut self, base: &mut LowerLayers) {
         let Some(digest) = self.digest_message() else { return };
 
-        // A large cluster is no full mesh. There the digest is piggybacked on the gossip.
+        // A large cluster is no full mesh. There the digest is piggybacked on the gossip, and is
+        // sent directly only to a few voters, which must hear from all servers to purge tombstones.
         let servers = if base.members.is_full_mesh(&base.cx) {
             base.members.up_others(&base.cx)
         } else {
@@ -165,7 +186,7 @@ impl ReplicaManager {
 impl Replica {
     fn compare_digest(&self, peer: ServerHash, theirs: CatalogDigest) -> DigestComparison {
         let own = self.catalog.digest();
-        // A hash of zero stands for no file. See `FileLayer::rank`.
+        // Files are ranked by version, and then a file beats no file, whose hash is zero.
         let their_rank = (theirs.version, theirs.file != 0);
         let prefers_their_file = self.prefers_file(their_rank, theirs.file);
 
@@ -183,9 +204,9 @@ impl Replica {
     /// Returns whether another server's config file replaces this server's file in the catalog.
     ///
     /// The higher version wins. Between two files of one version, an operator has to choose, with
-    /// two exceptions. Where files are merged, the file that has been in use longer wins. In the
-    /// library, the two files come from two bootstraps and nobody could edit them, so their hashes
-    /// decide.
+    /// two exceptions. Where files are merged, the file that has been in use longer wins. In a
+    /// program that embeds flip as a library, the two files come from two bootstraps and nobody
+    /// could edit them, so their hashes decide.
     pub(super) fn prefers_file(&self, rank: (u64, bool), hash: u64) -> bool {
         let own = self.catalog.file();
         let LocalSettings { joins, merges, library, .. } = self.local;
@@ -210,6 +231,9 @@ impl Replica {
     /// Learns from another server's digest whether this catalog is complete, or stale.
     fn update_completeness(&mut self, comparison: &DigestComparison, server_count: usize) {
         let DigestComparison { peer, own, theirs, has_same_records, .. } = *comparison;
+        // `gapless_count` is the counter up to which this catalog is known to have no gaps. Until
+        // the node has caught up once since its start, that is the counter that it had at the
+        // start.
         self.has_caught_up |= has_same_records && theirs.complete;
 
         if self.catalog.is_complete() && theirs.floor > self.gapless_count() {
@@ -253,13 +277,20 @@ impl Replica {
         }
 
         let is_complete = self.catalog.is_complete();
+        // `records_hash_at` gives the hash that the records would have after a purge up to that
+        // floor. If it matches, the catalogs differ only by tombstones that the other server has
+        // purged.
         if is_complete && (has_same_records || self.catalog.records_hash_at(theirs.floor) == theirs.records) {
             self.catalog.raise_floor(theirs.floor);
         } else if theirs.complete && (was_fruitless || !is_complete) {
+            // A complete catalog tries an ordinary pull first. If that has brought nothing, the
+            // difference may be a missed removal.
             self.pulls.needs_full_sync = true;
         }
     }
 
+    /// Returns whether to pull from the other server: for its winning file, for a full sync, for
+    /// records that may be new, or for a conflicting file, whose differences the operator is shown.
     fn should_pull(&self, comparison: &DigestComparison) -> bool {
         comparison.prefers_their_file
             || (self.pulls.needs_full_sync && comparison.theirs.complete)
@@ -267,7 +298,8 @@ impl Replica {
             || self.catalog.should_fetch_file_of(comparison.peer)
     }
 
-    /// Records whether the other server has the same catalog.
+    /// Records whether the other server has the same catalog. Tombstones are purged only when the
+    /// servers are in `in_sync`.
     fn update_sync_state(&mut self, comparison: &DigestComparison) {
         let peer = comparison.peer;
         if comparison.has_same_records && comparison.has_same_version {
@@ -296,7 +328,8 @@ impl Replica {
     }
 }
 
-/// Returns the other voters that were removed and are gone.
+/// Returns the other voters that were removed from the config and are gone. An incomplete catalog
+/// does not wait for their records.
 fn lost_voters(base: &LowerLayers) -> Vec<ServerHash> {
     let servers = &base.cx.config.servers;
     let lost = base.cx.other_voters().filter(|voter| servers[*voter].retired && base.members.is_gone(*voter));

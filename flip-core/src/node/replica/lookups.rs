@@ -47,7 +47,7 @@ impl HostLookups {
 #[derive(Default)]
 struct NameLookup {
     in_flight: bool,
-    /// True if this generation of the node got an answer.
+    /// True if a lookup has succeeded since this node started.
     resolved: bool,
     /// Why the last lookup failed.
     last_error: Option<String>,
@@ -95,7 +95,8 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns a config from outside with the addresses that its host names resolve to here.
+    /// Fills a config that was handed to the node with the addresses that its host names resolve to
+    /// here.
     pub(crate) fn with_resolved_hosts(&self, config: Arc<Config>) -> Arc<Config> {
         if config.hosts().next().is_none() {
             return config;
@@ -131,6 +132,9 @@ impl ReplicaManager {
             return None;
         }
 
+        // `adoption.wanted` is the newest config that the node was given. With a catalog (the
+        // replicated config), `replica` keeps configs of its own, which need the new addresses too.
+        // It returns its updated config if that is the running one.
         let mut wanted = Config::clone(&self.adoption.wanted);
         answers.retain_configured(&wanted);
         answers.apply(&mut wanted);
@@ -179,6 +183,7 @@ impl ReplicaManager {
         if is_up {
             return Some(hint);
         }
+        // The server may be gone for good, so the hint also says how to remove it.
         Some(hint.with_removal_step(std::slice::from_ref(id), !members.has_quorum))
     }
 }

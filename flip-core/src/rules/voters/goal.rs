@@ -21,7 +21,8 @@ pub(crate) struct VoterGoal {
     /// The spares, each with its zone or subnet. A spare keeps a vote that it has, and gets one
     /// while there are fewer than three voters.
     pub(crate) spares: BTreeMap<String, FailureDomain>,
-    /// True if the number of voters follows that of the members, between three and five.
+    /// True if the number of voters follows that of the members, between three and five. The
+    /// modules `spread` and `handover` act on it.
     pub(crate) is_autoscaled: bool,
 }
 
@@ -31,6 +32,8 @@ impl VoterGoal {
         self.voters.contains(name) || self.spares.contains_key(name)
     }
 
+    /// Returns a hash of the names. Voters exchange it to find out whether a majority has the same
+    /// goal.
     pub(crate) fn hash(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip voter goal v1");
         hasher.update(&(self.voters.len() as u64).to_be_bytes());
@@ -70,7 +73,8 @@ impl VoterGoal {
             next.push(newcomer);
         }
 
-        // A voter counts towards a majority only with the id of its disk.
+        // A voter counts towards a majority only if the set names its present disk id, the random
+        // id of its state dir. A server that has lost its state has a new one.
         let is_viable = next != current && is_majority(&next, |name| ready(name)?.disk);
         is_viable.then_some(next)
     }

@@ -35,7 +35,8 @@ pub(super) struct CallSettings {
     pub(super) ineligible: BTreeSet<usize>,
     /// The time limit of `observe` and `preflight`.
     pub(super) timeout: Duration,
-    /// The entry point for `observe` and `check`, which decides what it means to return nothing.
+    /// The way to call `observe` and `check`, which decides whether a script that returns nothing
+    /// means yes or no. `handler` and `observe` read it.
     pub(super) query_entry: EntryPoint,
 }
 

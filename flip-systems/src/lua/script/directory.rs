@@ -77,6 +77,7 @@ fn read_source(dir: &Path, name: &str) -> Result<Option<Source>, String> {
         Err(error) => return Err(format!("cannot read {file}: {error}")),
     };
 
+    // A privileged process refuses a script that other users may change.
     if let Some(why) = trust::refusal(&path) {
         return Err(why);
     }
@@ -104,6 +105,7 @@ fn read_beneath(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
     }
 
     let mut text = Vec::new();
+    // The extra byte lets `decode` notice that the script is too large.
     file.take(MAX_SCRIPT_BYTES as u64 + 1).read_to_end(&mut text)?;
     Ok(text)
 }

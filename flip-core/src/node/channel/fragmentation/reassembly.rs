@@ -67,6 +67,7 @@ impl Ctx {
         }
 
         let mut buffer = self.channel.long_messages.take_incoming(server, &fragment, self.now);
+        // The fragments disagree about the length, so the whole buffer is dropped.
         if buffer.len != len {
             return None;
         }

@@ -2,8 +2,14 @@
 //! `Unhealthy` after `fall` failures in a row, and `Fit` after `rise` successes in a row.
 //!
 //! `schedule.rs` passes each result to `Items::count_run`. `index` is the position of the check in
-//! `HealthChecks::trackers`. A run is *inconclusive* (`CheckFault::NotAsked`) if the service could
-//! not be queried. A *hold-down* is a further time for which a recovered check has to succeed.
+//! `HealthChecks::trackers`.
+//!
+//! A run is *inconclusive* (`CheckFault::NotAsked`) if the service could not be queried. Such a run
+//! usually leaves a healthy check healthy. Where `keeps_state_if_inconclusive` denies that, it
+//! counts as a failure.
+//!
+//! A *hold-down* is a further time for which a recovered check has to succeed, for example because
+//! it has failed often of late (*flapped*).
 
 use crate::base::event::Event;
 use crate::base::fitness::Fitness;
@@ -56,6 +62,8 @@ impl Items {
 
         if tracker.state == Fitness::Unhealthy {
             let since = *tracker.recovering_since.get_or_insert(base.cx.now);
+            // The hold-down applies only if each item that depends on this check is no worse off on
+            // another server. Otherwise waiting would prolong an outage.
             if let Some((wait, why)) = self.recovery_hold_down(base, index)
                 && base.cx.now < since + wait
                 && self.items_of_check(base, index).all(|at| self.is_hold_down_harmless(base, index, at))
@@ -94,6 +102,7 @@ impl Items {
             return;
         }
 
+        // Each fall is a flap. `recovery_hold_down` derives the wait from their number.
         if tracker.state == Fitness::Fit && state == Fitness::Unhealthy {
             tracker.flaps = FlapCount { times: tracker.flaps.recent(base.cx.now) + 1, last: base.cx.now };
         }
@@ -101,6 +110,7 @@ impl Items {
         tracker.since = base.cx.now;
 
         base.cx.event(Event::Health { check: tracker.at, healthy: state == Fitness::Fit });
+        // The node tells the other servers, and computes again where the items belong.
         self.table.mark_fitness_changed();
     }
 }

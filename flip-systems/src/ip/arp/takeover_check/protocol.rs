@@ -150,7 +150,8 @@ impl<K: Copy + Ord> TakeoverChecks<K> {
         numbered
     }
 
-    /// Asks again later, because it is not known yet whose MAC address a member has seen.
+    /// Asks again later, because a member has seen a MAC address that may yet turn out to be that
+    /// of an ARP proxy.
     pub(super) fn retry_later(&mut self, key: K, from: usize, request_id: u32, now: Time) {
         if let Some(check) = self.pending.get_mut(&key)
             && check.in_flight == Some((from, request_id))

@@ -17,8 +17,9 @@ impl Agent {
     /// Records whether this member is isolated. That is polled, because no event reports that a
     /// member which has just started finds no quorum.
     pub(super) fn note_isolation(&mut self, node: &Node, voters: VoterCount) {
-        // A member that was forgotten has a new node, which does not count as isolated while it
-        // starts. But the member is as isolated as before, until it has a quorum.
+        // A member that the others have removed for its long absence starts again with a new
+        // `Node`, which does not count as isolated while it starts. But the member is as isolated
+        // as before, until it has a quorum.
         let stays_isolated = self.is_isolated && !node.has_quorum();
         let is_isolated = voters.is_isolated || stays_isolated;
 

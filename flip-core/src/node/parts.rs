@@ -81,6 +81,7 @@ impl NodeParts {
                 }
             }
             NodeInput::Config(config) => {
+                // `switch_config` ends with `settle`, so the last stages are not repeated below.
                 let config = replica.with_resolved_hosts(config);
                 return self.switch_config(config, ConfigChange::Own);
             }
@@ -103,6 +104,7 @@ impl NodeParts {
             NodeInput::StreamFailed { to, fault } => base.members.on_stream_failed(&mut base.cx, to, &fault),
             NodeInput::LookedUp { name, result } => {
                 base.members.seeds.on_lookup(&mut base.cx, &name, &result);
+                // A DNS answer may yield a new config, with another address for a server.
                 if let Some(config) = replica.on_lookup_result(base, &name, result) {
                     items.apply_pending_changes(base);
                     self.prepare_input(now);
@@ -168,13 +170,15 @@ impl NodeParts {
     }
 
     /// Sets the clock, and first of all ends leases that are over. Returns true if a lease may have
-    /// ended or the event loop was late, so that the node has to settle whatever the input is.
+    /// ended or the event loop was late (a *stall*), so that the node has to settle whatever the
+    /// input is.
     fn prepare_input(&mut self, now: Time) -> bool {
         self.base.cx.now = now;
         let ended = self.items.check_leases_if_due(&mut self.base);
         let stalled = self.base.members.detect_stall(&mut self.base.cx);
         self.base.cx.timers.begin(now);
         if stalled {
+            // A running health check may have missed its answer during the stall.
             self.items.invalidate_running_checks();
         }
         ended || stalled
@@ -183,14 +187,16 @@ impl NodeParts {
     /// Does everything that follows from an input: counts the quorum, takes the next steps of the
     /// items, and sends the messages.
     fn settle(&mut self) {
+        // SWIM is the gossip protocol by which the members find and monitor each other.
         self.process_swim_outputs();
         self.advance_voter_agreement();
 
         let Self { base, items, replica, voters, .. } = self;
         items.apply_pending_changes(base);
 
-        // Steps may release the last item of an earlier config, and the config without it needs
-        // steps again.
+        // An item or a server that the config no longer has is kept as a *leftover* for as long as
+        // it is needed, for example until the item is released here. A step may end that need. The
+        // config is then applied again without the leftover, which needs steps again.
         loop {
             base.members.update_quorum(&mut base.cx);
             items.apply_pending_changes(base);
@@ -241,13 +247,16 @@ impl NodeParts {
         self.switch_config(config, change);
     }
 
-    /// Switches to another config. Only what has changed is touched.
+    /// Switches to another config, and then settles. Only what has changed is touched.
     fn switch_config(&mut self, config: Arc<Config>, change: ConfigChange) {
         // In a large cluster, a change that all servers make is not announced to each of them,
         // which would take a datagram for each pair.
         let is_announced_to_few =
             change == ConfigChange::Shared && self.base.members.expect_shared_change(&self.base.cx);
 
+        // The new config may have lost systems that a program which embeds flip has declared for
+        // this server. Note those systems first, so that `restore_participation` can add them
+        // again.
         self.replica.note_participation();
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);

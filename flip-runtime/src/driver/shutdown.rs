@@ -40,8 +40,9 @@ impl Driver {
     /// Returns the deadline for leaving; `None` if the node was not asked to leave.
     pub(super) fn shutdown_deadline(&self, app: &impl EffectHandler) -> Option<Time> {
         let shutdown = self.shutdown.as_ref()?;
-        // The node may wait for successors to take its items, and then runs the `down` hooks. It
-        // hands over its vote at the same time, so the longer of the two counts.
+        // The node may wait for successors to take its items, and then runs the `down` hooks, for
+        // which the application may ask for extra time (`grace_period`). The node hands over its
+        // vote in parallel, so the longer of the two times counts.
         let hook_time = self.node.config().timing.hook_timeout + app.grace_period();
         let handover_time = (HANDOVER_TIMEOUT + hook_time).max(self.node.vote_handover_timeout());
 

@@ -1,8 +1,11 @@
 //! Keeps `flip run` connected to the local daemon, which reports whether the command may run.
 //!
+//! `flip run` runs a command (the *job*) only while this server holds an item, such as a floating
+//! IP. Without a command, the job is the item's *prerequisites*: the commands under its config key
+//! `first`, which must succeed before its address is added.
+//!
 //! The daemon may start later, or restart. So a lost connection is opened again, and each request
-//! tells the daemon whether a command (the job) runs already, and under which lease. The job may
-//! also be the item's prerequisites: commands that must succeed before its address is added.
+//! tells the daemon whether the job runs already, and under which lease.
 
 use std::io;
 use std::path::PathBuf;
@@ -28,7 +31,8 @@ pub(super) struct LeaseUpdate {
 }
 
 impl CommandSupervisor<'_> {
-    /// Returns the statuses received from the daemon.
+    /// Returns the lease statuses that the daemon has sent since the last call. Reconnects first,
+    /// if the connection is lost and the next attempt is due.
     pub(super) fn receive_statuses(&mut self, now: Time) -> Result<Vec<LeaseUpdate>> {
         self.reconnect_if_due(now)?;
 
@@ -68,6 +72,8 @@ impl CommandSupervisor<'_> {
             }
         }
 
+        // `--no-wait` also gives up on a daemon that accepts the connection but stays silent. A job
+        // or a `remote_holder` check exists only after the daemon has sent a status.
         if statuses.is_empty()
             && self.job.is_none()
             && self.remote_holder.is_none()
@@ -119,6 +125,7 @@ impl CommandSupervisor<'_> {
         let mut connection = open.with_context(|| format!("no daemon at {}", socket.display()))?;
 
         if !is_running && let Some(prerequisites) = &self.prerequisites {
+            // Tell the daemon whether stopping those leftovers has failed.
             connection.report(&prerequisites.cleanup_report());
         }
         Ok(connection)

@@ -15,7 +15,8 @@ use flip_core::why::{ItemExplanation, PlacementObstacle, WaitReason};
 
 use super::queue::RequestCost;
 
-/// The routes for readers, each with all paths below it. Any other route needs full rights.
+/// The routes for readers, each with all paths below it. Any other route needs full rights. The
+/// cost selects the queue in which a reader's request waits.
 const READER_ROUTES: [(&str, RequestCost); 19] = [
     ("/", RequestCost::Free),
     ("/openapi.json", RequestCost::Free),
@@ -182,6 +183,7 @@ impl Redact for Record {
         if !PUBLIC_ERRORS.contains(&&*self.kind) {
             self.error.redact();
         }
+        // The text of these events quotes a foreign text, as in `not reloaded: <parser error>`.
         match &*self.kind {
             "asked" | "reloaded" => redact_after_colon(self.text.to_mut()),
             "standby" => redact_from_parenthesis(self.text.to_mut()),

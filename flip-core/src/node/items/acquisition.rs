@@ -7,6 +7,9 @@
 //! Most preconditions guard against a second holder. An item with a *lease* (a majority's grant to
 //! hold it until a time) skips those, because the lease excludes other holders. For other items,
 //! this node relies on the *facts* of its peers, in which each peer lists the items that it holds.
+//!
+//! Usually the present holder keeps serving an item until this node has taken it. So a known holder
+//! does not block the item by itself; `planned_move_blocker` has the cases in which it does.
 
 use std::time::Duration;
 
@@ -24,8 +27,8 @@ use crate::node::membership::cases::OPPOSING_BALLOT_WINDOWS;
 use crate::wire::items::ITEM_MESSAGE_VERSION;
 use crate::wire::voters::AGREEMENT_VERSION;
 
-/// How long an item of a new system waits until a voter has written its home to the catalog. It is
-/// longer than the first voters may take for that.
+/// How long an item of a new system (a group of items) waits for a voter to write its home to the
+/// catalog, the replicated config. It is longer than the first voters may take for that.
 const FIRST_HOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why this node does not yet acquire an item that is assigned to it. Each `usize` is a server.
@@ -92,8 +95,9 @@ impl Items {
     }
 
     /// Blocks the items of a new system until a voter (the *balancer*) has written their homes to
-    /// the config. If members took the items earlier, they would claim and release most of them at
-    /// each join.
+    /// the catalog. If members took the items earlier, they would claim and release most of them
+    /// each time another member joins. Nothing waits if no balancer is expected, or if an operator
+    /// has frozen the cluster (`flip freeze`).
     fn first_home_blocker(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<AcquireBlocker> {
         let slot = self.table.slot(at);
         let deadline = slot.known_since + FIRST_HOME_TIMEOUT;
@@ -124,6 +128,7 @@ impl Items {
             return None;
         }
         // If the item came here because its previous server is gone, no other server has taken it.
+        // If a holder is known, `planned_move_blocker` decides instead.
         if self.is_previous_server_gone(base, at) || gossip.other_holder(cx, members, at).is_some() {
             return None;
         }
@@ -139,8 +144,9 @@ impl Items {
         base.cx.server_with(former).is_none_or(|server| !base.members.view.is_live(server))
     }
 
-    /// Blocks an item that another server still holds. A node that was cut off a moment ago still
-    /// sees a quorum, so the holder first has to answer a ping that was sent after the move was
+    /// Blocks an item that another server still holds, until it is safe to take the item from that
+    /// holder. Having a quorum is not enough for that, because a node that was cut off a moment ago
+    /// still sees one. So the holder first has to answer a ping that was sent after the move was
     /// decided.
     fn planned_move_blocker(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<AcquireBlocker> {
         let LowerLayers { cx, members, gossip, .. } = base;
@@ -155,6 +161,8 @@ impl Items {
             return is_kept.then_some(AcquireBlocker::KeptWithoutQuorum(holder));
         }
 
+        // A holder that is drained, inactive or leaving has to give the item up in any case, so
+        // this node does not wait for the flags then.
         let must_release = gossip.must_release_all(cx, members, holder);
         if !gossip.sync.knows_flags && !must_release {
             return Some(AcquireBlocker::MissingFlags(holder));
@@ -167,7 +175,8 @@ impl Items {
         }
 
         // `decided_at` may belong to an earlier move that was put off, so the answer has to be
-        // recent too. A pong of that very instant cannot answer a ping that was sent after it.
+        // recent too: at most one suspicion window and one retransmission old. If the move was
+        // decided at this very instant, no ping can have been answered since.
         let oldest_valid = now - (cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL);
         let has_answered = alive_at.is_some_and(|alive_at| alive_at >= oldest_valid) && decided_at < now;
         if has_answered || is_drained_and_heard_by_voters(base, holder, decided_at, now) {
@@ -184,6 +193,7 @@ impl Items {
                 reached!("takeover: blocked by a missing item list from a live server");
                 base.retry_step_later(at);
             }
+            // No timer is needed: all items take another step when the quorum returns.
             AcquireBlocker::KeptWithoutQuorum(_) => {}
             AcquireBlocker::KeptByOtherConfig(holder) => {
                 self.table.item_mut(at).acquisition.wanted_since.get_or_insert(base.cx.now);
@@ -232,9 +242,10 @@ impl Items {
     }
 }
 
-/// Returns whether a drained holder is heard by other voters. Their reports replace the holder's
-/// pong if they are newer than the move (`decided_at`), because they also prove that this node is
-/// not cut off.
+/// Returns whether a drained holder that does not answer this node is heard by other voters. Their
+/// reports replace the holder's pong, because they also prove that this node is not cut off. The
+/// reports must be newer than the move (`decided_at`). A report is valid for
+/// `OPPOSING_BALLOT_WINDOWS` suspicion windows, so after that time all older ones have expired.
 fn is_drained_and_heard_by_voters(base: &LowerLayers, holder: usize, decided_at: Time, now: Time) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
     // The holder learns from the others that this node is alive only if the holder is a voter, and
@@ -248,9 +259,9 @@ fn is_drained_and_heard_by_voters(base: &LowerLayers, holder: usize, decided_at:
         && members.is_heard_indirectly(cx, holder, now)
 }
 
-/// Blocks an item while another server still runs its service (the commands under `first`). A
-/// server of an older release is not waited for: it waits for its successor, so neither would go
-/// on.
+/// Blocks an item while another server still runs its service (the commands under `first`). That
+/// applies only to a `Shard` system, whose items have one holder each. A server of an older release
+/// is not waited for: that server itself waits for its successor, so neither would go on.
 fn running_service_blocker(base: &LowerLayers, at: ItemRef) -> Option<AcquireBlocker> {
     let system = &base.cx.config.systems[at.system];
     let is_exclusive = system.kind == SystemKind::Shard && !system.items[at.item].first.is_empty();

@@ -36,7 +36,9 @@ impl Items {
 
         ClusterState {
             now,
+            // Unlike the flag above, this field has the time at which each server becomes mature.
             mature: hold_down_ends,
+            // True if all members run a release whose placement leaves items with their holders.
             steady: members.uses_steady_placement(cx),
             present: ClusterSnapshot { servers, items: self.item_conditions(base) },
         }

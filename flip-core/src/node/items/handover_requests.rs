@@ -53,7 +53,8 @@ impl Items {
         base.cx.timers.set_earlier(NodeTimer::Item(at), *next_request);
     }
 
-    /// Sends the requests that the steps of this input have made. An older release skips them.
+    /// Sends the requests that `request_handover` has queued while the node handled its present
+    /// input. A holder that runs an older release ignores them.
     pub(super) fn send_handover_requests(&mut self, base: &mut LowerLayers) {
         for (holder, ids) in std::mem::take(&mut self.handover_requests) {
             for part in ids.chunks(limits::CLAIMS_PER_DATAGRAM) {

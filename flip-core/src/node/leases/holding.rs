@@ -6,6 +6,10 @@
 //! the margin is L/16 for an address that the kernel removes, and L/3 for an item that a `down`
 //! hook has to release.
 //!
+//! The node has both roles: `self.holder` has its own claims and the grants for them, and
+//! `self.voter` has the grants that it gives as a voter. Each claim has an *epoch* that identifies
+//! it, so an item is claimed exactly if it has an epoch.
+//!
 //! A `position` is an item's index in `ItemIndex`, and a *generation* is one run of the daemon.
 
 use std::time::Duration;
@@ -24,9 +28,10 @@ impl NodeLeases {
     /// Returns until when this node may hold an item under its lease; none without a lease.
     pub(crate) fn lease_deadline(&self, cx: &Ctx, at: ItemRef) -> Option<Time> {
         let position = cx.item_index.at(at);
-        // If the voters are an agreed set, grants count as a lease only from the confirmation of a
-        // fencing token until their first gap. Without such a set there are no tokens, and the
-        // grants alone count.
+        // Normally the voters have agreed on a voter set, and each lease has a *fencing token*, a
+        // number that they confirm. Grants then count only from that confirmation until they first
+        // lapse, which is the time that `held_until` returns. Beside older releases there is no
+        // such set and no token, and the grants alone count.
         let grants_count = match self.held_until(position) {
             Some(end) => cx.now < end,
             None => cx.voting.set().is_none(),
@@ -55,7 +60,8 @@ impl NodeLeases {
         self.lease_deadline(cx, at).is_some_and(|deadline| now + self.release_margin(cx, at, now) < deadline)
     }
 
-    /// Returns whether an item may be brought up now. Its lease must last long enough to use it.
+    /// Returns whether an item may be brought up now. An address is added with a lifetime, after
+    /// which the kernel removes it, so its lease must also be long enough for such a lifetime.
     pub(crate) fn lease_allows_acquiring(
         &self,
         cx: &Ctx,
@@ -81,7 +87,8 @@ impl NodeLeases {
             && gossip.other_holder(cx, members, at).is_none()
     }
 
-    /// Claims an item, unless it is claimed or has to wait.
+    /// Claims an item, unless it is claimed already or its next attempt is not due yet. The claim
+    /// is sent when the lease timer fires, which is set to now.
     pub(crate) fn request_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
         let position = cx.item_index.at(at);
         if self.holder.epoch(position).is_some() {
@@ -92,6 +99,7 @@ impl NodeLeases {
         }
 
         self.holder.claim(position);
+        // `shared` keeps one deadline for many leases, so that a renewal need not touch each.
         self.shared.insert(position);
         self.pending_claims.insert(position, PendingClaim::new(cx.now));
         cx.timers.set(NodeTimer::Lease, cx.now);
@@ -123,9 +131,10 @@ impl NodeLeases {
         }
     }
 
-    /// Ends the claim on an item that is down or was never taken (first the item goes, then the
-    /// claim). While commands (`flip run`) of an earlier generation may run, the claim stays,
-    /// because its release would free the item for other servers; the item's step tries again.
+    /// Ends the claim on an item. The item must be down or never have been taken, because the end
+    /// of the claim frees it for other servers. For the same reason the claim stays while commands
+    /// (`flip run`) of an earlier generation may still run; a timer then makes the item loop call
+    /// this again.
     pub(crate) fn release_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
         let position = cx.item_index.at(at);
         self.kernel_lifetimes.remove(&position);
@@ -163,6 +172,7 @@ impl NodeLeases {
         self.shared.remove(position);
 
         let Some(epoch) = self.holder.give_up(position, id) else { return };
+        // This node's own grant is released directly, and those of the other voters by a message.
         self.voter.release((position, id), cx.config.me, epoch);
         self.queue_release(cx, id, epoch.counter);
     }

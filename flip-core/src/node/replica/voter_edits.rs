@@ -30,6 +30,7 @@ impl Replica {
         request: &EditRequest,
     ) -> Result<bool, String> {
         let changed = changed_voters(before, after);
+        // `CopyVoters` only copies the agreed set into the config, for older releases to read.
         let needs_no_consent = request.force || matches!(request.change, RequestedChange::CopyVoters(_));
         if needs_no_consent || (changed.is_empty() && !self.needs_first_voter_set(&request.change, after)) {
             return Ok(false);
@@ -44,19 +45,21 @@ impl Replica {
         if self.voter_changes.is_proposing() || self.storing.is_some() {
             return Err("a voter change is already in progress on this server; wait for it to finish".into());
         }
+        // A request that has got its consent is queued again with `voters_agreed`, and then passes.
         Ok(!request.voters_agreed)
     }
 
-    /// Returns whether a change has to wait for the first voter set. `after` is the resulting
-    /// config.
+    /// Returns whether a change has to wait until the voters of a new cluster have agreed on their
+    /// first set. `after` is the resulting config.
     fn needs_first_voter_set(&self, change: &RequestedChange, after: &Config) -> bool {
         if !self.agreement.awaits_first_voter_set {
             return false;
         }
 
         match change {
-            // An operator's choice of a vote is recorded with the id of the founding, so it has to
-            // wait until there is one. The entry of a new server has no such record.
+            // If an edit sets whether a server votes, that choice is recorded with the id of the
+            // founding, so the edit has to wait until there is one. The entry of a new server has
+            // no such record.
             RequestedChange::Edits(edits) => edits.iter().any(|edit| {
                 !matches!(edit, Edit::SetServer { new: true, .. }) && self.catalog.vote_set_by(edit).is_some()
             }),
@@ -91,7 +94,8 @@ impl Replica {
 }
 
 impl ReplicaManager {
-    /// Returns the servers that are to get a vote, ascending.
+    /// Returns the servers that are to get a vote, ascending. Beside older releases, or without a
+    /// replica of the config, this is the list that `cx` has already.
     pub(crate) fn pending_voters(&self, cx: &Ctx) -> Vec<usize> {
         match &self.replica {
             Some(replica) if !cx.voting.is_legacy() => replica.pending_voters(&cx.config),
@@ -100,9 +104,11 @@ impl ReplicaManager {
     }
 }
 
-/// Returns the ids of the servers that vote in only one of two configs. If the voters stay and only
-/// a custom quorum changes, that counts as the change of one vote, and the result has an arbitrary
-/// voter.
+/// Returns the ids of the servers that vote in only one of two configs.
+///
+/// A *custom* quorum is one that the config sets to something other than the majority. Its change
+/// needs consent like the change of one vote. So if only such a quorum changes, the result has one
+/// arbitrary voter instead of being empty.
 pub(crate) fn changed_voters(before: &Config, after: &Config) -> Vec<String> {
     let (old, new) = (voter_ids(before), voter_ids(after));
     let has_custom_quorum = |config: &Config| config.quorum != quorum::majority(config.voters.len());

@@ -1,19 +1,22 @@
-//! Handles members that stop or die. A voter's *seat* in the voter set goes to a *spare*, a member
-//! that may get a vote. That is a *hand-over* (rule V13 in `rules::voters`). With the setting
-//! `forget_after`, members that stay away for that long are removed from the config (V14).
+//! Handles members that stop or die. When a voter does, its *seat* in the voter set goes to a
+//! *spare*: a member that may vote, but need not. That is a *hand-over* (rule V13 in
+//! `rules::voters`). With the setting `forget_after`, members that stay away for that long are
+//! removed from the config (V14).
 //!
 //! ```text
 //!  voter ── stops, or is declared down ──▶ a spare has its seat ── settled ──▶ non-voter
 //!  non-voter ── has left, or is down, for forget_after ──▶ removed ── returns ──▶ joins again
 //! ```
 //!
-//! No message or catalog entry announces a hand-over: each proposer goes by its view, which a
-//! restart clears. So members that all stop at once come back to a set that names only them.
+//! A hand-over is not announced or stored in advance. A voter proposes one by its own view of who
+//! is up, and a restart clears that view. So if all members stop at once, they come back to a set
+//! that names only them, with no hand-over pending.
 //!
-//! `presence` classifies each member for the proposals in `changes`. `check_departures` finds out
-//! which spares are ready, and removes members. A new set is *settled* when the leases of the
-//! former set are over. A *status* is a server's report of whether it can vote, and the *goal* is
-//! the voters that the config asks for.
+//! `presence` classifies each member for the module `changes`, which proposes the new sets.
+//! `check_departures` finds out which spares are ready, and removes members. A new set is *settled*
+//! when the leases of the former set are over. A *status* is a server's report of whether it can
+//! vote, and of the set that it has stored. The *goal* follows from the config, and lists the
+//! servers that must vote and the spares.
 
 use std::time::Duration;
 
@@ -30,7 +33,9 @@ use crate::rules::voters::spread::{FailureDomain, ZONE_FACT};
 /// How often a node looks for members that have stayed away.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns whether a member can be counted on. Without `forget_after`, a stop is like a death.
+/// Returns whether a member can be counted on. One that stops in order is `Leaving`, and `Left`
+/// once `forget_after` has passed. One that was declared down is `Down`, and then `Dead`. Without
+/// `forget_after`, a member that is gone for either reason stays `Down`.
 pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
     let LowerLayers { cx, members, gossip, .. } = base;
     let Some(server) = cx.config.servers.with_id(name) else { return Presence::Staying };
@@ -62,6 +67,8 @@ impl VoterAgreement {
             return;
         }
 
+        // This runs once per interval. A call in between only keeps the timer set, and brings it
+        // forward if the interval has become shorter.
         let interval = if base.members.leaving.is_some() { POLL_INTERVAL } else { CHECK_INTERVAL };
         let next = base.cx.now + interval;
         let is_due = self.departures_due <= base.cx.now;
@@ -107,11 +114,14 @@ impl VoterAgreement {
         goal: &VoterGoal,
     ) -> Vec<usize> {
         let mut names = Vec::new();
+        // The statuses of the voters show whether they have stored a set without this server.
         if base.members.leaving.is_some() && self.own_set_replaced_at.is_some() {
             names.extend(set.voters.iter().map(|voter| voter.name.as_str()));
         }
 
         if set.involves(&base.cx.config.my().id) {
+            // While all voters stay, only spares with which the set would tolerate more failures
+            // matter. Otherwise any server without a seat may be needed.
             let spares = if set.voters.iter().all(|voter| is_staying(base, &voter.name)) {
                 goal.useful_spares(&set.voters)
             } else {
@@ -124,7 +134,8 @@ impl VoterAgreement {
         names.iter().filter_map(|name| base.cx.config.servers.with_id(name)).collect()
     }
 
-    /// Returns whether a spare that votes is gone, and another one could take its seat.
+    /// Returns whether a seat is held by a spare that does not stay, and a server without a seat
+    /// could take it. A spare still counts as a spare while it has a seat.
     fn has_vacant_seat(&self, base: &LowerLayers) -> bool {
         let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return false };
         let is_vacant = set

@@ -1,5 +1,5 @@
-//! Keeps a server that stops running for as long as the others need its vote. The node asks at the
-//! end of each input, and holds back its leave message meanwhile.
+//! Delays the stop of a server for as long as the others need its vote. At the end of each input,
+//! the node calls the two functions below, and holds back its leave message if it has to stay.
 //!
 //! - `must_delay_stop` is for a server that was told to stop. With the setting `forget_after`, it
 //!   first hands its place in the voter set (its *seat*) to another member.
@@ -45,23 +45,26 @@ impl VoterAgreement {
         }
 
         let Some(set) = self.set() else {
-            // There is no set yet. The others may need this server to choose the first one, or may
-            // be about to give it a seat.
+            // There is no set. Beside older releases (`is_legacy`) none will come, because the
+            // config lists the voters. Otherwise the others may need this server to choose the
+            // first set, or may be about to give it a seat.
             let has_peers = !base.members.up_others(cx).is_empty() || base.members.is_in_startup_grace(cx);
             return !self.is_legacy() && has_peers && cx.config.servers.len() > 1;
         };
 
-        // To stay helps only if the voters can agree on a hand-over. A quorum that was lost only a
-        // moment ago is waited for: a stop cannot be taken back, and may cost the others their
-        // quorum for good.
+        // To stay helps only if the voters can agree on a hand-over. While a set is not settled,
+        // that takes a quorum of its former voters too (a *joint* quorum). A quorum that was lost
+        // only a moment ago is waited for: a stop cannot be taken back, and may cost the others
+        // their quorum for good.
         let can_agree = base.members.has_just_lost_quorum(cx) || self.may_have_joint_quorum(base, set);
         if !can_agree {
             return false;
         }
 
         if set.involves(&cx.config.my().id) {
-            // This server waits `STOP_DELAY` to learn who else stops. The wait begins anew when it
-            // admits a server, which needs as long to come up.
+            // This server is a voter of the set, or a former one. It waits `STOP_DELAY` to learn
+            // who else stops. The wait begins anew when it admits a new server to the cluster,
+            // because that server needs as long to come up.
             let may_get_news = cx.now.since(leaving.admitted_at.unwrap_or(leaving.since)) < STOP_DELAY;
             return may_get_news
                 || !set.is_settled()
@@ -72,14 +75,14 @@ impl VoterAgreement {
             return true;
         }
 
-        // A voter that stops too may be about to choose this server.
+        // This server has no seat, but a voter that stops too may be about to hand its seat to it.
         cx.config.voters.iter().any(|&voter| {
             base.members.view.is_up(voter) && base.gossip.is_departing(cx, &base.members, voter)
         })
     }
 
-    /// Returns whether this server was removed, but has to stay, because the others may need its
-    /// vote to choose or settle a set without it.
+    /// Returns whether this server is leaving and has or had a seat, but has to stay, because the
+    /// others may need its vote to choose or settle a set without it.
     pub(crate) fn is_handing_over(&self, base: &LowerLayers) -> bool {
         let (Some(set), Some(LeaveState { since, .. })) = (self.set(), &base.members.leaving) else {
             return false;
@@ -97,6 +100,8 @@ impl VoterAgreement {
         // lease.
         let last_progress = self.own_set_replaced_at.map_or(*since, |at| at.max(*since));
         let deadline = last_progress + 2 * quarantine_duration(cx.config.lease) + HANDOVER_TIMEOUT;
+        // `stop_at` is set if the server was told to stop without `forget_after`, and then replaces
+        // the deadline.
         was_voter && !is_released && cx.now < self.stop_at.unwrap_or(deadline)
     }
 
@@ -104,6 +109,7 @@ impl VoterAgreement {
     /// set.
     fn disk_with_same_set(&self, name: &str) -> Option<DiskId> {
         let status = self.peers.get(name)?.status?;
+        // A status has `promises_ms` only once its sender has the set on its disk.
         let has_stored = status.source == self.state.source.summary() && status.promises_ms.is_some();
         has_stored.then_some(status.disk)
     }
@@ -143,12 +149,13 @@ impl VoterAgreement {
     }
 
     /// Returns a server as a voter, if it stays, can grant leases, and has been up for so long that
-    /// the holders have claimed from it.
+    /// the holders of items have asked it for their leases.
     fn established_voter(&self, base: &LowerLayers, replica: &ReplicaManager, name: &str) -> Option<Voter> {
         let LowerLayers { cx, members, .. } = base;
         let server = cx.config.servers.with_id(name)?;
 
-        // After a voter's quarantine, holders take a quarter of a lease to claim from it again.
+        // After a voter's quarantine, the holders of items take a quarter of a lease to ask it for
+        // their leases again. Half a lease covers that with a margin.
         let min_uptime = quarantine_duration(cx.config.lease) + cx.config.lease / 2;
         let is_established = cx.now.since(members.view.get(server).since) >= min_uptime;
         if !is_established || !members.view.is_up(server) || !is_staying(base, name) {

@@ -2,9 +2,12 @@
 //! `Pacer::poll`, sends the frames, and reports them with `Pacer::record_sent`. Pure logic: time is
 //! an argument.
 //!
-//! Each address has a schedule of broadcasts, whose *rounds* are counted from 0. Many addresses may
-//! move at once, and switches limit broadcasts and ARP packets. So two leaky buckets limit the
-//! whole daemon:
+//! Each address has a schedule of broadcasts, whose *rounds* are counted from 0. By default it has
+//! an initial burst of three rounds (`count`), repeats after 1 s and 5 s, and then one every
+//! minute.
+//!
+//! Many addresses may move at once, and switches limit broadcasts and ARP packets. So two leaky
+//! buckets limit the whole daemon:
 //!
 //! - The *rate* (`announce_rate` in the config) limits all announcements. At most half of the rate
 //!   is sent at once.

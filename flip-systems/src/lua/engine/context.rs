@@ -1,4 +1,6 @@
-//! The state that all calls of an engine share, and the limits on how many run at a time.
+//! The data that all calls of an engine share, and the limits on how many run at a time. The
+//! *engine* runs the Lua scripts of the config, and a *call* is one run of a script's hook, such as
+//! `observe`.
 //!
 //! A *recording* is a file of HTTP responses and program outputs, with which `flip hook run` tests
 //! a script without its provider. While a recording is *replayed*, pauses are skipped.
@@ -30,15 +32,17 @@ pub(in crate::lua) struct EngineContext {
     /// The id of this server.
     pub(in crate::lua) node: String,
     pub(in crate::lua) measure_cpu: bool,
-    /// How many servers before this one in the config share its host, for opening `addresses`.
+    /// How many servers before this one in the config share its host. The mark on the addresses
+    /// that this daemon adds is derived from it, which tells them from those of the other daemons.
     siblings: usize,
     addresses: OnceLock<Result<ScriptAddresses, String>>,
-    /// The bytecode of `prelude.luau`, flip's own Lua code that sets up each new state.
+    /// The bytecode of `prelude.luau`, flip's own Lua code that sets up each new Lua interpreter.
     prelude: Vec<u8>,
     call_permits: Semaphore,
     /// Separate, so that calls of `observe` that hang hold up no other hook.
     observe_permits: Semaphore,
     pub(in crate::lua) cache: Cache,
+    /// The values that scripts keep from call to call (`flip.state` and `flip.item_state`).
     pub(in crate::lua) state: StateStore,
     /// The directory at which relative paths begin.
     config_dir: Option<PathBuf>,
@@ -124,8 +128,8 @@ impl EngineContext {
         }
     }
 
-    /// Returns the time by which values of the state expire. It includes the pauses that were
-    /// skipped.
+    /// Returns the present time, against which the values in `state` expire. It includes the pauses
+    /// that were skipped.
     pub(in crate::lua) fn now(&self) -> Instant {
         Instant::now() + *lock(&self.skipped_time)
     }
@@ -147,7 +151,7 @@ impl EngineContext {
         if !beside_config.exists() && path.exists() { path } else { beside_config }
     }
 
-    /// Creates a new state for one script.
+    /// Creates a new Lua interpreter for one script.
     pub(in crate::lua) fn sandbox(
         &self,
         libraries: StdLib,

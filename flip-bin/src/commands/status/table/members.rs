@@ -9,6 +9,8 @@ use super::{format_remaining, member_state};
 use crate::commands::table::{TableCell, YELLOW, header_row};
 use crate::shared::durations::format_age;
 
+/// Returns the rows, beginning with the header. `age` is the time since the status was fetched, by
+/// which the durations in it are corrected.
 pub fn members_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
     let header =
         header_row(&["MEMBER", "STATE", "SINCE", "ADDRESS", "PRIORITY", "GENERATION", "LOSS", "NOTES"]);

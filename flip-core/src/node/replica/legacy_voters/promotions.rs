@@ -3,10 +3,13 @@
 //! node makes by itself, and needs the consent of the present voters like any other change of that
 //! list.
 //!
-//! A server is promoted only when it reports that it has stored the catalog, the cluster's
-//! replicated config: a vote that nobody can cast would cost the others their quorum. It grants
-//! leases before that, and nobody counts them yet. So with its first vote it has granted all that
-//! the others hold.
+//! A new server is promoted only when it reports that it has stored the catalog, the cluster's
+//! replicated config. Until then it could not vote, and counting it as a voter could cost the
+//! others their quorum.
+//!
+//! The holder of an item needs a *lease*, which a majority of the voters grants. A new server
+//! already grants leases before its promotion, although nobody counts those grants yet. So when it
+//! becomes a voter, the holders have its grants at once.
 
 use std::time::Duration;
 
@@ -70,8 +73,9 @@ impl ReplicaManager {
                 continue;
             };
 
-            // A refused promotion is retried, staggered by server: a proposer refuses the proposals
-            // of the others for a while.
+            // Schedule a retry, in case this promotion is refused. A server that has accepted a
+            // proposal, even its own, refuses all others for `PROPOSAL_TTL`. So each server retries
+            // at another time, by its position in the list.
             let turn = u32::try_from(cx.config.me).unwrap_or(u32::MAX).min(MAX_STAGGER_STEPS);
             *at = cx.now + limits::PROPOSAL_TTL * (2 + turn);
             is_busy = true;
@@ -82,11 +86,14 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns whether a server may get a vote now. One that has just started grants no leases, so
-    /// if a majority needed its grants, holders would lose theirs.
+    /// Returns whether a server may get a vote now. A server grants no leases for a while after its
+    /// start (its *quarantine*). If it became a voter in that time and a majority needed its
+    /// grants, the holders would lose their leases.
     fn may_promote(&self, base: &LowerLayers, server: usize) -> bool {
         let (cx, members) = (&base.cx, &base.members);
         let voters = &cx.config.voters;
+        // Before a recent restart, this node may have accepted another change of the voters, which
+        // would still be pending.
         if voters.len() > 1 && self.may_have_forgotten_proposal(base) {
             return false;
         }

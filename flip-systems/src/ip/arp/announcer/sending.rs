@@ -9,7 +9,9 @@
 //! Announcements are not acknowledged. So the first broadcast also starts the *takeover check*, in
 //! which another server tests which MAC address now answers for the address.
 //!
-//! `item` is an index into `AddressState::items`.
+//! An *item* is one or more addresses that move together, and `item` is an index into
+//! `AddressState::items`. An address is *expired* when the lifetime has ended with which it was
+//! added to the kernel. The *bus* carries messages to the other servers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,6 +61,8 @@ impl IpManager {
             }
         }
 
+        // An address has arrived, so test soon whether this server reaches the hosts on its
+        // networks.
         state.announcer.lan_watches.probe_soon(now);
         self.send_due_announcements(state, now);
         self.wake_announcer(state, now);
@@ -67,6 +71,8 @@ impl IpManager {
     /// Sends the announcements that are due. Returns the time at which to call this again; `None`
     /// if no announcement is left.
     pub(crate) fn send_due_announcements(&self, state: &mut AddressState, now: Time) -> Option<Time> {
+        // If this process was stopped for a while, another server may have taken the addresses, so
+        // the overdue announcements are dropped.
         state.announcer.skip_if_stalled(now);
 
         let mut is_router_by_link = BTreeMap::new();
@@ -88,12 +94,14 @@ impl IpManager {
                 state.announcer.pacer.record_arp_sent(frames_sent, now);
             }
 
+            // An address on a macvlan has a virtual MAC address. Queue a check that no other host
+            // uses that MAC address too.
             if matches!(kind, AnnounceKind::Broadcast(_)) && state.addresses[address_index].macvlan.is_some()
             {
                 state.announcer.pending_mac_checks.insert(address_index);
             }
             // The first broadcast of an address starts the unicasts and the takeover check. The
-            // addresses of scripts have no bus, and get neither.
+            // manager of the addresses that Lua scripts add has no bus, and does neither.
             if kind == AnnounceKind::Broadcast(0) && self.bus.is_some() {
                 state.announcer.pending_unicast.insert(address_index);
                 self.start_takeover_check(state, address_index, now);
@@ -133,6 +141,8 @@ impl IpManager {
             AnnounceKind::SlowRepeat => vec![frames::announcement(ip, mac, is_router).swap_remove(0)],
             AnnounceKind::Unicast(target) => match target.mac {
                 Some(to_mac) => frames::unicast_announcement(ip, mac, is_router, target.ip, to_mac),
+                // The neighbour's MAC address is unknown. A request for it, sent from the floating
+                // address, also teaches the neighbour where that address is.
                 None => frames::resolve_request(target.ip, ip, mac).into_iter().collect(),
             },
         };
@@ -145,7 +155,9 @@ impl IpManager {
         u32::try_from(frames.len()).unwrap_or(u32::MAX)
     }
 
-    /// Starts the takeover check for an address that was announced, unless one is pending.
+    /// Starts the takeover check for an address that was announced, unless one is pending. The
+    /// check tests that this server alone answers, so it is only for items that have a single
+    /// holder.
     fn start_takeover_check(&self, state: &mut AddressState, address_index: usize, now: Time) {
         let is_checkable = self.bus.is_some() && state.items[state.item_of(address_index)].single_holder;
         if is_checkable && !state.announcer.takeover_checks.is_pending(address_index) {

@@ -77,6 +77,8 @@ impl PathProbes {
             return true;
         }
 
+        // Drop the requests of earlier moves. A request outlasts the timeout of its probe, because
+        // `has_failed` has to find it.
         self.pending.retain(|_, (_, since)| now.since(*since) < HANDOVER_TIMEOUT);
         // A repeated request does not restart the timeout of its probe.
         let since = match self.pending.get(&request.address) {
@@ -125,6 +127,7 @@ pub(super) fn probe_frame(address: IpAddr, to: Mac, own: Mac) -> Option<Vec<u8>>
         (PROBE_SOURCE_V6.into(), [0x86, 0xdd])
     };
 
+    // `tickle` builds an IP packet with an empty TCP acknowledgement.
     let packet = tickle((source, DISCARD_PORT), (address, DISCARD_PORT), 0)?;
     Some([&to.0[..], &own.0, &ether_type, &packet].concat())
 }

@@ -95,7 +95,13 @@ pub(super) enum DrainAction {
     RestoreRouting,
 }
 
-/// The draining state of one server. Other servers are identified by their number on the bus.
+/// The draining state of one server. Other servers are identified by their number on the bus, which
+/// carries the messages between servers.
+///
+/// An address is in a state if the collection for that state contains it. As the new holder, a
+/// server is "probing" until `ProbeAck`, "requested" until it has the address, and then
+/// "forwarding". As the former holder, it is "confirmed" from `ForwardConfirmed` until the address
+/// leaves, and then "draining".
 #[derive(Default)]
 pub(super) struct DrainProtocol {
     actions: VecDeque<DrainAction>,
@@ -109,8 +115,12 @@ pub(super) struct DrainProtocol {
     forward_requests: BTreeMap<IpAddr, (ForwardRequest, Time)>,
     /// State "forwarding".
     pub(super) forwardings: BTreeMap<IpAddr, ForwardingSession>,
+    /// True if the nftables table that forwards packets may exist, and so has to be deleted once it
+    /// is unused.
     table_may_exist: bool,
     /// When this daemon started, and took over what its previous run left in the kernel.
+    /// `new_holder` keeps a table of that run for one `REPORT_TIMEOUT`, until the reports have
+    /// shown what it forwards.
     recovered_at: Time,
 
     // As former holder.
@@ -120,6 +130,8 @@ pub(super) struct DrainProtocol {
     refused: BTreeSet<IpAddr>,
     /// State "draining".
     pub(super) draining: BTreeMap<IpAddr, DrainingAddress>,
+    /// True during a graceful stop. This server's reports then ask for a timeout that is long
+    /// enough for a restart.
     shutting_down: bool,
 
     /// The latest report of each server that drains an address.
@@ -136,6 +148,8 @@ pub(super) struct ForwardingSession {
     report_deadline: Time,
     /// Where the former holder forwards to in turn; `None` before its first report.
     next_hop: Option<Mac>,
+    /// How many ARP or NDP probes in a row the former holder's host has not answered. `new_holder`
+    /// counts them while that server is down, and gives the server up after too many.
     unanswered_probes: u32,
 }
 
@@ -246,6 +260,8 @@ impl DrainProtocol {
         match kind {
             RequestKind::HolderQuery { peers } => {
                 let non_holders = self.non_holders.get(&address);
+                // The wait ends if no peer holds the address, or if the holder has answered and the
+                // probe of the path to it has either succeeded or timed out.
                 let has_no_holder =
                     peers.iter().all(|peer| non_holders.is_some_and(|answered| answered.contains(peer)));
                 has_no_holder

@@ -110,6 +110,7 @@ impl StartingServer {
         host: &mut impl LifecycleHost,
         join_timeout: Option<Duration>,
     ) -> Result<(), EnterError> {
+        // This seeds a random number generator, and has nothing to do with the server's seeds.
         let seed = random(env).map_err(join_failed)?;
         let mut lifecycle = Lifecycle::new(self.server.clone(), join_timeout, seed, env.now());
         let mut tasks = JoinTasks::new(env);
@@ -153,6 +154,7 @@ impl StartingServer {
         }
     }
 
+    /// Stores this server's vote in a bootstrap, where the seeds choose the first voters by Paxos.
     fn store_vote(&self, vote: &[u8]) -> Result<(), EnterError> {
         let Some(dir) = &self.dir else { return Ok(()) };
         dir.write(BOOTSTRAP_FILE, vote).map_err(|error| join_failed(vote_not_stored(&error)))
@@ -163,8 +165,9 @@ impl StartingServer {
         dir.store_catalog(catalog).map_err(EnterError::Io)
     }
 
-    /// Loads the rest of the state, and stores the new generation. `startup` and `local` are those
-    /// of [`Server::startup`]. This starts a thread, so a daemon drops its privileges first.
+    /// Loads the rest of the state, and stores the new generation (the number of this run of the
+    /// server). `startup` and `local` are those of [`Server::startup`]. This starts a thread, so a
+    /// daemon drops its privileges first.
     ///
     /// # Errors
     /// If a file cannot be read, or the kernel has no thread or no random bytes.

@@ -30,7 +30,8 @@ pub struct LocalSettings {
     pub key: ClusterKey,
     /// True if the file is that of a server that joins.
     pub(crate) joins: bool,
-    /// True if the file lists the servers, and has `"reload": "merge"`.
+    /// True if the file lists the servers, and has `"reload": "merge"`. Its changes then become
+    /// edits of the running config, instead of replacing the file layer.
     pub(crate) merges: bool,
     /// The [`LOCAL_KEYS`] of the file, except for secrets and the id.
     pub(super) top_level_keys: Map<String, Value>,
@@ -38,16 +39,21 @@ pub struct LocalSettings {
     keys_at_start: Option<Map<String, Value>>,
     /// The `interface` in this server's `config`, from its own file.
     pub(super) interface: Option<Value>,
+    /// The result of this server's search for each script.
     pub(super) scripts: Vec<ResolvedScript>,
     /// The old address of this server, which the others may still use, and the one at which it
     /// listens now; none if it has not moved.
     pub(super) address_change: Option<(SocketAddr, SocketAddr)>,
-    /// Addresses at which members may be, beside those in the cluster's config.
+    /// Addresses at which members may be, beside those in the cluster's config. They are collected
+    /// once, at the start, from the file, the state dir and a lookup of the seeds.
     pub(super) seed_addresses: Vec<SocketAddr>,
-    /// The seeds that the server was started with.
+    /// The seeds as the file names them, before any lookup. The node takes them at its start, so a
+    /// reload need not keep them.
     pub(crate) seeds: Vec<SeedAddress>,
     /// The resolved addresses of the host names in the cluster's config.
     pub(super) resolved_hosts: ResolvedHosts,
+    /// The settings for a new cluster, if the file has `bootstrap_expect` and so allows the server
+    /// to found one together with its seeds.
     pub(crate) bootstrap: Option<BootstrapSettings>,
     /// None in a daemon, as opposed to a program that embeds flip as a library.
     pub(crate) library: Option<LibrarySettings>,
@@ -73,6 +79,8 @@ pub fn open(
     split(text, &loaded.my().id, loaded.key.clone(), scripts)
 }
 
+/// Separates the local settings of a valid file from its file layer. The layer is empty if the
+/// server joins.
 fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) -> (FileLayer, LocalSettings) {
     let mut local = LocalSettings::alone(id, key).with_scripts(scripts);
     let Some(Value::Object(mut root)) = config::to_json(text) else { return (FileLayer::default(), local) };
@@ -98,6 +106,8 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
     let own = root.get("servers").and_then(|servers| servers.get(id));
     local.interface = own.and_then(|own| own.get("config")?.get("interface")).cloned();
     let file = FileLayer::new(version, &Value::Object(root)).unwrap_or_default();
+    // The meaning of an item's key `global` depends on whether this server has the local key
+    // `federation`. `localized` reads the layer accordingly.
     (file.localized(&local), local)
 }
 
@@ -219,7 +229,8 @@ impl LocalSettings {
             .collect()
     }
 
-    /// Returns the end of an answer that names those keys; empty if there are none.
+    /// Returns the text that the answer to a reload ends with if some keys need a restart (see
+    /// `pending_restart`); empty if none do.
     #[doc(hidden)]
     #[must_use]
     pub fn restart_note(&self) -> String {
@@ -244,9 +255,13 @@ pub struct ResolvedScript {
 /// An owned copy of [`config::ScriptFileStatus`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ScriptResolution {
+    /// The script is the body of one hook, or of a plugin.
     Body,
+    /// The script returns functions with these names.
     Functions(Vec<String>),
+    /// There is no file at this path.
     Missing(String),
+    /// The script has this error.
     Invalid(String),
 }
 

@@ -3,11 +3,14 @@
 //! all servers that have received the same entries have the same catalog, whatever the order and
 //! the number of messages. `node::replica` stores and exchanges the entries.
 //!
-//! A removed key leaves a *tombstone*. Once all servers have the tombstones up to some counter, the
-//! *floor* rises to that counter and they are purged.
+//! An *entry* is a key with its record. Each record has a *stamp*, which consists of a Lamport
+//! *counter* and the id of the writer. Of two records for one key, the later stamp wins.
 //!
-//! From then on, an unknown record whose counter is at or below the floor is refused, because it
-//! may belong to a removed key.
+//! A removed key leaves a *tombstone*. Once all servers have the tombstones up to some counter, the
+//! *floor* rises to that counter and they are purged. From then on, a record for an unknown key is
+//! refused if its counter is at or below the floor. For example, a key is set at counter 5 and
+//! removed at 7, and the floor rises to 7. A delayed message with the record of 5 would otherwise
+//! bring the key back.
 //!
 //! A record that changes or hides an entry of the file is *bound* to the version of that file. It
 //! is in effect only under that version, and becomes a tombstone when a higher version takes
@@ -49,15 +52,17 @@ pub struct Catalog {
     complete: bool,
     /// Servers whose file has the same version and other content.
     file_conflicts: BTreeMap<ServerHash, ConflictingFile>,
-    /// True if the server's own file has changed the voters at its start. It is not stored.
+    /// True if the server has started with a file that names other voters than before.
+    /// `node::voters` then treats that change like an edit with `--force`. It is not stored.
     pub(crate) has_edited_voters: bool,
-    /// Why this server's own file was rejected at the start. It is not stored.
+    /// Why this server's own file was rejected, for the status. It is not stored.
     pub(crate) file_rejection: Option<String>,
     /// This server's own config files. They are not replicated.
     pub(crate) own_files: OwnFiles,
 }
 
-/// The config files of a server with `"reload": "merge"`.
+/// The config files of a server with `"reload": "merge"`. Such a file does not replace the file
+/// layer: its changes become edits of the catalog.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnFiles {
     pub(crate) loaded: Option<LoadedFile>,
@@ -254,9 +259,13 @@ impl Catalog {
         hash_sums(&sums)
     }
 
-    /// Returns a fresh copy of this catalog's tombstone for an entry that another catalog still
-    /// has, if the tombstone is at or below that catalog's `floor` and would be refused there. The
-    /// copy gets the lowest stamp above the floor, so every later edit beats it.
+    /// Returns a tombstone that makes another catalog remove an entry whose removal it has missed;
+    /// none if it has missed no removal, or can take the ordinary tombstone.
+    ///
+    /// `theirs` is that catalog's record, and `floor` is its floor. A catalog refuses tombstones at
+    /// or below its floor, so it would keep such an entry for ever. The result is therefore a copy
+    /// of this catalog's tombstone with the lowest stamp above that floor. The other catalog
+    /// accepts the copy, and every later edit still beats it.
     pub(crate) fn restamped_tombstone(
         &self,
         (key, theirs): &CatalogEntry,
@@ -281,6 +290,7 @@ impl Catalog {
     /// more.
     #[must_use]
     pub fn is_sound((key, record): &CatalogEntry) -> bool {
+        // `born` is the stamp with which the key was added, so it cannot be the later one.
         record.stamp.count > 0
             && record.stamp.count < COUNT_MAX
             && record.born.count <= record.stamp.count
@@ -402,6 +412,7 @@ impl Catalog {
 
     /// Merges the file layer of another server, or of this server's own file.
     pub fn merge_file(&mut self, file: &FileLayer) -> FileMerge {
+        // The higher version ranks higher. At equal versions, a file ranks above an empty layer.
         match file.rank().cmp(&self.file.rank()) {
             Ordering::Less => FileMerge::Older,
             Ordering::Equal if file.hash == self.file.hash => FileMerge::Same,
@@ -439,7 +450,8 @@ impl Catalog {
     }
 
     /// Returns the keys whose records a file layer of this version would expire: changes of entries
-    /// in the present file.
+    /// in the present file. Notes are left out: servers leave them for each other, and they are no
+    /// part of the config.
     #[must_use]
     pub fn ended_by(&self, version: u64) -> Vec<CatalogKey> {
         let current = self.file.version;

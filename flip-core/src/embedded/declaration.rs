@@ -88,6 +88,7 @@ impl Declaration<'_> {
     }
 
     /// Like [`Self::edits`], for members that [take turns](Self::needs_turns) to write the items.
+    /// One member writes the items of a large system later, so that the others need not.
     ///
     /// # Errors
     /// If the declaration contradicts the cluster.

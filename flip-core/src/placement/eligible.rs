@@ -11,6 +11,9 @@
 //! 3. Drained servers on which the item works, if the config allows them as a last resort.
 //! 4. Servers on which the item does not work, in the cases of `ItemEligibility::fallback`.
 //!
+//! A *system* is a group of items. A *sharded* system puts each item on one server, preferably the
+//! item's *home*. A *replicated* system puts each item on all eligible servers.
+//!
 //! A set of servers is a `Vec<bool>` with an entry for each server of the config.
 
 mod by_health;
@@ -176,6 +179,7 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
         self.ready[server] && self.config.item_at(at).stay == Some(server) && self.cluster.holds(server, at)
     }
 
+    /// Chooses the servers for one item, by the groups in the module's header.
     fn candidates_for(&self, at: ItemRef) -> Candidates {
         if let Some(holders) = self.holders_awaiting_checks(at) {
             return Candidates::Only(holders);
@@ -194,6 +198,8 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
         let past_hold_down: Vec<_> =
             (0..self.ready.len()).map(|server| self.is_past_hold_down(server, at)).collect();
         let ready = self.ready_servers_for(at);
+        // `fit` picks group 1, 2 or 4 from the ready servers. It returns none if the item has no
+        // checks and its link works on all of them.
         let among_ready = eligibility.fit(&ready, &item.restrict_to_allowed_servers(&past_hold_down));
         if !self.last_resort.contains(&true) || eligibility.works_on_any(&ready) {
             return among_ready.map_or(Candidates::Unrestricted, Candidates::Only);
@@ -211,9 +217,13 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
         Candidates::Only(among_drained)
     }
 
-    /// Returns the holders of an item with `"when_all_fail": "keep"` if it has to wait there: its
-    /// checks fail on a holder and pass nowhere, and some server has no result yet. That server may
-    /// be no better, and would not take the item before it knows.
+    /// Returns the holders of an item that has to stay with them until more check results are
+    /// known; none if it need not wait.
+    ///
+    /// With `"when_all_fail": "keep"`, an item stays with its holder if its checks fail on all
+    /// servers. Suppose that they fail on the holder A, pass nowhere, and have no result yet on B.
+    /// Then the item waits on A, because B may be no better, and would not take the item before it
+    /// has a result.
     fn holders_awaiting_checks(&self, at: ItemRef) -> Option<Vec<bool>> {
         let item = self.config.item_at(at);
         let has_checks = !self.config.systems[at.system].checks.is_empty() || !item.checks.is_empty();
@@ -234,6 +244,7 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
             match self.cluster.fitness(server, at) {
                 Fitness::Fit if self.cluster.is_failing(server, at) => {}
                 Fitness::Fit => return None,
+                // Too few checks have completed on this server.
                 Fitness::Young | Fitness::Unproven => awaits_result = true,
                 Fitness::Unhealthy => has_unhealthy_holder |= *holds,
             }
@@ -271,6 +282,7 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
     /// Returns the drained servers that may hold an item as a last resort.
     fn drained_candidates(&self, item: &Item, eligibility: &ItemEligibility) -> Vec<bool> {
         let drained = item.restrict_to_allowed_servers(&self.last_resort);
+        // The second argument counts all drained servers as past their hold-down.
         eligibility.fit(&drained, &drained).unwrap_or_else(|| {
             let servers = 0..self.ready.len();
             servers.map(|server| drained[server] && !eligibility.is_unhealthy_or_failing(server)).collect()

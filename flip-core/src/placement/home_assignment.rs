@@ -76,6 +76,7 @@ fn assign_homes(config: &Config, system: usize, members: Vec<usize>) -> Vec<usiz
 }
 
 /// Returns whether an item has no preferred server, no remembered home and no constraints.
+/// `placing` has the constraints, such as the allowed `servers` and the items to stay `apart` from.
 pub(crate) const fn is_unconstrained(item: &Item) -> bool {
     item.prefer.is_none() && item.home.is_none() && item.placing.is_none()
 }

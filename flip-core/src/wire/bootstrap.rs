@@ -14,7 +14,7 @@ use crate::config::Config;
 /// 33rd byte makes this an invalid kind.
 const FRAME_PREFIX: [u8; 33] = [0xB1; 33];
 
-/// A seed, as it goes into the first catalog.
+/// A seed, as it goes into the new cluster's first config.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Founder {
     pub(crate) id: String,
@@ -34,7 +34,9 @@ pub(crate) struct SeedVote {
 pub(crate) struct SeedMessage {
     /// A random number of the request, which the response repeats.
     pub(crate) nonce: u64,
-    /// The random number of the acceptor's process. A request with another one may be a replay.
+    /// The random id of the acceptor's process, which the proposer learns from the response to a
+    /// query. A request for a vote is granted only if it names this id, because it may be a replay
+    /// otherwise. A query has 0.
     pub(crate) session: u64,
     /// A hash of what must be equal in the configs of all seeds.
     pub(crate) digest: [u8; 32],

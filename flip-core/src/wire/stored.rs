@@ -17,7 +17,8 @@ pub const MAX_FILE_LEN: usize = 1024;
 /// Largest size of the flags file, in bytes. There may be a flag for each item.
 pub const MAX_FLAGS_FILE_LEN: usize = 64 << 20;
 
-/// The state as a voter that a server finds on its disk.
+/// The content of the file in which a server keeps its state in the agreement on the voters. The
+/// bytes are not decoded here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoredVoterState {
@@ -77,11 +78,14 @@ impl StoredKeys {
     }
 
     /// Returns the keys with which a program that embeds flip starts; none if it needs only its
-    /// configured secrets. A ring that was ever changed (version above 0) is kept as it is.
+    /// configured secrets: the key, and the optional second key `also_accept` (`accepted_key`).
     ///
-    /// If the configured secret differs from the stored one, and there is no `also_accept`, this
-    /// member cannot tell which secret the others use. So it gets a ring with both. That ring has
-    /// version 0 and is never sent to others, because the stored secret may have leaked.
+    /// Each change of a ring raises its version. A ring that was ever changed is kept as it is.
+    ///
+    /// Otherwise, if the configured secret differs from the stored one, and there is no
+    /// `also_accept`, this member cannot tell which secret the others use. So it gets a ring with
+    /// both. That ring has version 0 and is never sent to others, because the stored secret may
+    /// have leaked.
     pub(crate) fn for_library(self, config: &Config) -> Option<Self> {
         if self.ring.stamp().version > 0 {
             return Some(self);

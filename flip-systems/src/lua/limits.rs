@@ -13,7 +13,8 @@ pub const DEFAULT_STEP_LIMIT: u64 = DEFAULT_LUA_STEPS;
 pub const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 /// How many calls run at the same time; further ones wait.
 pub const MAX_CONCURRENT_CALLS: usize = 64;
-/// How many calls of `observe` run at the same time, beside the others.
+/// How many calls of the hook `observe` run at the same time. They do not count towards
+/// `MAX_CONCURRENT_CALLS`.
 pub const MAX_CONCURRENT_OBSERVATIONS: usize = 32;
 /// The maximum number of values in `flip.cached`. The oldest one gives way.
 pub const MAX_CACHE_ENTRIES: usize = 4096;
@@ -21,7 +22,8 @@ pub const MAX_CACHE_ENTRIES: usize = 4096;
 pub const MAX_CACHE_BYTES: usize = 32 << 20;
 /// The memory of all values in `flip.state` and `flip.item_state`, in bytes.
 pub const MAX_STATE_BYTES: usize = 32 << 20;
-/// The longest file of recorded answers, in bytes.
+/// The longest recording, in bytes. A recording has a script's requests and their answers, so that
+/// `flip hook run` can replay them.
 pub const MAX_RECORDING_BYTES: usize = 32 << 20;
 /// The maximum number of requests in one call of `flip.http_any`.
 pub const MAX_CONCURRENT_REQUESTS: usize = 16;

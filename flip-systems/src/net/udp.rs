@@ -18,6 +18,7 @@ pub fn is_local_address(ip: IpAddr) -> bool {
 /// returns the server's first address.
 pub(crate) fn first_local_address(server: &flip_core::config::Server) -> IpAddr {
     let first = server.addr.ip();
+    // `more` has the server's addresses in further networks. Without any, there is no choice.
     if server.more.is_empty() {
         return first;
     }

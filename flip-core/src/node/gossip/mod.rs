@@ -41,7 +41,8 @@ pub(crate) struct Gossip {
     pub(crate) scripts: ScriptFactStore,
     pub(crate) sync: SyncState,
     pub(crate) missing: MissingFacts,
-    /// Counts the changes of script facts, and of other servers' facts about items.
+    /// Counts the changes of script facts, and of other servers' facts about items. The driver
+    /// reads it through `Node::facts_revision`, to notice changes that cause no event.
     pub(crate) revision: u64,
     /// Counts the changes of script facts alone.
     pub(crate) script_revision: u64,

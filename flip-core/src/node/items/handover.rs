@@ -7,8 +7,9 @@
 //!   that run a service (`first` in the config). The holder releases the item as soon as a
 //!   successor is ready.
 //!
-//! For an item that is active here and assigned elsewhere, the item loop asks
-//! `Items::release_blocker`. It then releases the item, or calls `Items::wait_to_release`.
+//! A *step* is one look of the item loop at an item. For an item that is active here and assigned
+//! elsewhere, each step asks `Items::release_blocker`. It then releases the item, or calls
+//! `Items::wait_to_release`.
 //!
 //! An item is *stranded* if it is assigned only to servers that run another config. A *stall* is a
 //! pause of this node's own event loop, after which its knowledge may be outdated.
@@ -82,6 +83,9 @@ impl Items {
             return Some(ReleaseBlocker::NoQuorumOrSuccessor);
         }
 
+        // The successor's request proves that it is claiming the lease, so the item will not be
+        // left without a holder. No request is awaited if this node must release all its items, or
+        // if the successor runs an older release.
         let successor_blocker = match self.handover_request_status(base, at, now) {
             HandoverRequestStatus::Received => None,
             HandoverRequestStatus::Awaited => {
@@ -120,8 +124,11 @@ impl Items {
             return Some(ReleaseBlocker::SuccessorNotActive);
         };
         // After a stall, the successor's report may be outdated, so the successor has to answer a
-        // ping. A silent successor is exempt. It counts only because other voters hear it, and
-        // their reports are newer than the stall, which has discarded all earlier ones.
+        // ping first.
+        //
+        // A successor that does not answer this node at all is exempt. `confirmed_successor` has
+        // accepted it only because other voters report that they hear it. A stall discards such
+        // reports, so the present ones are newer than the stall.
         if base.members.is_responsive(successor) && !base.members.answers_since_stall(successor) {
             return Some(ReleaseBlocker::SuccessorPong(successor));
         }
@@ -132,8 +139,9 @@ impl Items {
         let item = self.table.item(at);
         let mut since = active_since.max(item.holding.assigned_elsewhere_since.unwrap_or(now));
 
-        // Clients may have received an announcement of this node after the successor's first one.
-        // The successor sends the second one a moment later.
+        // A client follows the last announcement that it has received, which may be this node's.
+        // The successor repeats its announcement a moment later, so the wait is extended to cover
+        // that repetition.
         if let Some(announced) = item.announcement.last_sent {
             since = since.max(announced + limits::HANDOVER_LINGER_PERIOD / 2);
         }
@@ -143,8 +151,8 @@ impl Items {
     }
 
     /// Blocks the release until some successor is known to run this node's config; none if one is.
-    /// By another config, the successor might not take the released item. A holder that must
-    /// release all its items waits only until the configs are known.
+    /// A successor with another config might not take the released item. A holder that must release
+    /// all its items (it is drained, inactive or leaving) waits only until the configs are known.
     fn successor_config_blocker(&self, base: &LowerLayers, at: ItemRef) -> Option<ReleaseBlocker> {
         let me = base.cx.config.me;
         let successors: Vec<_> =
@@ -174,6 +182,7 @@ impl Items {
 
     /// Sends the request that can end a holder's wait, and schedules the next step of the item.
     pub(crate) fn wait_to_release(&mut self, base: &mut LowerLayers, at: ItemRef, blocker: ReleaseBlocker) {
+        // `make_before_break_blocker` counts its wait from this time.
         if !base.needs_lease(at) {
             self.table.item_mut(at).holding.assigned_elsewhere_since.get_or_insert(base.cx.now);
         }
@@ -187,6 +196,8 @@ impl Items {
             }
             ReleaseBlocker::SuccessorsRunOtherConfig => self.poll_successor_configs(base, at),
             ReleaseBlocker::UnknownSuccessorConfigs(successors) => {
+                // A pong names the config of its sender. `Time::ZERO` means that any recent ping
+                // will do, such as one that was sent for another item.
                 for server in successors {
                     base.members.ping_holder(&mut base.cx, at, server, Time::ZERO);
                 }

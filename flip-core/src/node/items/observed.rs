@@ -9,7 +9,8 @@
 //! - In a *conflict*, a host outside of the cluster uses the item's address.
 //!
 //! The driver reports to `Items::on_observed`, which mostly sets flags. The item loop then acts on
-//! them in `Items::repair`.
+//! them: it takes a stray item down, and calls `Items::repair` for an active one. The hook `alive`
+//! brings an item up, and the hook `down` takes it down.
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -72,6 +73,7 @@ impl Items {
             return;
         }
 
+        // The start lasts until this node has had a quorum for the first time.
         let is_starting = !base.members.ever_had_quorum;
         match (state, present) {
             // The config says to leave alone what is found at the start.
@@ -118,6 +120,8 @@ impl Items {
         }
     }
 
+    /// Handles an active item that is gone from the host. The item is released if its lease is lost
+    /// or another server holds it, and is brought up again otherwise.
     fn repair_missing(&mut self, base: &mut LowerLayers, at: ItemRef) {
         if base.needs_lease(at)
             && !base.leases.lease_allows_acquiring(&base.cx, &base.members, at, base.cx.now)
@@ -134,6 +138,8 @@ impl Items {
 
         let holding = &mut self.table.item_mut(at).holding;
         holding.missing = false;
+        // This flag asks for a probe of whether another tool, which had the item on this host too,
+        // has moved it away. That probe is only for an item that is still here.
         holding.had_external_copy = false;
         let times = self.count_drift(at, base.cx.now);
         base.cx.event(Event::Drift { item: at, present: false, times });
@@ -163,12 +169,16 @@ impl Items {
         base.cx.event(Event::Conflict { item: at, with: with.clone(), give_up });
 
         let item = self.table.item_mut(at);
+        // `give_up` is true with `"conflict": "release"`.
         if !give_up {
+            // The item stays. An earlier confirmation that this server answers for the address no
+            // longer holds, because the other host may answer too.
             item.announcement.invalidate_confirmation();
             return;
         }
         if item.hooks.running.is_some() {
-            // It is only being announced, and the driver reports the conflict again.
+            // The item is active, so the running hook only announces it. Nothing is lost by
+            // waiting for that hook, because the driver reports the conflict again.
             return;
         }
 

@@ -13,7 +13,8 @@ impl NodeLeases {
     /// Returns the state of an item's lease, with the voters that granted or refused it.
     pub(crate) fn explain(&self, cx: &Ctx, at: ItemRef, now: Time) -> LeaseExplanation {
         let position = cx.item_index.at(at);
-        // Grants count only once the voters have also accepted the proposed fencing token.
+        // A claim proposes a fencing token, a number above those of all earlier holders. Grants
+        // count only once the voters have also accepted that token, which clears `proposed`.
         let token = &self.tokens[position];
         let deadline = if token.proposed.is_none() { self.holder.deadline(position) } else { None };
 
@@ -29,6 +30,7 @@ impl NodeLeases {
         });
 
         let promised_to = if cx.is_voter() { self.voter.promised_to(position, now) } else { None };
+        // After its start, a voter grants nothing until its earlier promises must have ended.
         let quarantine = self.quarantine_remaining(now);
 
         LeaseExplanation {

@@ -58,37 +58,52 @@ pub(crate) const SLOW_REFRESH_THRESHOLD: usize = 200;
 pub(crate) struct NodeLeases {
     /// The promises of this node as a voter.
     voter: LeaseVoter,
+    /// The longest lease for which a promise of this voter may still be valid. That length is
+    /// stored, because the quarantine after the next start must last at least as long.
     longest_promise: LongestPromise,
-    /// True once the other voters have been seen with this node's config; see [`quarantine`].
+    /// True once the other voters have been seen with this node's config. Until then, a longer
+    /// lease in a new config or a claim extends the quarantine; see [`quarantine`].
     is_config_confirmed: bool,
+    /// The addresses that the leases cover. An edit can move an address to another item, so a voter
+    /// promises each address under only one item at a time.
     addresses: LeasedAddresses,
-    /// The systems whose other versions have no promises here; see [`versions`].
+    /// Systems (named groups of items) that replace each other are *versions*, and a voter has
+    /// promises for only one version at a time. These are the systems for which this voter has
+    /// checked that no other version has a promise; see [`versions`].
     promised_versions: BTreeSet<usize>,
+    /// Compares the clocks of holders with this node's clock.
     clock_drift: ClockDriftMonitor,
     /// The claims of this node, and the grants for them.
     pub(crate) holder: LeaseHolder,
-    /// The one deadline of all settled leases, so that a renewal need not touch each of them.
+    /// One deadline that stands in for those of all leases that every voter has renewed, so that a
+    /// renewal need not touch each of them.
     pub(crate) shared: SharedDeadline,
     /// Claims that not all voters have granted.
     pub(crate) pending_claims: BTreeMap<usize, PendingClaim>,
+    /// The last claims that this node has sent.
     claim_batch: ClaimBatch,
-    /// By voter.
+    /// The renewals that this node has sent as a holder, by voter.
     renewals: BTreeMap<usize, RenewalState>,
     /// The voters whose promises differ from this node's claims. They get all claims again.
     voters_to_resync: BTreeSet<usize>,
-    /// By holder, when its next renewal is overdue.
+    /// By holder, when its next renewal is overdue. As a voter, this node then suspects that the
+    /// holder has died.
     renewals_expected: BTreeMap<usize, Time>,
+    /// The releases that are still to be sent, or to be sent again.
     pub(crate) pending_releases: Vec<PendingRelease>,
-    /// How long the kernel keeps each address that is here without a refresh.
+    /// How long the kernel keeps each address that is here. An address with a lifetime expires even
+    /// if the daemon dies. A *refresh* gives it a new lifetime.
     pub(crate) kernel_lifetimes: BTreeMap<usize, KernelLifetime>,
+    /// The items whose last `Event::Lease` said that this node has their lease.
     reported_as_held: BTreeSet<usize>,
     /// Items that were here when the config changed them to `"isolated": "drop"`, and until when
     /// they may wait for their first lease.
     pub(crate) first_lease_deadlines: BTreeMap<usize, Time>,
     /// The time at which the first item must be given up, as of the last check of all leases.
     pub(crate) next_expiry: Option<Time>,
-    /// Refresh calls in progress, by id: the position of each item in the call, and the item in the
-    /// present config.
+    /// The refresh calls that the driver has not answered, by id. Each pair is one item: its
+    /// position in its system at the time of the call, which the answer uses, and its place in the
+    /// present config, which may have changed since.
     pub(crate) refreshes: BTreeMap<u64, Vec<(usize, ItemRef)>>,
     next_refresh_id: u64,
     /// The length of the leases that this node asks for; see [`length`].
@@ -97,16 +112,19 @@ pub(crate) struct NodeLeases {
     pub(crate) commands: BTreeMap<ItemId, usize>,
     /// Until when commands of an earlier generation may run under its leases (`flip run`).
     leftover_commands_until: Time,
+    /// The circumstances, such as an overload, in which `lease` differs from the config's value.
     conditions: LeaseConditions,
-    /// True if the voters have so many holders that these renew less often.
+    /// True in a large cluster, where holders renew less often to spare the voters.
     has_many_holders: bool,
     /// True if some item needs a lease or has an address with a lifetime.
     pub(crate) in_use: bool,
     last_membership: MembershipSummary,
     /// When a voter last got another disk. Grants of earlier claims may be from the old one.
     disks_changed_at: Time,
-    /// The fencing token of each item's claim.
+    /// The fencing token of each item's claim: a number above those of all earlier holders, by
+    /// which a resource can refuse an outdated holder.
     pub(crate) tokens: ClaimTokens,
+    /// The tokens that this node knows of, as a claimant and as a voter.
     pub(crate) token_counter: TokenCounter,
     /// Votes on tokens that wait for a write to the disk, each with its claimant; see [`tokens`].
     deferred_votes: Vec<(ServerHash, TokenVote)>,
@@ -193,14 +211,16 @@ struct MembershipSummary {
 /// A claim that not all voters have granted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingClaim {
-    /// When the first voter granted it.
+    /// When the first voter granted it. If no quorum follows for a while, rivals may have split the
+    /// votes, and the claim begins anew.
     first_granted_at: Option<Time>,
     /// When it is sent again.
     pub(crate) retry_at: Time,
     /// How many more times it is sent after [`FAST_RETRY_INTERVAL`]. The former holder has released
     /// the item, but its release may reach a voter after the claim.
     fast_retries: u32,
-    /// How often it was sent since the last sign that it may be granted.
+    /// How often it was sent since the last sign that it may be granted. The pause before the next
+    /// retry grows with this number.
     attempts: u32,
     /// The next time at which a voter that has refused it may grant it.
     refused_until: Option<Time>,
@@ -265,6 +285,7 @@ fn lease_quorum(config: &Config) -> usize {
 /// Returns whether some item needs a lease or has an address with a lifetime.
 fn uses_leases_or_lifetimes(config: &Config) -> bool {
     config.systems.iter().any(|system| {
+        // `orphan` is the time for which the kernel keeps an address after the daemon has died.
         let has_lifetimes =
             system.release == ReleaseMechanism::Kernel && system.orphan.is_some() && !system.items.is_empty();
         has_lifetimes || system.has_leases()

@@ -17,6 +17,8 @@ use crate::rules::view::AliveOutcome;
 use crate::wire::message::{Message, Ping};
 
 impl NodeParts {
+    /// Answers a ping, even if its sender is not accepted as alive. The digests in the ping, of the
+    /// sender's config and of facts, count only if the sender is accepted.
     pub(super) fn on_ping(&mut self, server: usize, ping: Ping) {
         let is_accepted = self.accept_sender(server, ping.generation);
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
@@ -34,6 +36,8 @@ impl NodeParts {
         }
     }
 
+    /// Handles the answer to a ping. A pong shows that its sender can receive, so the extra check
+    /// of `accept_sender` is not needed.
     pub(super) fn on_pong(&mut self, server: usize, pong: Ping) {
         let is_alive = self.note_alive(server, pong.generation);
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
@@ -50,6 +54,8 @@ impl NodeParts {
     /// be ignored: that generation is over, or it may be able to send but not to receive.
     pub(super) fn accept_sender(&mut self, server: usize, generation: u64) -> bool {
         let LowerLayers { cx, members, .. } = &mut self.base;
+        // A server that was declared down must answer a ping before its new generation counts. If
+        // it can only send, it would otherwise come up and be declared down again and again.
         if members.may_be_send_only(cx, server, generation) {
             reached!("view: the sender must answer a ping before it is marked up");
             members.ping(cx, server, PingPurpose::Probe);
@@ -79,15 +85,19 @@ impl NodeParts {
         // If the member itself had sent the evidence, it would have been heard in this very input.
         let is_known_by_gossip = members.last_heard(server) != Some(cx.now);
 
-        // The member may have restarted on another disk than its last status as a voter names.
+        // A voter is identified by its disk as well as its name. The member may have restarted on
+        // another disk, so the status that it last reported cannot be trusted.
         if is_known_by_gossip && let Some(voters) = &mut self.voters {
             voters.forget_status(&cx.config.servers[server].id);
         }
 
+        // This node exchanges its whole state with the first member that it meets in each of its
+        // own generations.
         if gossip.sync.take_first_contact() {
             gossip.request_state(cx, members, server);
         }
-        // Versions travel with pings, but in a large cluster most servers never ping each other.
+        // A server's *feature version* says which messages its release understands. Pings carry the
+        // request for it, but in a large cluster most servers never ping each other.
         if is_known_by_gossip && !members.is_full_mesh(cx) {
             members.request_feature_version(cx, server);
         }
@@ -97,11 +107,16 @@ impl NodeParts {
         if let Some(digest) = self.replica.digest_message() {
             cx.send(server, &digest);
         }
+        // *Flaps* are the recent verdicts that declared the member down. It computes from them how
+        // long it must stay without items.
         members.send_flaps(cx, server);
         self.send_voter_status(server);
         self.items.member_joined(&mut self.base);
     }
 
+    /// Passes a datagram to the SWIM layer. It is dropped if it is malformed, if it names another
+    /// sender than the authenticated `server`, or if the sender has yet to answer a ping (see
+    /// `accept_sender`).
     pub(super) fn on_swim_message(&mut self, server: usize, data: &[u8]) {
         let LowerLayers { cx, members, .. } = &mut self.base;
         let Some(source) = codec::swim_source(data) else { return };
@@ -135,6 +150,7 @@ impl NodeParts {
             SwimOutput::Send(peer, data) => {
                 if let Some(to) = cx.config.server_index(peer.id).filter(|to| *to != cx.config.me) {
                     cx.send(to, &Message::Swim(data));
+                    // A digest that is due travels with this datagram.
                     if gossip.take_piggyback_digest(members, to) {
                         self.send_digest(to);
                     }

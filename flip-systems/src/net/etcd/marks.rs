@@ -21,7 +21,8 @@ const ECODE_NOT_DIR: u64 = 104;
 
 impl Etcd {
     /// Publishes that a server is healthy, and which addresses of the pool it holds. The entries
-    /// expire after `seconds`. The mark of another server is never overwritten.
+    /// expire after `seconds`. The mark of another server is never overwritten. `listing` is the
+    /// content of the pool's folder, as the caller has last read it.
     ///
     /// # Errors
     /// The reason, if an entry could not be written.
@@ -49,13 +50,17 @@ impl Etcd {
         listing: &PoolListing,
         seconds: u64,
     ) -> Result<(), String> {
-        // An earlier mark of this server has recreated the folder of an address that had just been
-        // removed. The folder is deleted again.
+        // etcd creates missing folders on a write. So if an address was removed just before this
+        // server marked it, the mark has recreated the address's folder. `remains` lists such
+        // folders, and this server deletes those that it has caused.
         for (address, _) in listing.remains.iter().filter(|(_, marked_by)| *marked_by == server) {
             self.delete_v2(*address).await?;
         }
 
         for address in held {
+            // An address is skipped if another server has marked it, or if version 2 has no entry
+            // for it, which the mark would create. The condition makes the write fail if another
+            // server has marked the address since the listing.
             let Some(condition) = listing.mark_condition(*address, server) else { continue };
             let path = format!("/v2/keys{}ips/{address}/marked?{condition}", self.pool.service);
             self.put_v2(&path, &format!("value={server}&ttl={seconds}")).await?;

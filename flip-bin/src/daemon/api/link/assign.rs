@@ -74,7 +74,8 @@ fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Ite
         return Some(servers);
     }
 
-    // An IP that was added to one server is not restricted, but was moved there.
+    // An IP that was added to only one server has no list of `servers`. It was moved to that server
+    // instead, and the catalog records the target of a move under the key `chosen`.
     let moved_to = catalog.value(&CatalogKey::chosen(system, &item.name))?;
     Some(vec![moved_to.to_string()])
 }

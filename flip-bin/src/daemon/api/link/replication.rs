@@ -78,7 +78,8 @@ pub(super) async fn wait_for_release(
     }
 }
 
-/// Returns the ids of the servers that are up and hold an item.
+/// Returns the ids of the servers that are up and hold an item. A server in the state `Failing` has
+/// given the item up, so it does not count.
 pub(super) fn live_holders(status: &Status, system: &str, item: &str) -> Vec<String> {
     status
         .items

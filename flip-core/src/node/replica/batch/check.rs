@@ -5,6 +5,10 @@
 //!
 //! Composing a config is slow, so `apply_requests` first tries all requests together, and checks
 //! them one by one only if the result is not clean.
+//!
+//! A request either edits entries of the catalog or loads a config file. Changed entries collect in
+//! the transaction `changes`. A loaded file, and its settings for this server alone, collect in
+//! `staged`. A rollback has to undo both.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -22,7 +26,8 @@ enum RequestOutcome {
         description: String,
         tentative: ComposedConfig,
     },
-    /// The voters have to agree first.
+    /// The request concerns the voters, who have to agree first. It is rolled back and proposed to
+    /// them.
     NeedsConsent,
 }
 
@@ -103,6 +108,8 @@ impl Replica {
             }
         }
 
+        // Until the cluster has its first voter set, even a request that changes no voter may have
+        // to wait for that set. Only `try_request` checks this.
         if !self.agreement.awaits_first_voter_set
             && let Ok(tentative) = self.compose_tentative(changes, first, staged, running)
             && voter_edits::changed_voters(running, tentative.config()).is_empty()
@@ -141,6 +148,8 @@ impl Replica {
             })?;
         let wanted = tentative.config();
 
+        // Without `--force`, a change is refused if it needs a privilege that a daemon has dropped,
+        // if it loses a script that is in use, or if the scripts of a system reject it.
         if !request.force {
             match request.change {
                 RequestedChange::Edits(_) => self.check_privileges(present, wanted)?,
@@ -159,7 +168,8 @@ impl Replica {
 
         description += &self.restart_warning(present, wanted);
         description += &unplaceable_warning(present, wanted);
-        // Voters that agree on their set may choose others than the list has.
+        // The config's list `voters` is binding only beside older releases. Otherwise the voters
+        // agree on their set themselves, and may choose other servers than the list has.
         if self.agreement.agreed_voters.is_none() {
             description += &voter_edits::describe_new_voters(running, wanted);
         }
@@ -167,8 +177,12 @@ impl Replica {
         Ok(RequestOutcome::Accepted { description, tentative })
     }
 
-    /// Composes a config from the tentative catalog. Adds the homes that keep items from moving
-    /// without need. The changes after the first `start` must not add a dangling reference.
+    /// Composes a config from the tentative catalog, and stores the homes that keep items from
+    /// moving without need (see `store_new_homes`).
+    ///
+    /// The first `start` changes are those of earlier requests, and `running` is the config that
+    /// results from them. The later changes must not add a dangling reference: a name that matches
+    /// nothing.
     fn compose_tentative(
         &mut self,
         changes: &mut CatalogTransaction,
@@ -176,7 +190,8 @@ impl Replica {
         staged: &StagedFile,
         running: &Config,
     ) -> Result<ComposedConfig, String> {
-        // Notes are no part of the config, so a batch with nothing else needs no new config.
+        // A *note* is an entry that one server leaves for the others, and is no part of the config.
+        // So a batch that changes only notes can reuse the present config.
         if staged.local.is_none()
             && let Some(composed) = self.composed.as_ref().filter(|composed| composed.is_current())
             && composed.has_file_of(&self.catalog)
@@ -185,6 +200,8 @@ impl Replica {
             return Ok(composed.clone());
         }
 
+        // With the same local settings, the present config is updated for the changed keys.
+        // Otherwise the config is composed from scratch.
         let composed = match (&staged.local, &self.composed) {
             (None, Some(composed)) => composed.after(&self.catalog, &self.local, changes.keys()),
             (local, _) => ComposedConfig::new(&self.catalog, local.as_ref().unwrap_or(&self.local)),
@@ -231,7 +248,9 @@ impl Replica {
                 changes.set(&mut self.catalog, key, home.into(), stamp);
             }
         }
-        // The freeze ends, so the items with automatic failback may go home again.
+        // The change ends a freeze (`flip freeze`), during which *stay* entries have kept items
+        // away from their homes. Items with automatic failback lose these entries, so that they may
+        // go home again.
         if running.frozen.is_some() && composed.config().frozen.is_none() {
             changes.forget_stays(&mut self.catalog, composed.config(), stamp);
         }
@@ -249,6 +268,8 @@ impl Replica {
         new.take(MAX_WARNINGS).map(|warning| format!("; warning: {}", warning.text)).collect()
     }
 
+    /// Returns the warnings of `composed` that the config before the batch did not have, and that
+    /// concern an entry changed after the first `start` changes.
     fn new_warnings<'c>(
         &'c self,
         changes: &CatalogTransaction,

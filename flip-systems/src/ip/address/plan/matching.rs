@@ -53,7 +53,9 @@ impl<'e> EntryIndex<'e> {
     fn new(kernel_entries: &'e [InterfaceAddress]) -> Self {
         let mut lookup = Self::default();
         for entry in kernel_entries {
-            // The host does not answer for an address that failed duplicate address detection.
+            // An entry of another flip daemon on this host is neither this daemon's nor a host
+            // copy. An address that failed duplicate address detection is skipped too, because the
+            // host does not answer for it.
             if entry.owner == AddressOwner::SiblingDaemon || entry.dad_failed {
                 continue;
             }
@@ -131,8 +133,8 @@ pub(crate) fn classify_leftovers<'b>(
 /// Returns whether an entry is this daemon's, for the address `net` that belongs on this link.
 fn is_as_configured(entry: &InterfaceAddress, net: IpNet, ifindex: Option<u32>) -> bool {
     let is_on_its_link = ifindex == Some(entry.ifindex) || entry.ifindex == LOOPBACK_IFINDEX;
-    // Three prefixes are accepted: that of the current release, the configured prefix that earlier
-    // releases used for IPv4, and the host prefix of a copy on `lo`.
+    // Three prefixes are accepted: the one with which the address is installed (/32 for IPv4), the
+    // configured prefix that earlier releases used for IPv4, and the host prefix of a copy on `lo`.
     let forms = [installed_form(net), net, IpNet::from(net.addr())];
     is_on_its_link
         && entry.net.addr() == net.addr()

@@ -107,6 +107,8 @@ impl Catalog {
                     effective.stays.insert((system.into(), item.into()), Arc::clone(value));
                 }
                 Some(HomeKey::Freeze) => effective.freeze = Some(Arc::clone(value)),
+                // The mark that an operator chose a home, and free-form notes, are no part of the
+                // config.
                 Some(HomeKey::Chosen { .. } | HomeKey::Note(_)) => {}
                 // The caller has collected these entries already, with their edits applied.
                 None if *key == CatalogKey::Cluster || self.file().parts.by_key.contains_key(key) => {}

@@ -33,6 +33,8 @@ pub(super) fn load_by_example(
     for (at, listed) in entries.systems.iter().enumerate().filter(|(at, _)| is_shortened[*at]) {
         let system = config.systems.get_mut(at).filter(|system| system.name == listed.name)?;
         let [example] = &system.items[..] else { return None };
+        // The shortcut is only for systems that an embedding program has declared, and only for
+        // items without constraints on their placement (`servers`, `prefer`, `apart`).
         if !system.is_embedded() || example.placing.is_some() {
             return None;
         }
@@ -46,12 +48,15 @@ pub(super) fn load_by_example(
         text_len += listed.items[1..].iter().map(|(_, json)| json.len() + ",\n".len()).sum::<usize>();
     }
 
+    // The shortened load could not check the limits on the size of the whole config and on the
+    // number of its items.
     let is_within_limits =
         text_len <= bounds::CATALOG_BYTES && config.item_count() <= limits::MAX_FACTS_PER_MEMBER;
     is_within_limits.then_some(LoadedEntries { config, text_len, warnings })
 }
 
-/// Returns the entries without homes, and without most items of the selected systems.
+/// Returns the entries with only the first item of each selected system. The items' homes (their
+/// usual servers) are left out, because `compose` applies those after the load.
 fn shortened(entries: &EffectiveEntries, is_shortened: &[bool]) -> EffectiveEntries {
     let mut systems = Vec::new();
     for (system, is_shortened) in entries.systems.iter().zip(is_shortened) {

@@ -92,7 +92,7 @@ pub const ANNOUNCE_REFRESH: RangeInclusive<u64> = 1_000..=86_400_000;
 pub const ANNOUNCE_RATE: RangeInclusive<u64> = 10..=100_000;
 /// `arp_cache`, in seconds; 0 means never.
 pub const ARP_CACHE: RangeInclusive<u64> = 0..=86_400;
-/// Entries of `notify`.
+/// Entries of `notify` of an `ip` system, the list of hosts that get unicast announcements.
 pub const NOTIFY: usize = 16;
 /// Bits of the host part of a network in `notify`: at most 4,096 hosts.
 pub const NOTIFY_BITS: u8 = 12;

@@ -1,9 +1,12 @@
 //! Runs the prerequisites of an item for `flip run ITEM`: the start/stop pairs under its key
 //! `first`, which must succeed before the item's address is added.
 //!
-//! The commands report progress as lines on a pipe (`ready`, `stuck REASON`), which are forwarded
-//! to the daemon. An undo log on disk records what was started, so that the next `flip run` can
-//! stop the leftovers of one that was killed.
+//! The commands run in a child process, which reports its progress as lines on a pipe: for example
+//! `ready` when all `start` commands have succeeded, and `stuck REASON` when a `stop` fails. The
+//! caller forwards these lines to the daemon.
+//!
+//! An undo log on disk records what was started. If `flip run` is killed, the next one finds the
+//! *leftovers* in that log, and runs their `stop` commands (the *cleanup*).
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -32,11 +35,13 @@ pub struct Prerequisites {
     /// attempt. `All` means that everything is stopped, and `Told` that SIGTERM interrupted that.
     undo_outcome: Option<UndoOutcome>,
     last_undo_attempt: Option<Time>,
-    /// True if a `stop` has failed, and the reason was reported to the daemon.
+    /// True if the child has reported a `stop` that fails. If the child has to be killed later,
+    /// `deadlines.rs` then keeps that reason instead of reporting a timeout.
     pub is_stuck: bool,
     progress_pipe: Option<File>,
+    /// The start of a line from the pipe whose end has not arrived yet.
     buffer: Vec<u8>,
-    /// True if the address may be added.
+    /// True once the child has reported `ready`, so that the address may be added.
     pub is_ready: bool,
 }
 
@@ -83,6 +88,8 @@ impl Prerequisites {
 
     /// Starts the commands.
     pub fn start(&mut self, containment: Containment) -> anyhow::Result<ProcessTree> {
+        // From now on the undo log belongs to the new child, so `undo_leftovers` must leave it
+        // alone.
         self.undo_outcome = Some(UndoOutcome::All);
         self.is_stuck = false;
 

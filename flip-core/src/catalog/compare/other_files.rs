@@ -1,7 +1,7 @@
 //! Compares this server's config file with the files of other servers that have the same `version`
-//! but other content. The result is part of the catalog's listing, and of the hint that tells the
-//! operator about the conflict. An *entry* is a server, a system, an item or the cluster's
-//! settings.
+//! but other content. The result is part of the listing of the *catalog* (the replicated config: a
+//! file with edits on top), and of the hint that tells the operator about the conflict. An *entry*
+//! is a server, a system, an item or the cluster's settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,9 @@ use crate::catalog::list::{ConflictingEntry, ListedFileConflict};
 use crate::catalog::store::Catalog;
 
 impl Catalog {
-    /// Lists the files of other servers that have the same version and different content.
+    /// Lists the files of other servers that have the same version and different content. Servers
+    /// with the same file are listed together. A file has no `entries` while only its hash is
+    /// known, because none of those servers has sent its text yet.
     pub(in crate::catalog) fn list_conflicting_files(
         &self,
         name: impl Fn(ServerHash) -> String,
@@ -48,8 +50,8 @@ impl Catalog {
         changes
     }
 
-    /// Returns the entries that differ where another file runs. Edited entries are left out,
-    /// because edits apply on all servers.
+    /// Returns the keys of the entries that differ between this server's file and `theirs`. Entries
+    /// with an `active` edit are left out, because that edit overrides the file on all servers.
     fn differing_keys<'c>(&'c self, theirs: &'c FileLayer) -> Vec<&'c CatalogKey> {
         let (here, there) = (&self.file().parts.by_key, &theirs.parts.by_key);
         let mut keys: BTreeSet<_> = here.keys().chain(there.keys()).collect();
@@ -61,7 +63,8 @@ impl Catalog {
     }
 }
 
-/// Returns whether two files have the same value for a key, apart from a server's interface.
+/// Returns whether two files have the same value for a key. A server's `interface` is ignored,
+/// because each server's file may name another one.
 fn is_same_entry(key: &CatalogKey, here: &str, there: &str) -> bool {
     if here == there {
         return true;

@@ -1,10 +1,14 @@
-//! Detects and repairs uneven homes after concurrent changes of a system's members. An item's
-//! *home* is the server that holds it while all servers are up.
+//! Detects and repairs uneven homes after concurrent changes of a system's *members*, the servers
+//! that take part in it. An item's *home* is the server that holds it while all servers are up.
 //!
-//! Two concurrent changes each assign homes without knowing the other change. So each change also
-//! stores a *members note* in the catalog (the cluster's replicated config): a hash of the members
-//! for which it assigned the homes. If the note that wins does not match the real members, the
-//! homes are *stale*, and `node::replica::rebalance` stores the result of `rebalance`.
+//! Suppose that one edit adds server C to the members A and B, while another edit adds D. The first
+//! spreads the homes over A, B and C, and the second over A, B and D. The catalog (the cluster's
+//! replicated config) merges both edits, but nobody has spread the homes over all four.
+//!
+//! To reveal this, each change also stores a *members note* in the catalog: a hash of the members
+//! for which it assigned the homes. A system has one such note, so the later write wins. If that
+//! note does not match the real members, the homes are *stale*, and `node::replica::rebalance`
+//! stores the result of `rebalance`.
 
 use super::{Receivers, target_homes};
 use crate::base::hash::finalize_u64;
@@ -13,7 +17,11 @@ use crate::catalog::store::Catalog;
 use crate::config::{Config, SystemKind};
 use crate::placement;
 
-/// Returns the notes for the systems whose members change. A stale note stays until [`rebalance`].
+/// Returns the new notes for the systems whose members differ between `before` and `after`.
+///
+/// A replicated system gets no note, because its items are on all members and have no homes. A
+/// system whose homes are stale already keeps its old note, because a matching one would hide that
+/// it still needs a [`rebalance`].
 pub(crate) fn members_notes(before: &Config, after: &Config, catalog: &Catalog) -> Vec<(CatalogKey, String)> {
     let mut notes = Vec::new();
     for (at, system) in after.systems.iter().enumerate() {
@@ -29,6 +37,8 @@ pub(crate) fn members_notes(before: &Config, after: &Config, catalog: &Catalog) 
     notes
 }
 
+/// Returns whether the homes of a system are stale and may be changed now. They may not while an
+/// operator has frozen the cluster, which stops all moves that no failure requires.
 pub(crate) fn needs_rebalance(config: &Config, system: usize, catalog: &Catalog) -> bool {
     config.frozen.is_none() && has_stale_homes(config, system, catalog)
 }
@@ -44,6 +54,7 @@ pub(crate) fn rebalance(config: &Config, catalog: &Catalog) -> Vec<(CatalogKey, 
         to_store.push((members_note(&system.name), members_note_text(config, at, catalog)));
 
         let Some(wanted) = target_homes(config, config, at, catalog, Receivers::AllMembers) else { continue };
+        // The present homes are even already, so only the note has to be corrected.
         if wanted == placement::homes(config, at) {
             continue;
         }

@@ -1,5 +1,6 @@
 //! The handshake by which a *session* (one process of a server) proves that its datagrams are no
-//! replays. It also tells a server that has moved from a second daemon with the same id.
+//! replays. The handshake also distinguishes two cases that look alike: a server that has moved to
+//! another address, and a *duplicate*, a second daemon that runs with the same id.
 //! `node::parts::receive` calls it, and `sessions` holds the state.
 //!
 //! ```text
@@ -53,8 +54,10 @@ impl Ctx {
         let known_addr = self.addr_of(server);
 
         // An unexpected source address has two explanations: a daemon runs there, or a NAT rule has
-        // rewritten the address of the known daemon. Without a sign of the first, the two addresses
-        // are challenged in turns. Never both at once, so that nobody receives more than they sent.
+        // rewritten the address of the known daemon. Signs of the first are that the datagram
+        // echoes a challenge, or that the config or the seeds suggest this address. Without such a
+        // sign, the two addresses are challenged in turns. Never both at once, so that nobody
+        // receives more than they sent.
         let has_proof = hello.is_some_and(|hello| hello.proof != Hello::NONE);
         let target = if from == known_addr {
             ChallengeTarget::KnownAddress
@@ -90,8 +93,9 @@ impl Ctx {
         FollowUp::None
     }
 
-    /// Challenges the sender of a stream frame whose session is not live. A frame has neither a
-    /// source address nor a hello, so it proves nothing.
+    /// Challenges the sender of a frame (a message that came by TCP) whose session is not live. A
+    /// frame has neither a source address nor a hello, so it proves nothing, and the challenge goes
+    /// to the known address.
     pub(crate) fn challenge_frame_sender(&mut self, frame: &OpenedPacket) {
         let OpenedPacket { header, status, .. } = frame;
         let known_addr = self.addr_of(header.server);
@@ -147,6 +151,8 @@ impl Ctx {
         may_have_moved: bool,
     ) -> FollowUp {
         let server = header.server;
+        // Step 1. The challenge was XORed with a hash of its destination (`bind_to_address`). Doing
+        // the same to the proof restores the original number only if that destination was `at`.
         let answer = hello.map(|hello| Hello { proof: bind_to_address(hello.proof, at), ..hello });
         if !self.channel.sessions.verify_other_address(header, at, answer, self.now) {
             let proof = match hello {
@@ -157,6 +163,7 @@ impl Ctx {
             return FollowUp::None;
         }
 
+        // The daemon has answered from `at`, so step 2 or step 3 applies.
         let is_duplicate = self.channel.sessions.is_duplicate_session(header, self.now);
         if may_have_moved && !is_duplicate && at != self.addr_of(server) {
             reached!("address: a server changed its address");
@@ -165,6 +172,7 @@ impl Ctx {
             return FollowUp::None;
         }
 
+        // A hint to the operator shows this address.
         if at != self.addr_of(server) {
             self.channel.refused.seen_at_other_address.insert(server, (at, self.now, is_duplicate));
         }

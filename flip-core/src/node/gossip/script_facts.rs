@@ -129,6 +129,7 @@ impl Gossip {
         let Some(server) = cx.server_of(message.about).filter(|server| *server != cx.config.me) else {
             return;
         };
+        // The first publication has the sequence number 1, and 0 stands for none.
         if message.seq == 0 || !self.scripts.is_older_than(server, message.about.generation, message.seq) {
             return;
         }
@@ -157,6 +158,7 @@ impl Gossip {
         debug_assert!(published.is_within_limits(), "stored script facts must fit into a datagram");
 
         self.scripts.servers.insert(server, published);
+        // Callers of `Node` compare these counters to notice a change that causes no event.
         self.revision += 1;
         self.script_revision += 1;
 
@@ -254,7 +256,8 @@ fn is_valid_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/ ".contains(&byte))
 }
 
-/// Checks the name of a fact or a reason. A tag of the library is such a fact.
+/// Checks the name of a fact or a reason. flip-cluster calls it for the keys of a member's tags,
+/// which it publishes as facts.
 ///
 /// # Errors
 /// One line that says which names are valid.

@@ -4,9 +4,16 @@
 //!  Active ──▶ `giving_up` is set ──▶ `down` hook ──▶ Failing ──── cool-down ────▶ Standby
 //! ```
 //!
-//! The *cool-down* is the time for which the item stays `Failing`. Failed hooks lead here
-//! (`hooks.rs`), and so do a handler that resigns and a command that keeps failing. A *handler* is
-//! the task that a program which embeds flip runs for an item.
+//! The *cool-down* is the time for which the item stays `Failing`. The usual reasons to give an
+//! item up are these:
+//!
+//! - The item's hooks have failed (`hooks.rs`).
+//! - Its *handler*, the task that a program which embeds flip runs for the item, resigns.
+//! - The command that `flip run` runs for the item keeps failing.
+//!
+//! `give_up_count` says how many times in a row the item has become `Failing` here. Two pauses
+//! double with each time: the cool-down of a handler, and the shortened cool-down of an item that
+//! no other server can take.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -38,9 +45,12 @@ impl Items {
         self.table.schedule(at);
     }
 
-    /// Counts a command of `flip run` that has failed right after its start. After too many
-    /// (`fall`) such failures, a job is given up like an item whose hooks fail. An address stays,
-    /// because its clients do not depend on the command.
+    /// Counts a command of `flip run` that has failed right after its start. The count begins anew
+    /// after `DRIFT_WINDOW` without a failure.
+    ///
+    /// When the count reaches the setting `fall`, a *job* (an item that exists only to decide where
+    /// the command runs) is given up. An address stays, because its clients do not depend on the
+    /// command.
     pub(crate) fn on_command_failed(&mut self, base: &LowerLayers, at: ItemRef, why: String, now: Time) {
         let system = &base.cx.config.systems[at.system];
         let item = self.table.item_mut(at);
@@ -50,7 +60,8 @@ impl Items {
             .take()
             .filter(|failures| now.since(failures.last_at) < limits::DRIFT_WINDOW);
         if recent.is_none() && now.since(item.since) >= limits::DRIFT_WINDOW {
-            // It has worked here for a while.
+            // The item has been in its state for a whole window, and the command has not failed in
+            // that window. So earlier give-ups no longer count.
             item.hooks.give_up_count = 0;
         }
 
@@ -96,6 +107,8 @@ impl Items {
         let until = item.since + pause.min(base.cx.config.systems[at.system].hooks.cool_down);
 
         let may_take = self.may_be_taken(base, at);
+        // `not_before` is the present end of the cool-down. It stays if it is earlier anyway, if
+        // the lack of a quorum forbids taking the item, or if placement has found a server for it.
         if until >= not_before || !may_take || !self.assigned_holders(base, at).is_empty() {
             return;
         }

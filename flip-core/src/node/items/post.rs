@@ -30,7 +30,7 @@ struct SystemPostState {
     here: BTreeSet<usize>,
     /// Items that have changed since the last call.
     changed: BTreeMap<usize, ItemChange>,
-    /// The hook that runs.
+    /// The id of the `post` hook that runs, if any.
     running: Option<u64>,
 }
 
@@ -88,6 +88,8 @@ impl Items {
         }
 
         let is_here = to == ItemState::Active;
+        // `Failing` means that this server has given the item up. `Unclean` means that its release
+        // has not finished in time, so the item may still be here.
         let is_change = match to {
             ItemState::Active => state.here.insert(at.item),
             ItemState::Standby | ItemState::Failing => state.here.remove(&at.item),

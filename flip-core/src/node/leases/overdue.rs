@@ -30,7 +30,8 @@ impl NodeLeases {
         cx.timers.set_earlier(NodeTimer::OverdueRenewals, due);
     }
 
-    /// Opens a case about each holder that is overdue, unless it has released all its items.
+    /// Opens a case about each holder that is overdue, if this voter still `owes` it a lease. A
+    /// holder that has released all its items has nothing to renew.
     pub(crate) fn suspect_overdue_holders(&mut self, cx: &mut Ctx, members: &mut Membership) {
         let overdue: Vec<_> = self
             .renewals_expected

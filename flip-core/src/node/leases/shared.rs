@@ -1,13 +1,14 @@
 //! Keeps the fencing tokens of leases in step with the [shared
 //! deadline](crate::rules::lease::shared).
 //!
-//! Settled leases are *attached* to one deadline, so that a renewal need not touch each of them. A
-//! token is valid only while its lease has no gap, and records until when that is certain
+//! A *claim* is this node's request for the lease of an item, and `position` is that item's index
+//! in `ItemIndex`. Once every voter renews a claim, it is *attached* to one deadline that all such
+//! claims share, so that a renewal need not touch each of them.
+//!
+//! A claim's *fencing token*, the number by which a resource refuses outdated holders, is valid
+//! only while the lease has no gap. So the token records until when the lease is certain to last
 //! (`held_until`). That field is not updated while the claim is attached: the shared deadline
 //! stands in for it, and is copied into it when the claim is *detached*.
-//!
-//! A `position` is an item's index in `ItemIndex`, and a *claim* is this node's request for its
-//! lease.
 
 use crate::base::time::Time;
 use crate::node::leases::NodeLeases;
@@ -19,7 +20,8 @@ impl NodeLeases {
         Some(if self.shared.is_attached(position) { own.max(self.shared.until()) } else { own })
     }
 
-    /// Lets a lease that is valid now share the deadline, if it can.
+    /// Lets a lease that is valid now share the deadline, if it can. A pending claim cannot,
+    /// because not all voters have granted it yet.
     pub(crate) fn try_attach(&mut self, position: usize, now: Time) {
         if !self.pending_claims.contains_key(&position) {
             self.shared.try_attach(&self.holder, position, now);

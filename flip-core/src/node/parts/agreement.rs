@@ -1,8 +1,10 @@
-//! Connects a node to the agreement on who votes (`node::voters`), and to the search for other
-//! clusters (`node::discovery`), which depends on that agreement.
+//! Connects a node to the agreement on the *voter set*, the servers that grant leases
+//! (`node::voters`), and to the search for other clusters (`node::discovery`), which depends on
+//! that agreement.
 //!
-//! `self.voters` is none in a node whose driver does not store a voter's state. Such a node takes
-//! its voters from its config, and all methods here do nothing in it.
+//! `self.voters` is none in a node whose driver (the code that does its I/O) does not store a
+//! voter's state. Such a node takes its voters from its config, and all methods here do nothing in
+//! it.
 
 use crate::node::discovery::{ClusterParts, Discovery};
 use crate::node::parts::NodeParts;
@@ -12,6 +14,9 @@ impl NodeParts {
     pub(super) fn advance_voter_agreement(&mut self) {
         let Self { base, items, replica, voters, .. } = self;
         let Some(voters) = voters else { return };
+        // `is_due` says that something has happened since the last `advance`, which clears the
+        // flag. A step is also needed when this voter has to store a higher *ceiling*, the limit up
+        // to which it may accept fencing tokens.
         while voters.is_due || voters.token_ceiling_to_store(base).is_some() {
             if let Some(voting) = voters.changed_active_voters(&base.cx) {
                 items.apply_pending_changes(base);

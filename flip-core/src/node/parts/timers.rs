@@ -64,7 +64,9 @@ impl NodeParts {
             NodeTimer::Versions => items.choose_versions(base),
             NodeTimer::Fragments => cx.run_fragment_timer(),
             NodeTimer::Digest => {
-                // In a large cluster, the others presume that this node has followed each change.
+                // A digest tells a server which config this node runs. In a large cluster, the
+                // others presume that this node has followed each change, so all of them must learn
+                // if it could not.
                 if cx.is_large_cluster() && replica.cannot_store_or_apply() {
                     gossip.send_digest_to_all(cx, members);
                 }

@@ -1,5 +1,5 @@
 //! Merges this server's config file into the catalog, the cluster's replicated config, if the file
-//! has `"reload": "merge"`. This file decides when, and `catalog::merge` decides what changes. A
+//! has `"reload": "merge"`. This module decides when, and `catalog::merge` decides what changes. A
 //! start (`startup`) and a reload (`reload`) take the same steps:
 //!
 //! 1. The server pulls the latest edits from the voters, and meanwhile runs its stored config. With
@@ -9,9 +9,13 @@
 //! 3. Once that edit is stored, the file counts as *loaded*, and the next file is compared with it.
 //!    If the edit is refused, a reload fails, and a start tries again later.
 //!
-//! The *base* is the cluster's first file, into which all later files are merged. The file of a
-//! start is *unmerged* until step 3. An *old copy* is a file that the cluster has seen before and
-//! has since moved past.
+//! The file with which the server has started is *unmerged* until step 3.
+//!
+//! The *base* is the cluster's first file, into which all later files are merged. (The parameter
+//! `base: &mut LowerLayers` is unrelated: it is the rest of the node.) A server without stored
+//! state takes its own file for the base, so two servers may meet with different bases. Each then
+//! records in the catalog since when it has had its base, in an edit called a *base claim*. The
+//! older base wins, and the other server merges its file into that one.
 
 mod reload;
 mod startup;
@@ -30,7 +34,9 @@ use crate::interface::StateWrite;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 
+/// How often a waiting merge checks whether it can go on, while this server sees a quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The same interval without a quorum, when no merge can get the latest edits.
 const ISOLATED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a merge waits for all voters, before a majority of them is enough.
 const SLOW_VOTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -111,6 +117,7 @@ impl ReplicaManager {
         let has_waited = base.cx.now >= since + SLOW_VOTER_TIMEOUT;
         let has_enough = pulled == voters.len() || (has_majority && has_waited);
 
+        // A catalog is *complete* if it is known to contain every acknowledged edit.
         let is_complete = self.replica.as_ref().is_some_and(|replica| replica.catalog.is_complete());
         base.members.has_quorum && is_complete && has_enough
     }
@@ -120,6 +127,7 @@ impl Replica {
     /// Returns when [`ReplicaManager::poll_file_merges`] has something to do.
     pub(super) fn file_merge_due(&self) -> Option<Time> {
         let (merges, own_files) = (&self.file_merges, &self.catalog.own_files);
+        // `loaded_file` hides a file that was merged into another base than the present one.
         let has_base_changed = own_files.loaded.is_some() && self.catalog.loaded_file().is_none();
         if has_base_changed || !merges.reloads.is_empty() || self.due_base_claim().is_some() {
             return Some(merges.next_poll);
@@ -135,8 +143,8 @@ impl Replica {
         }
     }
 
-    /// Returns the edit of [`Catalog::base_claim`](crate::catalog::Catalog::base_claim), if one is
-    /// needed and can be made now.
+    /// Returns this server's base claim, if another server has a different base and the claim is
+    /// not recorded yet. Returns none while other edits are under way, or none can be made.
     fn due_base_claim(&self) -> Option<Edit> {
         let is_idle = self.storing.is_none() && self.queued.requests.is_empty();
         let can_edit =
@@ -148,9 +156,8 @@ impl Replica {
         file.text == self.catalog.file().text
     }
 
-    /// Schedules a merge of the loaded file if the base has changed under it. A server without
-    /// state takes its own file for the base until it meets the cluster. That file then has to be
-    /// merged into the cluster's base like any other.
+    /// Makes the loaded file unmerged again if the base into which it was merged has lost to
+    /// another. The file then has to be merged into the winning base like any other.
     fn merge_again_if_base_changed(&mut self) {
         let base = self.catalog.file().clone();
         let own_files = &mut self.catalog.own_files;
@@ -167,6 +174,8 @@ impl Replica {
         self.catalog.own_files.unmerged = None;
         self.catalog.file_rejection = None;
         self.file_merges.is_loaded_unsaved = true;
+        // A later unmerged file begins at step 1 again. But an edit that is in the queue already
+        // still has to be answered, so that state stays.
         if self.file_merges.startup != StartupMerge::Queued {
             self.file_merges.startup = StartupMerge::Due;
         }
@@ -187,7 +196,9 @@ impl Replica {
         }
     }
 
-    /// Merges a file into the tentative catalog, and describes that for the operator.
+    /// Applies the changes of a file to the catalog, and describes them for the operator. This is
+    /// part of preparing a write to the disk: `changes` can undo the edit, and `staged` collects
+    /// the file and the local settings that take effect once the write has succeeded.
     pub(super) fn apply_merge(
         &mut self,
         merge: &MergeRequest,
@@ -195,6 +206,8 @@ impl Replica {
         staged: &mut StagedFile,
     ) -> Result<String, String> {
         let MergeRequest { file, local, scope } = merge;
+        // Only the request of a start has no `local`. A reload may have overtaken that request,
+        // either in an earlier write (nothing is unmerged any more) or in this one (`staged`).
         let is_outdated =
             local.is_none() && (self.catalog.own_files.unmerged.is_none() || staged.merged.is_some());
         if is_outdated {
@@ -206,8 +219,9 @@ impl Replica {
         let made = match plan.and_then(|plan| plan.apply(&mut self.catalog, changes, stamp)) {
             Ok(made) => made,
             Err(refusal) => {
-                // A refused old copy still counts as loaded. Otherwise, when its author edits one
-                // key in it, the next merge would bring all of its old values along.
+                // An *old copy* is a file that the cluster has seen before and has since moved
+                // past. It is refused, but still counts as loaded. Otherwise, when its author edits
+                // one key in it, the next merge would bring all of its old values along.
                 if matches!(refusal, FileRefusal::OldCopy(_)) {
                     self.set_loaded(file.clone());
                 }

@@ -2,7 +2,8 @@
 //!
 //! An edit changes the *catalog* (the replicated config), and so the *goal*: the voters that the
 //! catalog asks for. The voters then move their set towards the goal step by step, each time
-//! waiting until the new set is *settled* (the leases of the former one are over).
+//! waiting until the new set is *settled* (the leases of the former one are over). Until then, a
+//! set has both its own `voters` and the former ones, and `all_voters` returns both.
 //!
 //! - `finish_edits` answers the operator's command once the goal is reached.
 //! - `found_anew_if_forced` handles `--force` while the voters cannot agree. It bypasses Paxos, and
@@ -44,12 +45,15 @@ impl VoterAgreement {
         let first_up = set.voters.iter().find(|voter| is_up(&voter.name));
         let is_first = first_up.is_some_and(|voter| voter.name == config.my().id);
 
+        // A majority must have the same set and goal, because the next proposer would undo a goal
+        // that only this server has.
         if is_reached && is_done && is_first && self.has_majority_for_goal(base, replica) {
             replica.copy_voters(base, replica.intended_voters(set, goal));
         }
         self.answer_edits(base, replica, is_done);
     }
 
+    /// Tells the edits that wait whether the change of the voters is done, under way, or stuck.
     fn answer_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager, is_done: bool) {
         if !replica.awaits_voters() {
             return;
@@ -65,8 +69,9 @@ impl VoterAgreement {
         replica.answer_voter_edits(base, progress);
     }
 
-    /// Founds anew with the voters of the config, if the operator has asked for that and the
-    /// present voters cannot agree (V10).
+    /// Founds anew with the voters of the config, if the present voters cannot agree and the
+    /// operator has given permission (V10). There are two ways to give it: an edit with `--force`,
+    /// or a start of this server with a config file that names other voters than before.
     pub(super) fn found_anew_if_forced(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
         let now = base.cx.now;
         // Right after its start, this node has not heard the voters that are up.
@@ -80,12 +85,15 @@ impl VoterAgreement {
             self.forced_until = now + limits::PROPOSAL_TTL;
         }
 
+        // An edited file gives the permission only once, in the first call that gets here.
         let is_allowed = self.has_edited_voters_in_file || now < self.forced_until;
         self.has_edited_voters_in_file = false;
         if !is_allowed {
             return;
         }
         let Some(set) = self.set() else { return };
+        // While both the present and the former voters may have a quorum, Paxos can make the
+        // change.
         if self.may_have_joint_quorum(base, set) {
             return;
         }
@@ -99,6 +107,7 @@ impl VoterAgreement {
 
         if differs && !servers.is_empty() {
             let set = self.first_set_with(&mut base.cx, &servers, Some(set.founding));
+            // The permission is used up.
             self.forced_until = now;
             self.change_source(base, VoterSource::Member(set));
             self.broadcast_set(base);

@@ -1,9 +1,15 @@
 //! Tells the operator what to do if the voters cannot agree on a change, or grant no leases.
 //!
-//! It covers what the usual hint about a lost quorum (`membership::hints`) cannot see. A voter may
-//! be up and still not count, because it has lost its *disk* (its state dir), or is in its
-//! *quarantine*, the time after its start in which it grants no leases. And while a new voter set
-//! is not *settled*, a majority of the former voters is needed too.
+//! The *voters* are the servers that grant leases. They agree among themselves on each new *voter
+//! set*, which names every voter together with the id of its *disk* (its state dir). The usual hint
+//! about a lost quorum (`membership::hints`) only counts the servers that are up. This file covers
+//! three cases that such a count misses:
+//!
+//! - A voter is up, but has lost its disk, and so no longer counts as the voter that the set names.
+//! - A voter is up, but is in its *quarantine*, the time after its start in which it grants no
+//!   leases.
+//! - A new set is not *settled* yet, which means that a majority of the former voters is needed
+//!   too.
 
 use serde_json::Map;
 
@@ -19,8 +25,10 @@ use crate::report::hint::{OperatorHint, StepPrecondition, join_names};
 use crate::rules::lease::quarantine_duration;
 
 impl VoterAgreement {
-    /// Returns whether the set is unsettled, lacks the disk of a voter that is up, or differs from
-    /// the `wanted` config's list, which older releases would go by (V17).
+    /// Returns whether a change of the voters is under way or still to come. That is so while the
+    /// set is not settled, while a voter runs with another disk than the set names, and while the
+    /// running config has other voters than `wanted`, the config in the catalog. Older releases go
+    /// by the catalog's list (rule V17 in `rules::voters`).
     pub(crate) fn is_changing(&self, base: &LowerLayers, wanted: &Config) -> bool {
         let Some(set) = self.set() else { return false };
         !set.is_settled()
@@ -33,8 +41,9 @@ impl VoterAgreement {
         self.live_disk(base, &voter.name).is_some_and(|disk| Some(disk) != voter.disk)
     }
 
-    /// Returns the voters that run but cannot grant a lease now. The list is empty if the ready
-    /// voters would still be a majority without one of them.
+    /// Returns the voters that run but cannot grant a lease now, for the status to warn that it is
+    /// not safe to stop another voter. So the list is empty if the ready voters would still be a
+    /// majority without one of them.
     pub(crate) fn unready_voters(&self, base: &LowerLayers, replica: &ReplicaManager) -> Vec<&str> {
         let Some(set) = self.set() else { return Vec::new() };
 
@@ -63,9 +72,13 @@ impl VoterAgreement {
     pub(crate) fn hint(&self, base: &LowerLayers) -> Option<OperatorHint> {
         let cx = &base.cx;
         let set = self.set()?;
+        // The hint is about the present voters if they lack a quorum, or else about the former
+        // ones.
         let voters = std::iter::once(&set.voters)
             .chain(&set.former)
             .find(|voters| !self.may_have_quorum(base, voters))?;
+        // Right after its start, this node has not heard the voters that are up. And if it has been
+        // removed from the cluster, the voters' silence does not mean that they are down.
         if !base.members.is_discovery_done(cx, cx.now) || base.members.is_removal_confirmed(cx.now) {
             return None;
         }
@@ -105,7 +118,8 @@ impl VoterAgreement {
 struct UnusableVoters<'a> {
     /// Those that do not answer.
     absent: Vec<String>,
-    /// Those of the absent ones that the config still names.
+    /// Those of the absent ones that the config still names, so that an operator can remove them.
+    /// The others are *retired*: the running node keeps them only until they are gone.
     removable: Vec<String>,
     /// Those that answer from a new disk.
     with_new_disk: Vec<&'a str>,

@@ -59,7 +59,8 @@ pub(super) fn apply_what_if(
                 present.clear_reports_of(server);
                 let drained = present.servers[server].drained;
                 present.servers[server] = ServerCondition { drained, ..ServerCondition::WELL };
-                // The plan shows the final state, in which the server's hold-down is over.
+                // A server that returns gets no items for a while (its hold-down), until the time
+                // in `mature`. The plan shows the final state, in which that time is over.
                 state.mature[server] = state.now;
                 if drained {
                     notes.push(format!("{id} is drained until flip undrain {id}"));

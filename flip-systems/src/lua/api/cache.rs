@@ -97,7 +97,8 @@ struct LruSlot {
     bytes: usize,
 }
 
-/// The entries that one call has locked.
+/// The entries that one call of a script has locked. The locks are released when the call ends,
+/// even if it never reached `store`.
 #[derive(Default)]
 pub(in crate::lua) struct CacheLocks(Mutex<BTreeMap<String, OwnedMutexGuard<CacheEntry>>>);
 

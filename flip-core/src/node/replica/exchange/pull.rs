@@ -1,15 +1,17 @@
 //! Fetches the records that this server's catalog (the cluster's replicated config) lacks from
-//! another server. One such *pull* runs at a time:
+//! another server. Servers regularly send each other a *digest*, a summary of their catalog with a
+//! hash of its records. A digest that differs schedules a *pull*, of which one runs at a time:
 //!
 //! 1. `drive_pull` starts the scheduled pull that has waited longest. The request has a checksum
 //!    for each *bucket*, a fixed share of the keys, and is repeated until it is answered.
 //! 2. `on_exchange_reply` queues the new records of the answer, a *page*, for the disk.
 //! 3. If more pages follow, it requests the next one. Otherwise the pull is finished.
 //!
-//! A catalog purges its records of removals (*tombstones*) up to a stamp counter, its *floor*. To
-//! learn of removals below another server's floor, a *full sync* fetches all records, and purges
-//! those that are missing there. That requires the other catalog to be *complete*: known to contain
-//! every acknowledged edit.
+//! Each record has a *stamp*, whose counter orders the edits. A removal is a record too, a
+//! *tombstone*. A catalog purges its tombstones up to some counter, its *floor*, so an ordinary
+//! pull cannot learn of removals below the other server's floor. A *full sync* can: it fetches all
+//! records, and purges those here that are missing there. That requires the other catalog to be
+//! *complete*: known to contain every acknowledged edit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -185,12 +187,14 @@ impl ReplicaManager {
             // Compared with nothing, every record differs.
             exchange.sums.fill(0);
         }
+        // `true` says that a response is expected. If the response by TCP is late, the request is
+        // sent again in UDP fragments.
         base.cx.send_long_request(server, &Message::Exchange(exchange), true);
         self.schedule_catalog_timer(base);
     }
 
     /// Handles a page of another server's records. Returns true if the page was accepted and
-    /// nothing waits for the disk.
+    /// nothing waits for the disk, so that the caller may adopt a config that is due.
     pub(crate) fn on_exchange_reply(
         &mut self,
         base: &mut LowerLayers,
@@ -202,6 +206,7 @@ impl ReplicaManager {
         let answered =
             replica.pulls.in_flight.take_if(|request| request.server == peer && request.id == exchange.asker);
         let Some(mut request) = answered else { return false };
+        // A record with an impossible size or stamp ends the pull. The next digest starts another.
         if exchange.entries.iter().any(|entry| !Catalog::is_sound(entry)) {
             return false;
         }
@@ -263,6 +268,8 @@ impl Replica {
         }
     }
 
+    /// Remembers an entry of the page that this catalog can never take, for a hint to the operator.
+    /// The first page of a pull clears the finding of the previous pull.
     fn record_unmergeable(&mut self, page: &ReceivedPage, entries: &[CatalogEntry]) {
         if page.is_first {
             self.pulls.unmergeable.remove(&page.peer);
@@ -293,13 +300,17 @@ impl Replica {
         if queued_count == 0 {
             self.pulls.fruitless.insert(peer, (self.catalog.digest().records, theirs.records));
         }
+        // This server now has, or is storing, all that the other one had when the pull began.
         self.agreement.finished_pull_start.insert(peer, request.began);
         if !theirs.complete {
             return;
         }
 
-        // An incomplete catalog has caught up only when it also has the other server's floor. If
-        // that floor is higher, it takes a full sync.
+        // An incomplete catalog becomes complete by catching up with complete ones.
+        // `caught_up_with` lists the servers with which it will have caught up once the queued
+        // records are stored. A full sync counts if the other floor stayed the same on all pages.
+        // An ordinary pull counts for an incomplete catalog only if the other floor is not higher
+        // than its own, because the pull misses the removals between the two floors.
         let full_sync = request.full.take().filter(|full| full.floor == floor);
         if full_sync.is_some() {
             self.queued.caught_up_with.insert(peer, full_sync);
@@ -336,7 +347,7 @@ impl PullSchedule {
     }
 
     /// Gives up the pull that is under way, and schedules others from the voters. A digest would
-    /// start one too, but few may come to a server that lacks the newer members.
+    /// start a pull too, but a server whose catalog lacks the newer members may get few digests.
     pub(in crate::node::replica) fn retry_after_failed_write(&mut self, cx: &Ctx) {
         self.in_flight = None;
         for voter in cx.other_voters() {
@@ -361,6 +372,7 @@ impl PullSchedule {
 /// and below `their_floor`, and this catalog lacks it and refuses it as removed. An operator has to
 /// resolve that.
 fn is_unmergeable(catalog: &Catalog, (key, record): &CatalogEntry, their_floor: u64) -> bool {
+    // A `bound` record overrides an entry of the config file, and expires with that file's version.
     let is_settled = record.value.is_some() && record.bound.is_none() && record.stamp.count <= their_floor;
     is_settled && their_floor >= catalog.floor() && catalog.get(key).is_none() && !catalog.wants(key, record)
 }

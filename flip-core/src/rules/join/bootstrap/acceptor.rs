@@ -1,8 +1,11 @@
 //! The acceptor's side of bootstrapping a cluster: answers the requests of the other *seeds*, the
 //! servers that choose the first members (the *founders*) by single-decree Paxos.
 //!
-//! Queries, prepares and accepts all have the form of a `SeedMessage`, and all get the same answer:
-//! this server's present vote. The proposer sees from that vote whether its request has succeeded.
+//! A proposer first sends a *query*, which only asks for the state of each seed, and then the
+//! prepare and the accept of Paxos. All three have the form of a `SeedMessage`, and all get the
+//! same answer: this server's present *vote*, which is the ballot that it has promised and the
+//! founders that it has accepted. The proposer sees from that vote whether its request has
+//! succeeded.
 
 use rand::RngExt;
 
@@ -60,8 +63,14 @@ impl Bootstrap<'_> {
         // has learned from its query. A query has session 0, and so changes nothing.
         let is_for_this_process = session == self.own_state.session;
         let founders = requested.accepted.as_ref().map(|(_, founders)| founders);
+        // This server has withdrawn its vote for the `rejected_founders`, because they are missing.
+        // If it voted for them again, seeds that withdraw at different times would keep passing
+        // that vote to each other.
         let has_rejected_founders = founders.is_some() && founders == self.rejected_founders.as_ref();
 
+        // A vote must not found a second cluster beside an existing one. So `may_vote` is false if
+        // one of the last responses may have come from a member, and `is_listening` is true while a
+        // cluster outside of the seeds may still make itself known.
         self.may_vote
             && !self.is_listening
             && is_for_this_process

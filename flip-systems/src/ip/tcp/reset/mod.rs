@@ -49,10 +49,11 @@ struct ResetterState {
     sock_diag: Mutex<Option<SockDiag>>,
     /// The clients that other servers have reported for their addresses.
     peer_clients: Mutex<PeerClientTable>,
-    /// The sockets that send tickle ACKs, for IPv4 and IPv6.
+    /// The sockets that send tickle ACKs, for IPv4 and IPv6. A *tickle ACK* provokes an answer from
+    /// a client, to which the new holder's kernel replies with a reset.
     raw_sockets: [OnceLock<Socket>; 2],
     tickle_tasks: Mutex<BTreeMap<IpAddr, BackgroundTask>>,
-    /// Addresses that have left, and whose connections are still there.
+    /// Addresses that have left this server, and whose connections `sweep` still has to destroy.
     pending_sweep: Mutex<BTreeSet<IpAddr>>,
     /// Held by the task that is sending tickle ACKs.
     send_permit: Semaphore,

@@ -28,13 +28,13 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub trait Environment: Send + Sync {
     /// As [`clock::now`].
     fn now(&self) -> Time;
-    /// As [`clock::generation`].
+    /// Returns a number that tells this run of a node from earlier ones ([`clock::generation`]).
     fn generation(&self) -> u64;
     /// As [`entropy`](crate::os::entropy).
     fn random(&self, buffer: &mut [u8]) -> io::Result<()>;
     /// As [`resolve_host`](crate::net::lookup::resolve_host).
     fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<IpAddr>, String>>;
-    /// As [`stream::exchange`].
+    /// Sends one request by TCP, and returns the response ([`stream::exchange`]).
     fn exchange(&self, to: SocketAddr, data: Vec<u8>) -> BoxFuture<'static, io::Result<Vec<u8>>>;
     /// Returns whether the clock jumps ahead whenever all tasks wait, as tokio's paused one does.
     #[doc(hidden)]
@@ -45,9 +45,11 @@ pub trait Environment: Send + Sync {
 
 /// The ports of one node, and the timer on which it waits with them.
 pub trait Sockets: Send + Sync {
-    /// As [`stream::serve`].
+    /// Accepts TCP connections, and passes the requests that `filter` admits to `frames`
+    /// ([`stream::serve`]).
     fn serve(&self, filter: FilterWatch, frames: FrameSender) -> BoxFuture<'static, ()>;
-    /// As [`stream::ask`].
+    /// Sends one request by TCP, and passes the response or the failure to `frames`
+    /// ([`stream::ask`]).
     fn ask(&self, to: SocketAddr, data: Vec<u8>, frames: FrameSender) -> BoxFuture<'static, ()>;
     /// As [`UdpPort::send_to`].
     fn send_to(&self, data: &[u8], to: SocketAddr);
@@ -57,7 +59,8 @@ pub trait Sockets: Send + Sync {
     fn wait(&mut self, deadline: Option<Time>) -> BoxFuture<'_, io::Result<()>>;
     /// Opens the sockets for the additional networks of a config.
     fn configure(&mut self, _config: &Config) {}
-    /// As [`SuspendDetector::noticed`].
+    /// Returns how long the machine was suspended since the last call, if it was
+    /// ([`SuspendDetector::noticed`]).
     fn suspended(&mut self) -> Option<Duration> {
         None
     }

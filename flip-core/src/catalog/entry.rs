@@ -224,7 +224,8 @@ pub struct CatalogRecord {
     pub value: Option<Arc<str>>,
     /// The time and author of the change.
     pub stamp: LamportStamp,
-    /// The stamp with which the key was added. It determines the order of the list.
+    /// The stamp with which the key was added. Added entries, such as the items of a system, are
+    /// listed in the order of these stamps.
     pub born: LamportStamp,
     /// The version of the config file whose entry this record replaces or hides; none if no file
     /// has the key. The record expires when a higher version takes effect.

@@ -48,8 +48,10 @@ impl CatalogTransaction {
         // it.
         let is_promised = may_have_more_voters && votes.unwrap_or_else(|| !catalog.file_lists_voters());
 
-        // In a large cluster, flip chooses the voters.
+        // In a large cluster without a list, flip chooses the voters.
         let voters_are_automatic = listed.is_none() && !may_have_more_voters;
+        // No vote is promised if flip chooses, or to the first server of a cluster, which has no
+        // others whose quorum it could endanger. An explicit `votes` is then applied at once.
         if ids.is_empty() || voters_are_automatic {
             return match votes {
                 Some(votes) => self.set_vote(catalog, id, votes, stamp),
@@ -57,8 +59,8 @@ impl CatalogTransaction {
             };
         }
 
-        // Without a list, all servers vote, including the new one. So the present servers are
-        // written down as the list.
+        // Without a list, the new server would vote at once, like all others. To prevent that, the
+        // present servers are written down as the list.
         if listed.is_none() {
             self.set_voters(catalog, ids, stamp);
         }
@@ -80,6 +82,7 @@ impl CatalogTransaction {
 
         let listed = catalog.listed_voters();
         let has_list = listed.is_some();
+        // Without a list, start from the voters that flip chooses by default.
         let mut voters = listed.unwrap_or_else(|| {
             let ids = catalog.server_ids();
             let shorts = ShortId::of_all(ids.iter().map(String::as_str));
@@ -154,7 +157,9 @@ impl CatalogTransaction {
     }
 
     /// Keeps the votes when a later config file without `voters` takes effect: servers that had no
-    /// vote still have none, and servers that are new in the file get one when they run.
+    /// vote still have none, and servers that are new in the file get one when they run. Does
+    /// nothing if the new settings list the voters, or if the cluster has reached the size limit
+    /// for all servers to vote.
     pub(crate) fn preserve_voters(
         &mut self,
         catalog: &mut Catalog,
@@ -188,7 +193,8 @@ impl Catalog {
         self.value(&promised_vote_key(id)).is_some()
     }
 
-    /// Returns whether a server has no vote only because enough others had one when it joined.
+    /// Returns whether a server is a spare that may get a vote. Spares do not count if the config
+    /// file lists the voters.
     #[must_use]
     pub(crate) fn is_spare_voter(&self, id: &str) -> bool {
         self.has_spare_vote_note(id) && !self.file_lists_voters()

@@ -70,7 +70,8 @@ impl<'a> JoinTasks<'a> {
         config: &Config,
         serve: impl FnOnce(FilterWatch, FrameSender) -> BoxFuture<'static, ()>,
     ) {
-        // The sealer is made only for its filter, which tests the header of each incoming frame.
+        // A sealer encrypts a node's messages. This one is made only for its filter, which tests
+        // the header of each incoming frame, so its session number (0) is never used.
         let sealer = PacketSealer::new(Arc::new(config.clone()), KeyRing::new(config.key.clone()), 0);
         let (_, filter) = watch::channel(Arc::clone(sealer.filter()));
         self.acceptor = serve(filter, self.request_sender.clone());

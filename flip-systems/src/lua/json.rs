@@ -58,6 +58,7 @@ pub(super) fn array(lua: &Lua) -> mlua::Result<Table> {
     }
 
     let table = lua.create_table()?;
+    // With this field, scripts can neither get nor replace the shared metatable.
     table.raw_set("__metatable", "array")?;
     lua.set_named_registry_value(ARRAY_METATABLE_KEY, &table)?;
     Ok(table)
@@ -71,8 +72,11 @@ pub(super) fn from_lua(lua: &Lua, value: &Value, meter: &Meter) -> Result<Json, 
 
 struct JsonReader<'m> {
     meter: &'m Meter,
+    /// The metatable that marks arrays.
     array: Table,
+    /// The number of values read so far.
     values: usize,
+    /// The total length of the strings read so far.
     bytes: usize,
 }
 

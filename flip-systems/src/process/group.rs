@@ -10,7 +10,8 @@ use crate::process::stuck_processes;
 /// have been started as one (`process_group(0)`).
 pub(crate) struct ProcessGroup {
     leader: Option<Pid>,
-    /// If the group is killed, it is recorded under this key in [`stuck_processes`].
+    /// If the group is killed, it is recorded under this key in [`stuck_processes`], so that the
+    /// same program is not started again before the group has exited.
     key: Option<String>,
 }
 

@@ -48,6 +48,7 @@ pub fn run(args: &SimulateArgs) -> Outcome {
     let mut done = 0;
     for kind in &args.faults {
         for seed in 1..=args.seeds {
+            // There is no outcome if the simulator does not know this kind of fault.
             if let Some(outcome) = sim::simulate_file(&file, kind, seed) {
                 results.add(kind, &outcome);
             }

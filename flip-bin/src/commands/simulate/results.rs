@@ -1,6 +1,8 @@
 //! Collects the results of `flip simulate`, and formats them as a table or as JSON.
 //!
-//! Each run (one kind of fault, one seed) gives one sample for each item. A row of the report has
+//! Each run (one kind of fault, one random seed) gives one sample for each item. A sample has the
+//! item's longest time without a holder (`longest_none`), its longest time with two holders or more
+//! (`longest_two`), and how often a server became its holder (`arrivals`). A row of the report has
 //! the worst and the median of the samples of one item and one kind of fault.
 
 use std::collections::BTreeMap;
@@ -16,6 +18,7 @@ pub struct SimulationResults<'a> {
     config: &'a Config,
     /// The kinds of faults in the order of the command line; for each item, one sample per seed.
     samples_by_fault: Vec<(String, Vec<Vec<ItemTally>>)>,
+    /// The first violation that was found for each guarantee and kind of fault.
     violations: BTreeMap<String, String>,
 }
 

@@ -43,6 +43,8 @@ pub fn read(
         };
 
         let mut unit = units.remove(at);
+        // In a sync group, keepalived ignores tracked scripts that have a weight (a change of the
+        // priority), unless the group has one of the two keywords above.
         if !keeps_weights {
             tracking::remove_weighted(&mut unit, "in a sync group without sync_group_tracking_weight");
         }

@@ -1,5 +1,7 @@
 //! Patches the config after a few items were added, changed, removed or moved, without parsing the
-//! other items again. `ComposedConfig::after` tries this before a full rebuild.
+//! other items again. The config is composed from the *catalog*, the cluster's replicated store,
+//! which has one key for each server, system and item. `ComposedConfig::after` tries a patch before
+//! a full rebuild.
 //!
 //! 1. Group the changed keys of the catalog by system (`plan_patches`).
 //! 2. Load only the changed items, in a config without any other items (`load_changed_items`).
@@ -41,7 +43,7 @@ impl ComposedConfig {
         local: &LocalSettings,
         changed: &ChangedKeys<'_>,
     ) -> Option<Self> {
-        // A freeze or a new file affects all items.
+        // A freeze of the whole cluster affects all items, and so does a new config file.
         if self.config.frozen.is_some() || !self.has_file_of(catalog) {
             return None;
         }
@@ -59,11 +61,16 @@ impl ComposedConfig {
             };
 
             let new_items = loaded.by_system.remove(&at).unwrap_or_default();
+            // `created_stamps[at]` is `None` for a system that cannot be patched, such as one with
+            // IP addresses, which have to be validated against each other.
             let mut items = splice_items(&system.items, created_stamps[at].as_mut()?, patch, new_items);
             if items.len() > bounds::ITEMS {
                 return None;
             }
 
+            // A home is *dangling* if it names a server that takes no part in the item's system.
+            // The config remembers that it has such homes, because they take effect when that
+            // server joins the system.
             for item in &mut items {
                 if patch.homes.get(&item.id).is_some_and(|name| *name == item.name) {
                     has_dangling_homes |= self.update_home(catalog, at, item) == StoredHome::Dangling;
@@ -72,7 +79,9 @@ impl ComposedConfig {
             systems.push(system.with_items(items));
         }
 
-        // A full rebuild reports a limit that is exceeded.
+        // If the config may have become too long or has too many items, give up: the full rebuild
+        // reports the exceeded limit. One server may have to hold all items, and can report only
+        // `MAX_FACTS_PER_MEMBER` of them to the others.
         let max_text_len = self.max_text_len.checked_add(loaded.text_len)?;
         let item_count: usize = systems.iter().map(|system| system.items.len()).sum();
         if max_text_len > bounds::CATALOG_BYTES || item_count > limits::MAX_FACTS_PER_MEMBER {
@@ -124,14 +133,17 @@ impl ComposedConfig {
             entries.systems.get_mut(*at)?.items = items.collect();
         }
         let LoadedEntries { config, mut warnings, .. } = compose::load_effective(&entries, local).ok()?;
-        // Warnings about `apart` are false here, because the items that it names were left out.
+        // An item's key `apart` names other items. Those were left out of this config, so warnings
+        // about that key are false here.
         warnings.retain(|warning| matches!(warning.key, CatalogKey::Item(..)) && !warning.is_about_apart);
 
         for (at, expected) in changed {
             let items = &config.systems.get(at)?.items;
             let same_names =
                 items.iter().map(|item| &*item.name).eq(expected.iter().map(|&(_, name, _)| name));
-            // The limit on the number of health checks applies to all items together.
+            // Give up if the loaded items are not exactly those that the catalog keys name, because
+            // a patch finds items by those names. Also give up on an item with health checks,
+            // because the limit on their number applies to all items together.
             if !same_names || items.iter().any(|item| !item.checks.is_empty()) {
                 return None;
             }

@@ -69,7 +69,7 @@ fn resolve_system_items<'p>(
         let mut addresses = None;
         if is_ip {
             addresses = assignments.resolve(item, system, me, parsed, problems);
-            // One of the item's addresses belongs to another item, which has been reported.
+            // One of the item's addresses belongs to another item. `resolve` has reported that.
             if addresses.is_none() {
                 continue;
             }

@@ -48,11 +48,14 @@ impl Observer<'_> {
         if gossip.is_departing(cx, members, server) {
             return StandbyObstacle::planned("shutting down");
         }
+        // The server has declared itself inactive, and has published its reasons.
         if gossip.is_inactive(members, server) {
             return StandbyObstacle::fault(gossip.inactive_reasons(members, server).join(", "));
         }
 
         let reported = self.reported_problem(at, server);
+        // Some checks pass on only one server at a time, such as that for a database's primary. A
+        // standby is expected to fail them, so that is no fault.
         if items.may_fail_checks_as_standby(base, server, at) {
             return StandbyObstacle::planned(reported.unwrap_or_else(|| "unhealthy".to_owned()));
         }
@@ -60,6 +63,9 @@ impl Observer<'_> {
             return StandbyObstacle::fault(reported.unwrap_or_else(|| "hooks are failing".to_owned()));
         }
 
+        // The fitness is the state of the item's health checks and network link on that server.
+        // `Young` and `Unproven` both mean that too few checks have completed since the daemon's
+        // start: `Young` during its warm-up period, and `Unproven` after it.
         match items.fitness_on(base, server, at) {
             Fitness::Unproven if reported.is_some() => StandbyObstacle::fault(reported.unwrap_or_default()),
             Fitness::Unhealthy => StandbyObstacle::fault(reported.unwrap_or_else(|| "unhealthy".to_owned())),
@@ -68,6 +74,8 @@ impl Observer<'_> {
             }
             // Checks without a result count as a fault, because they may yet fail.
             Fitness::Young | Fitness::Unproven => StandbyObstacle::fault("waiting for health checks"),
+            // The other server has not reported on its items since it came up, so its fitness is
+            // not known yet.
             Fitness::Fit if server != cx.config.me && gossip.current_facts(members, server).is_none() => {
                 StandbyObstacle::fault("waiting for health checks")
             }
@@ -80,7 +88,8 @@ impl Observer<'_> {
         let record = self.base.members.view.get(server);
         match record.life {
             Liveness::Down => Some(StandbyObstacle::fault("down")),
-            // Somebody may have forgotten it, or its service does not start at boot.
+            // A long stop counts as a fault: the operator may have forgotten the server, or its
+            // service does not start at boot.
             Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => {
                 Some(StandbyObstacle::fault(
                     "stopped over 15 minutes ago; on that server, run: systemctl enable --now flip",

@@ -5,6 +5,10 @@
 //!   it (`Items::retry`).
 //! - The script of an `alive` hook has not finished its work, and has asked to be called again
 //!   (`flip.later`). Such a hook is *deferred*.
+//!
+//! `alive` is the hook that brings an item up. An *announcement* tells the network neighbours that
+//! an active item is here, and has its own `not_before` and count of failures. A *step* is one
+//! evaluation of an item, which starts the next hook if one is due.
 
 use std::time::Duration;
 
@@ -27,6 +31,7 @@ impl Items {
     /// limit, and varies by a quarter, so that servers that failed together do not try again
     /// together.
     pub(crate) fn retry_backoff(&mut self, base: &mut LowerLayers, failures: u32) -> Duration {
+        // The exponent is capped so that the power cannot overflow.
         let pause = limits::INITIAL_HOOK_BACKOFF * 2u32.pow(failures.saturating_sub(1).min(12));
         pause.min(limits::MAX_HOOK_BACKOFF).mul_f64(base.cx.rng.random_range(0.75..1.25))
     }
@@ -47,7 +52,9 @@ impl Items {
     }
 
     /// Schedules the next call of an `alive` hook that has asked for one (`flip.later`). `since` is
-    /// when it first did. Returns false if its `timeout` is over, so that it counts as failed.
+    /// the start of the first call in this series, or `None` if that is the call that has just
+    /// ended. The hook's timeout applies to the whole series. Returns false if the timeout is over,
+    /// so that the hook counts as failed.
     pub(crate) fn defer_alive(
         &mut self,
         base: &mut LowerLayers,
@@ -77,7 +84,8 @@ impl Items {
             item.hooks.deferred_since = None;
             item.hooks.not_before = None;
             item.hooks.error = None;
-            // The unfinished hook may have changed something, so `observe` has to check the item.
+            // The unfinished hook may have changed something. For an active item, `is_contested`
+            // makes the `observe` hook check it as soon as this server is its sole holder again.
             item.monitor.is_contested |= std::mem::take(&mut item.drift.must_rerun_alive);
         }
     }
@@ -134,6 +142,8 @@ impl ItemTable {
         Some(FailureStatus {
             error: item.hooks.error.clone()?,
             failures: item.hooks.failures.max(item.announcement.failures),
+            // A deferred hook whose pause is over is due now: `deferred_since` is in the past,
+            // which gives 0.
             retry_ms: retry.or(item.hooks.deferred_since).map(|at| millis(at.since(now))),
         })
     }

@@ -3,8 +3,9 @@
 //! [`Message`] describes each kind.
 //!
 //! The parts are `members` (failure detection), `gossip` (state that all servers share), `leases`,
-//! and `replica` (this node's copy of the *catalog*, the replicated config). `cx` has the channel
-//! to the other servers.
+//! `voters` (the agreement on which servers vote), and `replica` (this node's copy of the
+//! *catalog*, the replicated config). `cx` has the channel to the other servers. A *digest* is a
+//! hash of some state, by which two servers find out that their copies differ.
 //!
 //! Some messages keep older names: `Hint` is a suspicion of a server, `Marks` are the flags of
 //! drained servers and unreleased items, `Told` and `Heard` carry what scripts publish, and `Kept`
@@ -55,8 +56,12 @@ impl NodeParts {
                 self.replica.on_leave(&mut self.base, server);
             }
             Message::LeaveAck(leave) => members.on_leave_ack(cx, server, leave),
+            // Flaps are the recent verdicts that this node was down, as the sender remembers them.
             Message::Flaps(flaps) => members.merge_flaps(cx, cx.config.me, &flaps),
 
+            // Facts list the items that the sender holds, and the *generation* (life of the sender)
+            // that they belong to. `accept_sender` refuses them if that generation is over, or if
+            // the sender may be able to send but not to receive.
             Message::Facts(facts) => {
                 if self.accept_sender(server, facts.generation) {
                     let LowerLayers { cx, members, gossip, .. } = &mut self.base;
@@ -65,6 +70,8 @@ impl NodeParts {
             }
             Message::FactsWanted => gossip.on_facts_wanted(cx, members, server),
             Message::Digest(digest) => {
+                // While the catalogs differ, a change of the config may still be on its way, so a
+                // different config is not yet reported as a problem.
                 let is_replicating = replica.catalog_differs(cx, server);
                 gossip.on_digest(cx, members, server, digest, is_replicating);
             }
@@ -81,6 +88,8 @@ impl NodeParts {
             Message::Release(release) => leases.on_release(cx, server, &release),
 
             Message::Catalog(digest) => {
+                // If this node has recovered its catalog from another server, that copy may be
+                // outdated. This call fetches the sender's catalog if the digest suggests so.
                 replica.verify_recovery(cx, server, digest);
                 replica.on_catalog_digest(base, server, digest);
             }
@@ -100,6 +109,7 @@ impl NodeParts {
                 members.on_feature_version(cx, server, version);
                 self.schedule_voter_agreement();
             }
+            // The sender reports on which network paths it receives from this node.
             Message::Ways(report) => cx.channel.paths.on_report(cx.addr_of(server), report, cx.now),
             // These are too long for a datagram, and arrive through `on_request` and `on_response`.
             Message::State(_) | Message::Exchange(_) => {}
@@ -113,9 +123,9 @@ impl NodeParts {
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         members.on_ballot(cx, server, ballot);
 
-        // The sender hears a server that this node may not hear. In such a partial partition, that
-        // server's reports of its items arrive only through the sender. A digest (a hash of this
-        // node's state) makes the sender pass them on.
+        // The ballot may show that its sender hears the subject of the vote, which this node may
+        // not hear. In such a partial partition, the subject's reports of its items arrive only
+        // through the sender. A digest makes the sender pass them on.
         let subject = cx.server_of(ballot.about);
         if subject.is_some_and(|subject| members.voters_that_hear(cx, subject, cx.now).contains(&server)) {
             gossip.send_digest(cx, members, server);
@@ -134,7 +144,8 @@ impl NodeParts {
         }
     }
 
-    /// Handles a long message that may want an answer.
+    /// Handles a long message that may want an answer: the sender's whole gossip state (`State`),
+    /// or a page of a catalog or a request for one (`Exchange`). The answer goes back by `conn`.
     pub(super) fn on_request(&mut self, conn: u64, server: usize, message: Message) {
         match message {
             Message::State(state) => {

@@ -1,13 +1,16 @@
 //! Evens out homes after concurrent changes of a system's members, such as joins through different
 //! servers. An item's *home* is the server to which it belongs when all is well.
 //!
-//! Each of those changes assigns homes without knowing the other changes. It also leaves a note in
-//! the catalog (the cluster's replicated config) that says for which members it did so. If the note
-//! that wins names other members than the system has, one server rebalances the homes and corrects
-//! the note. Only a change of the members outdates the note, so this cannot loop.
+//! Each of those changes assigns homes without knowing the other changes. It also writes a note
+//! into the catalog (the cluster's replicated config) that says for which members it did so. A
+//! system has only one such note, so the latest write wins. If C and D join A and B at once, the
+//! note ends up standing for A, B, C or for A, B, D, although the system has all four members. One
+//! server then rebalances the homes and corrects the note. Only a change of the members outdates
+//! the note, so this cannot loop.
 //!
-//! The items of programs that embed flip are left to the [`balancer`](super::balancer), unless all
-//! voters run an older release.
+//! The sharded systems of programs that embed flip are left to the [`balancer`](super::balancer),
+//! which runs on the voters. They are rebalanced here only if no voter can run it, for example
+//! because all voters have an older release.
 
 use std::time::Duration;
 
@@ -16,8 +19,9 @@ use crate::catalog::homes;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 
-/// How long the servers must be unchanged before the first one rebalances. Each other server waits
-/// this much longer than the one before it, which may run an older release or have a full disk.
+/// How long the servers must be unchanged before the first live one, in the config's order,
+/// rebalances. Each later server waits this much longer than the one before it, and so steps in if
+/// that one cannot write the homes because it runs an older release or has a full disk.
 const REBALANCE_DELAY: Duration = Duration::from_secs(1);
 
 impl ReplicaManager {
@@ -39,8 +43,9 @@ impl ReplicaManager {
         }
     }
 
-    /// Queues the new homes if a rebalance is due. If this is a bad time, the next call of
-    /// `schedule_rebalance` schedules another.
+    /// Queues the new homes for the next write of the catalog, if a rebalance is due. The rebalance
+    /// is dropped if this node has no quorum, or if its catalog is incomplete, is being written or
+    /// is not applied as its config. The next call of `schedule_rebalance` then schedules another.
     pub(crate) fn rebalance_if_due(&mut self, base: &LowerLayers) {
         let Some(replica) = &mut self.replica else { return };
         let is_due = replica.rebalance_due.take_if(|at| *at <= base.cx.now).is_some();

@@ -1,6 +1,7 @@
-//! Moves this node from one founding to another. A *founding* is a bootstrap of the cluster,
-//! together with all voter sets that descend from it. `node::discovery` calls most of these
-//! methods.
+//! Moves this node from one founding to another. The *voters* are the servers whose majority grants
+//! the leases of items, and each change of them makes a new *set* with a higher number. A
+//! *founding* is a bootstrap of the cluster, together with all sets that descend from it.
+//! `node::discovery` calls most of these methods.
 //!
 //! - If two clusters meet, one of them *yields*: its members adopt the other's set (`adopt_set`,
 //!   rule V18 in `rules::voters`).
@@ -48,7 +49,10 @@ impl VoterAgreement {
         }
     }
 
-    /// Prepares the tokens, the catalog and the disk for the switch from the set `own` to `set`.
+    /// Prepares the switch from the set `own` to `set`. After a split brain, in which both sides
+    /// may have held the same items, it raises the fencing tokens of leases above those of `own`.
+    /// It also tells the catalog (the replicated config) why the founding changes, and replaces the
+    /// disk id if necessary.
     fn abandon_set(
         &mut self,
         base: &mut LowerLayers,
@@ -59,9 +63,12 @@ impl VoterAgreement {
     ) {
         let is_same_founding = own.founding == set.founding;
         let is_unrelated = own.founding.root != set.founding.root;
+        // This node's side can have granted leases only if it has a majority that is able to grant.
         let may_have_holders = self.sees_majority(base) && base.leases.can_grant(base.cx.now);
-        // It is no split brain if the other set directly follows this node's set: its leases
-        // need a majority of this node's set too (V4), so no item can have had two holders.
+        // It is no split brain if each majority of the other set overlaps each majority of this
+        // node's set, because then no item can have had two holders (V4). That is so if the other
+        // set still needs a majority of this node's voters, as its `former` ones, or if it only
+        // fills in the disks of voters that were absent at the bootstrap.
         let shares_quorum = set.former.as_ref() == Some(&own.voters) || own.only_gains_disks_in(&set.voters);
         let is_successor = is_same_founding && shares_quorum;
         let is_split_brain = is_unrelated || (may_have_holders && !is_successor);
@@ -70,14 +77,16 @@ impl VoterAgreement {
             base.cx.emit(Alert::SplitBrain { other: from, prevails: false });
             self.raise_tokens_above(base, replica, own);
         }
-        // After a split brain, this node's catalog (the replicated config) belongs to the
-        // losing cluster, and has to be replaced. Otherwise, another founding means that the
-        // others have recovered the quorum without this node.
+        // After a split brain, this node's catalog belongs to the losing cluster. So `note_yielded`
+        // starts a *rejoin*, which replaces that catalog, unless the server is listed in its own
+        // config file. Another founding without a split brain means that the others have recovered
+        // the quorum without this node, so they may lack edits that this node has acknowledged.
         if is_split_brain && !is_same_founding {
             replica.note_yielded(Some(own.founding.id));
         } else if !is_same_founding {
             replica.set_missed_recovery(true);
         }
+        // The rejoin is called off if this node is back in the founding that it had left.
         replica.note_founding(set.founding.id);
 
         if is_same_founding && self.sees_majority(base) && set.number <= own.number {
@@ -102,8 +111,10 @@ impl VoterAgreement {
         let replaced = self.set().map(|set| set.founding);
         let set = self.first_set_with(&mut base.cx, &[me], replaced);
 
+        // Any evidence that this server was removed is void in the new founding.
         base.members.forget_removal(&mut base.cx);
-        // A set that was chosen without this node's knowledge may have granted leases.
+        // A set that was chosen without this node's knowledge may have granted leases, so nothing
+        // new is granted until those have expired.
         base.leases.voter_set_changed(&base.cx.config, base.cx.now);
         replica.trust_own_catalog(base);
         self.change_source(base, VoterSource::Member(set));
@@ -137,6 +148,7 @@ impl VoterAgreement {
         self.majority_reported_until = base.cx.now + REPORTED_MAJORITY_TTL;
     }
 
+    /// Returns the earliest time at which this node, if it has no set yet, may found a cluster.
     pub(super) fn earliest_founding(&self) -> Time {
         self.listens_until.max(self.founding_postponed_until)
     }

@@ -1,4 +1,4 @@
-//! Spreads the voter set to all servers.
+//! Spreads the voter set, the numbered list of the servers that vote, to all servers.
 //!
 //! 1. Servers send each other their [*status*](super::status): a summary of their set, the id of
 //!    their state dir (their *disk*), and the revision of the state that is stored there.
@@ -28,13 +28,17 @@ impl VoterAgreement {
         status: VoterStatus,
         wants_answer: bool,
     ) {
+        // The status may allow the agreement a next step, so `advance` has to run again.
         self.is_due = true;
         let peer = self.peers.entry(base.cx.config.servers[from].id.clone()).or_default();
         let known_revision = peer.record_status(status, base.cx.addr_of(from), base.cx.now);
         base.members.note_voter_set(from, status.source.set().map(|set| set.id));
+        // The next fencing token of a lease has to be above all that the sender knows.
         base.leases.token_counter.observe(status.highest_token);
 
-        // If the other server has seen a later revision of this disk, the disk is a snapshot.
+        // `seen` is the highest revision of this node's disk that the sender has seen. If the disk
+        // has a lower one now, it was restored from a snapshot, and may have forgotten votes. So it
+        // gets a new id, with which this server no longer counts as the voter that cast them.
         let is_snapshot = status
             .seen
             .is_some_and(|(disk, revision)| disk == self.state.disk && revision > self.state.revision);
@@ -79,6 +83,8 @@ impl VoterAgreement {
                     self.mark_settled();
                 }
             }
+            // The other server has no set, or one of another founding. Its `on_set` decides whether
+            // it takes this one.
             (VoterSource::Member(_), _) => self.send_set(base, from),
             (VoterSource::Unfounded | VoterSource::Legacy { .. }, theirs) => return theirs.set().is_some(),
         }
@@ -141,7 +147,8 @@ impl VoterAgreement {
                 let addr = base.cx.addr_of(from);
                 self.adopt_set(base, replica, addr, Side { set: &set, has_majority: has_quorum });
             }
-            // This node has given that founding up. Its status makes the sender do the same.
+            // This node has given that founding up, to work with an older release. Its status makes
+            // the sender do the same.
             VoterSource::Legacy { abandoned: Some(abandoned) }
                 if *abandoned == set.founding || abandoned.replaces(&set.founding) =>
             {

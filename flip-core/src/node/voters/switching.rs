@@ -1,5 +1,6 @@
-//! Switches this node to another voter set, or to none. Every change of the set goes through
-//! `change_source`, whether this node has chosen the set or learned of it.
+//! Switches this node to another voter set, or to none. The *voters* are the servers whose majority
+//! grants leases, and the voters of one set choose the next set by Paxos. Every change of the set
+//! goes through `change_source`, whether this node has chosen the set or learned of it.
 //!
 //! - A *founding* is a bootstrap of the cluster: a first set, and all sets that descend from it.
 //! - A *disk* is the random id of a server's state dir. A voter counts only with the disk that its
@@ -18,7 +19,8 @@ use crate::rules::voters::settlement::Settlement;
 use crate::wire::voters::{Acceptor, VoterSource};
 
 impl VoterAgreement {
-    /// Goes on with another set, or without one.
+    /// Changes where this node takes its voters from. `source` has the new set, or else says that
+    /// the node has no set yet or takes the voters from its config.
     pub(super) fn change_source(&mut self, base: &mut LowerLayers, source: VoterSource<VoterSet>) {
         let me = &base.cx.config.my().id;
         if self.set().is_some_and(|set| set.involves(me)) {
@@ -39,8 +41,14 @@ impl VoterAgreement {
             self.prepare_for_other_founding(base, source.set());
         }
 
+        // The old set is needed until the promises under it have ended, and only then is the new
+        // set *settled*. `settlement` collects the voters' reports that show this, anew for each
+        // set.
         self.promises_end = base.leases.promises_end();
         self.settlement = Settlement::default();
+        // The rest belongs to the old set too: the Paxos attempt to choose its successor, another
+        // member's report of its majority, and the voters at which its changes aimed (`goal`).
+        // Polling for the status of other servers starts again with the shortest pause.
         self.attempt.reset();
         self.majority_reported_until = Time::ZERO;
         self.goal = None;
@@ -49,20 +57,24 @@ impl VoterAgreement {
 
         self.update(|state| {
             state.source = source;
+            // `acceptor` has this server's Paxos votes on the successor of the old set.
             state.acceptor = Acceptor::default();
         });
     }
 
     /// Prepares the quarantine and the disk for the set `next` of another founding, or for no set.
     fn prepare_for_other_founding(&mut self, base: &mut LowerLayers, next: Option<&VoterSet>) {
-        // A new disk may skip the quarantine if `next` does not name it: this server then counts
-        // only from a later set on, and the change to that set outlasts the promises of the disk
-        // that this server had before (V3).
+        // A server with a new disk may have made promises with an earlier disk, which is why it
+        // needs the quarantine too. It may skip the quarantine if `next` does not name the new
+        // disk. Its grants then count only once a later set names that disk, and the change to that
+        // set takes longer than the old promises last (V3).
         let is_unnamed =
             next.is_some_and(|set| set.all_voters().all(|voter| voter.disk != Some(self.state.disk)));
         base.leases.skip_quarantine(self.has_unused_disk && is_unnamed);
         self.has_unused_disk = false;
 
+        // A founding *replaces* an earlier one if it was made in its place, as after a lost quorum.
+        // Any other founding counts as unrelated here.
         let is_unrelated =
             self.set().zip(next).is_some_and(|(own, next)| !next.founding.replaces(&own.founding));
         if is_unrelated {
@@ -74,7 +86,7 @@ impl VoterAgreement {
     }
 
     /// Draws a new disk id and forgets the Paxos votes, like a server that has lost its disk. This
-    /// server then has no seat until a set names the new id.
+    /// server then counts as no voter until a set names the new id.
     pub(super) fn replace_disk(&mut self, base: &mut LowerLayers) {
         let disk = DiskId(base.cx.random_number());
         self.update(|state| {

@@ -2,8 +2,10 @@
 //!
 //! The status uses this to warn of *unprotected* items, which have no standby. For each holder, the
 //! rules of placement are evaluated as if that holder were down. A takeover needs another server
-//! that the config allows, a quorum without the holder (unless `"isolated": "take"`), and working
-//! checks on that other server.
+//! that the config allows, working checks on that server, and a quorum without the holder.
+//!
+//! The item's policy `isolated` changes the need for a quorum. With `Take`, none is needed. With
+//! `Drop`, even the holder keeps the item only while a quorum renews its *lease*.
 
 use std::collections::BTreeMap;
 
@@ -36,8 +38,9 @@ pub enum TakeoverBlocker {
     Servers,
 }
 
-/// Returns the items that no server could take if their holder died, in listed order. A last
-/// resort whose checks fail does not count, nor does a server whose checks have no result yet.
+/// Returns the items that no server could take if their holder died, in listed order. A server
+/// counts as a standby only if its checks pass. So a server whose checks have no result yet does
+/// not count, nor does one with failing checks that placement would use as a last resort.
 ///
 /// For an item that follows a role, such as that of a primary, a server may fail its checks: it can
 /// have the item once it gets the role.
@@ -56,6 +59,7 @@ pub(crate) fn unprotected_items_given_problems(
 ) -> Vec<UnprotectedItem> {
     let mut unprotected = Vec::new();
     let systems = config.systems.iter().enumerate();
+    // The items of a system in trial mode are still managed by another failover tool.
     for (system, spec) in systems.filter(|(_, spec)| !spec.trial) {
         // The rules are computed once for each holder, and serve for all of its items.
         let mut rules_without_holder = BTreeMap::new();
@@ -63,11 +67,13 @@ pub(crate) fn unprotected_items_given_problems(
             let mut holders = state.present.live_holders(item_spec);
             let Some(holder) = holders.next() else { continue };
 
-            // A second fit replica protects the item, unless it needs a lease: the holder's death
-            // may also end the quorum that renews the lease.
+            // In a replicated system, several servers hold the item at once. A second holder whose
+            // checks pass protects the item, unless it needs a lease: the first holder's death may
+            // also end the quorum that renews the lease.
             let has_other_replica = spec.kind == SystemKind::Replicate
                 && item_spec.policy.isolated != IsolationPolicy::Drop
                 && holders.any(|other| state.present.fitness(other, item_spec) == Fitness::Fit);
+            // A retired item is no longer in the config file, and only waits to be released.
             if item_spec.retired || has_other_replica {
                 continue;
             }
@@ -124,7 +130,8 @@ fn takeover_blocker(
     let has_standby = other_servers.any(|server| {
         let fitness = present.fitness(server, item);
         if follows_role {
-            // The checks of a standby fail until it gets the role.
+            // The checks of a standby fail until it gets the role, so any result will do. Only
+            // `Young` and `Unproven` mean that there is no result yet.
             let has_result = !matches!(fitness, Fitness::Young | Fitness::Unproven);
             present.is_live(server) && has_result && !has_problem(at, server)
         } else {

@@ -75,6 +75,7 @@ fn read_sysctl_files() -> String {
 /// Returns whether `settings` sets this sysctl to 0. Names may have dots or slashes.
 fn is_set_to_zero(settings: &str, name: &str) -> bool {
     settings.lines().any(|line| {
+        // In sysctl.d(5), a leading `-` only means that a failure to set the value is ignored.
         let given = line.trim_start_matches('-').split_once('=');
         given.is_some_and(|(key, value)| key.trim().replace('.', "/") == name && value.trim() == "0")
     })

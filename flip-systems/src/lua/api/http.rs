@@ -83,6 +83,7 @@ fn parse_request(context: &ApiContext, options: &Value) -> ApiResult<HttpRequest
             _ => return Err("http: `cert_file` and `key_file` must be set together".to_owned()),
         };
 
+    // With `lines`, the request ends after that many lines, without awaiting the rest of the body.
     let lines = match optional_field("http", options, "lines", text)? {
         Some(digits) => Some(
             digits.parse::<NonZeroUsize>().map_err(|_| "http: lines: expected a whole number, at least 1")?,

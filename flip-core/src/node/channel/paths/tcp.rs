@@ -4,8 +4,10 @@
 //! `membership::transports` adds the TCP path if streams pass but no datagrams do. A datagram that
 //! arrives by TCP adds it too. A timer calls `remove_unneeded_tcp_paths`.
 //!
-//! The *best* path is the one that carries the traffic while all is well. A *report* is the
-//! server's list of the paths on which it receives from this node.
+//! The *best* path is the one that carries the traffic while all is well. While the server is
+//! *suspected* of being unreachable, datagrams go on all paths, and the first new datagram from the
+//! server ends the suspicion and makes its path the best one. A *report* is the server's list of
+//! the paths on which it receives from this node, with one bit for each path (`reported_mask`).
 
 use std::net::SocketAddr;
 
@@ -21,6 +23,8 @@ impl PathTable {
             return index;
         }
 
+        // The suspicion makes datagrams go on the new path too. `reported_at` is set so that the
+        // path is not removed as unused before the server has had time to report.
         peer.suspected_since.get_or_insert(now);
         peer.reported_at = now;
         peer.paths.push(NetworkPath::new(PathTarget { address: server, by_stream: true }));
@@ -46,7 +50,9 @@ impl PathTable {
         Some(if was_heard { Transport::Udp } else { Transport::UdpOrRefused })
     }
 
-    /// Closes the TCP paths that are no longer needed, and forgets the servers with one path left.
+    /// Closes the TCP paths that are no longer needed. A server with only one path left is
+    /// forgotten, because a server without an entry is simply reached by UDP at its primary
+    /// address.
     pub(crate) fn remove_unneeded_tcp_paths(&mut self, now: Time) {
         for peer in self.servers.values_mut() {
             peer.remove_unneeded_tcp_path(now);
@@ -60,7 +66,8 @@ impl PeerPaths {
     /// TCP was never the best path, it is enough that UDP works now: the TCP path may have been
     /// opened only because the server was starting or overloaded.
     fn remove_unneeded_tcp_path(&mut self, now: Time) {
-        // A server reports as long as it needs TCP. Its last report may be wrong by now.
+        // A server keeps reporting as long as it needs TCP. Once it has stopped, its last report
+        // may be wrong, so forget that report, and take the first path on which datagrams arrive.
         let has_stopped_reporting = now.since(self.reported_at) >= PATH_IDLE_TIMEOUT;
         if self.tcp_path_index().is_some() && has_stopped_reporting {
             self.reported_mask = None;
@@ -73,6 +80,9 @@ impl PeerPaths {
             return;
         }
 
+        // The best path is a UDP path here. It works if datagrams have arrived on it for a minute
+        // (four times the failback delay) without a long gap. If TCP was never needed, it is enough
+        // that they arrive now, and that the server's report confirms the other direction.
         let is_stable = best.stable_since.is_some_and(|since| now.since(since) >= 4 * PATH_FAILBACK_DELAY);
         let has_never_failed = !self.has_needed_tcp && self.reported_mask.is_some();
         let udp_works =

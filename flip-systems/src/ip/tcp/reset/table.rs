@@ -26,6 +26,7 @@ pub(super) struct PeerClientTable {
 }
 
 struct ClientList {
+    /// The server that sent the list.
     from: usize,
     generation: u32,
     version: u32,

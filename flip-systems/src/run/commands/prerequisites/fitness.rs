@@ -1,9 +1,11 @@
 //! Tells the node when this server is *unfit* for an item because the item's runner is missing. The
 //! node then places the item on another server.
 //!
-//! The *runner* is the `flip run` process that executes the item's prerequisites. It counts as
-//! missing at once if it exits while the prerequisites should run, and otherwise after it has been
-//! absent for `RUNNER_RESTART_TIMEOUT`. The event loop calls `take_problem_changes` in every turn.
+//! An item's *prerequisites* are commands that have to start before its address is added, and the
+//! *runner* is the `flip run` process that executes them. The runner counts as missing at once if
+//! it exits while the prerequisites should run (it is *lost*), and otherwise after it has been
+//! absent for `RUNNER_RESTART_TIMEOUT` (it is *overdue*). The event loop calls
+//! `take_problem_changes` in every turn.
 
 use flip_core::Time;
 use flip_core::id::{ItemId, ItemRef};
@@ -85,11 +87,13 @@ impl CommandRegistry {
 impl Prerequisites {
     /// Returns what the node has to be told about the runner now.
     fn runner_report(&self, status: LeaseStatus, now: Time) -> ReportedRunner {
-        // An item that is already here may have got its prerequisites by a config change. It stays
-        // even without a runner.
+        // An overdue runner does not drive away an item that is already here, because a config
+        // change may have given the item its prerequisites after it arrived.
         let is_here = matches!(status, LeaseStatus::Here(_) | LeaseStatus::Leaving(_));
         let lacks_runner = self.is_runner_lost || (self.is_runner_overdue(now) && !is_here);
 
+        // An ineligible server never takes the item, so it needs no runner: the config gives the
+        // item to other servers, or another failover tool still manages it.
         if lacks_runner && !self.is_ineligible {
             ReportedRunner::Missing(self.missing_runner_message())
         } else {

@@ -28,7 +28,8 @@ use crate::member::Membership;
 pub(crate) struct AgentHandle {
     pub(crate) membership: Arc<ArcSwap<Membership>>,
     pub(crate) health: Arc<ArcSwap<Health>>,
-    /// Locked during a whole declaration, because each one edits this member's entry in the config.
+    /// Locked during a whole *declaration*, in which the program registers a system (a named set of
+    /// items), because each declaration edits this member's entry in the config.
     declarations: Mutex<Declarations>,
     requests: mpsc::UnboundedSender<Request>,
     /// A change asks the agent to leave, and dropping it aborts the agent.
@@ -118,6 +119,7 @@ impl AgentHandle {
                 return Ok(());
             }
 
+            // The `false` is `force`, which would override the cluster's safety checks.
             match self.command(Command::from_edits(edits, false)).await {
                 Ok(_) => return Ok(()),
                 Err(CommandError::Refused(_) | CommandError::Ended) if Instant::now() < deadline => {

@@ -1,10 +1,13 @@
 //! Publishes the members and the owners of items, for readers that never wait for the node.
 //!
 //! A *snapshot* is an immutable value that the agent swaps in at the end of a turn of the event
-//! loop. Both kinds are made from *facts*, which each member publishes about itself: the items that
-//! it holds, and its tags, which the node calls *script facts*. The node has a *revision* number
-//! for the facts, so comparing that shows whether a new snapshot is needed. For any other change,
-//! such as a new config, the agent calls `invalidate`.
+//! loop. There is one snapshot of the members, and one of the owners for each *system* (a named set
+//! of items). Both kinds are made from *facts*, which each member publishes about itself: the items
+//! that it holds, and its tags, which the node calls *script facts*.
+//!
+//! The node has a *revision* number for the facts, so comparing that shows whether a new snapshot
+//! is needed. For any other change, such as a new config or a member that goes down, the agent
+//! calls `invalidate`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,8 +30,8 @@ const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
 pub(super) struct SnapshotState {
     /// The node's revision of all facts; none if the owners are outdated for another reason.
     owners_revision: Option<u64>,
-    /// The digest of the node's view and its revision of script facts; none if the members are
-    /// outdated for another reason.
+    /// A hash of which members are up (the node's *view*), and the revision of the script facts
+    /// alone; none if the members are outdated for another reason.
     members_revision: Option<(u64, u64)>,
     members: MembersByPosition,
     owners: OwnerTable,
@@ -46,6 +49,7 @@ impl SnapshotState {
 impl Agent {
     /// Takes a snapshot if something has changed. If it is too early, returns when to call again.
     pub(super) fn publish_changes(&mut self, node: &Node, now: Time) -> Option<Time> {
+        // This test covers the members too, because the revision of all facts includes the tags.
         if self.snapshot.owners_revision == Some(node.facts_revision()) {
             return None;
         }
@@ -59,6 +63,7 @@ impl Agent {
         None
     }
 
+    /// Takes the snapshots now. The one of the members is kept if it is still current.
     pub(super) fn publish(&mut self, node: &Node) {
         let Some(config) = self.config.clone() else { return };
 
@@ -83,6 +88,9 @@ impl Agent {
             declared.publish(snapshot);
         }
 
+        // The same changes affect two more things: whether this member serves its share of each
+        // system, which it must before it is ready, and whether a system waits for members that run
+        // another version of that system.
         self.note_shares(node);
         self.log_waiting_versions(node);
     }

@@ -123,6 +123,7 @@ impl Joiner {
             }
             JoinResponse::Wait => JoinStep::Wait,
             JoinResponse::Refused { why, again } => JoinStep::Refused { why, again },
+            // These answer other kinds of requests, which a `Joiner` never sends.
             JoinResponse::Unknown { .. } | JoinResponse::Answered(_) => return Err(InvalidResponse),
             JoinResponse::Entered => {
                 self.is_admitted = true;
@@ -134,9 +135,11 @@ impl Joiner {
 
     /// Adds a page to the catalog. Returns the whole catalog after the last page.
     fn on_page(&mut self, page: CatalogExchange) -> Result<JoinStep, InvalidResponse> {
+        // A record is sound if its size and its counters are within their limits.
         if !page.entries.iter().all(Catalog::is_sound) {
             return Err(InvalidResponse);
         }
+        // Besides its entries, the catalog has a layer with the cluster's config file.
         if let Some((version, text)) = page.file {
             self.catalog.set_file(FileLayer::from_text(version, &text).ok_or(InvalidResponse)?);
         }
@@ -147,9 +150,10 @@ impl Joiner {
         for (key, record) in page.entries {
             self.catalog.merge_from_snapshot(key, record);
         }
-        // The floor is the stamp counter up to which the records of removals are purged. Only the
-        // first page's floor is adopted. An entry may be removed after its page was sent, and a
-        // later floor could make this server miss that removal.
+        // A removed entry leaves a record of its removal, which is purged later. Records are
+        // ordered by a counter, and the *floor* is the counter up to which removals are purged.
+        // Only the first page's floor is adopted. An entry may be removed after its page was sent,
+        // and a later floor could make this server miss that removal.
         if is_first_page {
             self.catalog.raise_floor(page.brief.floor);
         }

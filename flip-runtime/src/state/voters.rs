@@ -1,9 +1,11 @@
 //! The file `voters`: this server's state in the agreement on which servers vote.
 //!
 //! After a downgrade and another upgrade, this file is outdated: an older release neither reads nor
-//! updates it, and may change the voters without it. A *mark* in the generation files, which every
-//! release rewrites at each start, reveals that. This release writes the mark, and an older one
-//! does not. So the file `voters` counts only if the mark is there.
+//! updates it, and may change the voters without it.
+//!
+//! The *generation files*, two copies of a number that grows with each start, reveal that case,
+//! because every release rewrites them when it starts. This release appends a *mark* to the number,
+//! and an older one does not. So the file `voters` counts only if the mark is there.
 
 use std::io;
 
@@ -36,8 +38,9 @@ impl StateDir {
             });
         }
 
-        // The outdated file must be gone before the mark is back. Storing the generation syncs the
-        // folder.
+        // This run is about to store its generation with the mark, which would make an outdated
+        // file count again. So the file is removed first. Storing the generation syncs the folder,
+        // and so makes the removal durable.
         let path = self.dir.join(FILE_NAME);
         // A read-only disk refuses the removal even if there is no such file, which is no error.
         if let Err(error) = std::fs::remove_file(&path)

@@ -51,13 +51,14 @@ pub trait Program: Send {
     /// shorter `lease` before the longer one has expired.
     fn store_lease(&mut self, lease: Duration) {}
 
-    /// Notes that commands run here under a lease from now on. The next start must know this
+    /// Notes that this node runs commands (`flip run`) under a lease from now on. Such commands may
+    /// outlive a crash of this process, so the next start must know of them
     /// ([`Builder::commands_left`]), unless the machine has rebooted meanwhile. A program that
     /// stores nothing must not be restarted within the length of a lease.
     fn commands_run(&mut self) {}
 
-    /// Returns whether the servers of this node are the sites of a federation. Its hints then name
-    /// the commands for a federation.
+    /// Returns whether the servers of this node are the sites of a federation, a cluster of
+    /// clusters. The advice in its status then names the commands for a federation.
     fn is_global(&self) -> bool {
         false
     }
@@ -73,7 +74,8 @@ pub trait Program: Send {
     /// nothing must not change the keys of a running cluster without changing its config as well.
     fn store_keys(&mut self, keys: &StoredKeys) {}
 
-    /// Stores which servers are drained and which items are unclean: the next start must get this
+    /// Stores which servers are drained (kept empty by an operator) and which items are unclean (a
+    /// failed release may have left them on a server): the next start must get this
     /// ([`Builder::marks`]). If no program stores it, it is lost when all nodes are restarted at
     /// once.
     fn store_marks(&mut self, marks: &StoredFlags) {}

@@ -11,9 +11,11 @@
 //! ```
 //!
 //! A `Watched` span with an empty item is a run of the daemon; a `Blind` span is a period without
-//! observations. A daemon that crashes cannot write its last line. So the writer updates the file's
-//! modification time every second (the heartbeat), and the next run writes that line. The older
-//! half of the spans is dropped when the file is full.
+//! observations. The older half of the spans is dropped when the file is full.
+//!
+//! A daemon that crashes cannot write the line that ends its run. So the writer updates the file's
+//! modification time every second (the *heartbeat*), and the next run writes the missing line with
+//! that time.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -115,7 +117,8 @@ impl OutageLog {
         true
     }
 
-    /// Sets the time at which this run ends. Spans that were closed before keep their own end.
+    /// Stops the heartbeat at the time `at`, so that the next run takes that as the end of this
+    /// one. Spans that were closed before keep their own end.
     pub(super) fn set_end_time(&self, at: u64) {
         self.writer.submit(LogWriterJob::SetEndTime(at));
     }

@@ -32,7 +32,8 @@ const BACKOFF_FACTOR: u32 = 30;
 /// How long a condition must last to be reported. A normal handover is shorter.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 
-/// Checks the status after events, until the node stops.
+/// Checks the status after events, until the node stops. `pools` has the errors of the *pools*:
+/// lists of items that are read from outside the config, such as from etcd.
 pub async fn watch(node: Handle, pools: PoolProblems) {
     let mut events = node.events();
     let mut published = BTreeMap::new();
@@ -63,7 +64,7 @@ pub async fn watch(node: Handle, pools: PoolProblems) {
         }
 
         // The reason of a problem may change without an event, so keep polling while there is a
-        // problem.
+        // problem. The deadline is now, because the sleep above has set the pace already.
         let refresh = (!published.is_empty()).then(Instant::now);
         let deadline = [standby.next_deadline(), hints.next_deadline(), refresh].into_iter().flatten().min();
         let change = wait_for_change(&mut events, &pools);

@@ -1,6 +1,10 @@
-//! The *patch log* of a catalog entry (a server, a system, an item or the cluster's settings): the
-//! latest change of each of its keys since the entry was last replaced as a whole. Two logs of one
-//! entry can be merged key by key, so that concurrent changes of different keys both take effect.
+//! The *patch log* of an entry of the catalog, the cluster's replicated config. An entry is a
+//! server, a system, an item or the cluster's settings. Its log has the latest change of each of
+//! its keys since the entry was last replaced as a whole. Two logs of one entry can be merged key
+//! by key, so that concurrent changes of different keys both take effect.
+//!
+//! Changes arrive as JSON merge patches (RFC 7396), in which `null` removes a key. They are ordered
+//! by their *stamps*: a Lamport counter, and the id of the writer to break ties.
 //!
 //! ```text
 //! patch {"prefer": "b", "config": {"x": null}} at stamp 7
@@ -108,7 +112,9 @@ impl KeyChange {
     /// Returns whether this change is later than `other` and overwrites it, at the same path or at
     /// a path above.
     pub(super) fn supersedes(&self, other: &Self) -> bool {
-        // In a merge patch, an empty object keeps what is below it.
+        // Patches are split into leaves, so the only object that a change can have is `{}`. In a
+        // merge patch, `{}` keeps what is below it. So it supersedes only an earlier `{}` at the
+        // same path, whereas any other value supersedes everything at or below its path.
         let replaces = !self.value.is_object() || (self.path == other.path && other.value.is_object());
         self.stamp > other.stamp && other.path.starts_with(&self.path) && replaces
     }
@@ -126,6 +132,7 @@ impl KeyChange {
 impl CatalogKey {
     /// Returns the key of this entry's patch log; none if such an entry has no log.
     pub(crate) fn patch_log(&self) -> Option<Self> {
+        // `Home` is the key of an item's home server, and also of special records such as notes.
         let has_log = !matches!(self, Self::Home(..));
         has_log.then(|| Self::note(&format!("{NOTE_PREFIX}{:016x}", self.hash())))
     }

@@ -2,7 +2,9 @@
 //! runs scripts or external programs. `Config::privilege_plan_of` decides from these answers which
 //! privileges the daemon drops after its start.
 //!
-//! A `server` is a position in the config. Only the systems in which that server takes part count.
+//! A `server` is a position in the config. Only the *systems* (groups of resources that fail over)
+//! in which that server takes part count. The key `alive` of a system names its *handler*, which
+//! brings these resources up: a built-in one such as `IP_UP`, or else a script or a program.
 
 use std::collections::BTreeSet;
 
@@ -36,9 +38,12 @@ impl Config {
         required
     }
 
-    /// Returns the capabilities that this server's daemon needs or may need, ascending. A daemon
-    /// that stays `root` keeps the right to read the files of checks and `admin`, regardless of
-    /// their owner. Any other user must have access to these files.
+    /// Returns the capabilities that this server's daemon needs or may need, ascending. `vital` are
+    /// those without which it cannot work.
+    ///
+    /// `new_user` is the user to which the daemon switches. If there is none, the daemon stays
+    /// `root`, and keeps the right to read the files that the config names, regardless of their
+    /// owner. Any other user must have access to these files.
     pub(super) fn capabilities_to_keep(
         &self,
         server: usize,
@@ -52,6 +57,7 @@ impl Config {
         if self.checks_of(server).any(|(_, check)| matches!(check.kind, CheckKind::Ping { .. })) {
             keep.insert(Capability::NetRaw);
         }
+        // With a very short `ping_timeout`, the daemon needs real-time priority.
         if self.is_urgent() {
             keep.insert(Capability::SysNice);
         }
@@ -119,9 +125,11 @@ impl Config {
     }
 }
 
-/// Returns a script or program that a system runs: its handler, else `post`, `via` or `pool`.
+/// Returns a script or program that a system runs: its handler if that is not built in, else the
+/// script under one of the optional keys `post`, `via` and `pool`.
 fn any_script_of(system: &System) -> Option<&str> {
-    // A script may have the name of the handler of `flip run`.
+    // `RUN_UP` is the built-in handler of `flip run`, but a script may have the same name. `is_run`
+    // tells them apart.
     let is_native = if system.alive == RUN_UP {
         system.is_run()
     } else {

@@ -1,9 +1,12 @@
 //! The reports of other members about which host answers for an address that is active here.
 //!
 //! After this node has announced an address (gratuitous ARP or NDP), another member probes the
-//! address, and reports which host has answered. The driver passes that report to
+//! address, and reports which host has answered. If this host has answered, the report is a
+//! *confirmation*. The driver, the code that does the I/O for the node, passes each report to
 //! `Items::on_confirmed_by`. The reports only feed events and `flip status`; no decision depends on
 //! them.
+//!
+//! Each address is an *item* of the config, and members are given by their positions in the config.
 
 use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
@@ -26,6 +29,7 @@ pub(crate) struct AnnouncementReport {
 }
 
 impl AnnouncementReport {
+    /// Translates the member's position after a config change; none if it has left the config.
     pub(crate) fn reindex(self, to: &IndexMap) -> Option<Self> {
         let Self { by, answered, received_at } = self;
         Some(Self { by: to.server(by)?, answered, received_at })
@@ -49,6 +53,7 @@ impl Items {
         by: usize,
         answered: AddressResponder,
     ) {
+        // The probe takes time, so the config may have changed, or the item may have left.
         let is_in_config = base.cx.config.has_item(at) && by < base.cx.config.servers.len();
         if !is_in_config || self.table.item(at).state != ItemState::Active {
             return;
@@ -83,7 +88,9 @@ impl Items {
         now: Time,
     ) -> Option<AnnouncementStatus> {
         let item = self.table.item(at);
-        // Only addresses on a network with other hosts are announced, not the jobs of `flip run`.
+        // Only addresses on a network with other hosts are announced. The kernel releases two kinds
+        // of items by itself, addresses and the jobs of `flip run`, so such an item is an address
+        // unless it is a job. An address on `lo` has no neighbours.
         let is_run = base.cx.config.systems[at.system].is_run();
         let is_announced = !is_run && base.cx.released_by_kernel(at) && base.cx.has_neighbours(at);
         if item.state != ItemState::Active || !is_announced {
@@ -91,6 +98,7 @@ impl Items {
         }
 
         let mut status = AnnouncementStatus::default();
+        // On an interface without ARP, announcements reach nobody, so only its name is reported.
         if let Some(link) = self.no_arp_link(base, at) {
             status.no_arp_on = Some(link.to_owned());
             return Some(status);

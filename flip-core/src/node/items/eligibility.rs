@@ -1,5 +1,6 @@
 //! Answers the questions that the pure rules of `placement::eligible` ask about each server, from
-//! this node's view of the cluster. The rules then decide which servers may hold an item.
+//! this node's view of the cluster. The rules then decide which servers may hold an *item*, a
+//! resource that fails over. The trait `EligibilitySource` documents each question.
 //!
 //! Of other servers, this node knows the *facts* that they publish: the items that they hold, and
 //! those for which they are unfit, for example because a health check fails. A server's *hold-down*
@@ -51,12 +52,15 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         self.now
     }
 
+    /// Returns none if the server is not ready for items: it is not usable, is drained, is leaving,
+    /// or has declared itself inactive.
     fn hold_down_end(&self, server: usize) -> Option<Time> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let may_get_items = self.usable[server] && !gossip.must_release_all(cx, members, server);
         may_get_items.then(|| members.hold_down_end(cx, server, self.now))
     }
 
+    /// The config may allow such a server to hold an item that no other server can hold.
     fn is_drained_but_otherwise_ready(&self, server: usize) -> bool {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let is_inactive_or_leaving =
@@ -76,16 +80,21 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         self.items.fitness_on(self.base, server, at)
     }
 
+    /// Returns true for each check of the item that passes on the server. `ids` has one id for each
+    /// of these checks.
     fn check_results(&self, server: usize, at: ItemRef, ids: &[ItemId]) -> Vec<bool> {
         if server == self.base.cx.config.me {
             return self.items.own_check_results(at).take(ids.len()).collect();
         }
 
-        // A server publishes each check that fails under an id of its own, like an unfit item.
+        // Another server publishes the id of each failing check in `unfit`, among the ids of the
+        // items for which it is unfit. So a check that is not listed there passes.
         let unfit = &self.base.gossip.facts.of(server).unfit;
         ids.iter().map(|id| !unfit.contains_key(id)).collect()
     }
 
+    /// Returns whether the item's hooks, which bring it up and down, have failed too often on the
+    /// server. Facts from before the server's last restart do not count.
     fn is_failing(&self, server: usize, at: ItemRef) -> bool {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         gossip.facts.is_failing(server, cx.item_id(at)) && gossip.current_facts(members, server).is_some()
@@ -100,9 +109,10 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         servers.filter(|server| self.holds(*server, at)).collect()
     }
 
-    /// An item is barred while it is unclean (a failed `down` hook may have left it on a server),
-    /// or while a host has it outside of flip. In a system in trial mode, another failover tool is
-    /// expected to have it.
+    /// Returns whether the server must not get the item, because a host may still have it: either
+    /// the item is *unclean* (a failed `down` hook may have left it on a server), or a host has it
+    /// outside of flip. The latter does not count for a system in trial mode, where another
+    /// failover tool is expected to have the item.
     fn may_be_held_elsewhere(&self, server: usize, at: ItemRef) -> bool {
         let id = self.base.cx.item_id(at);
         let spec = &self.base.cx.config.systems[at.system];

@@ -1,9 +1,10 @@
 //! Addresses that are items of flip's config, but that something else has configured on a host:
 //! another failover tool such as keepalived, the host's network setup, or an operator.
 //!
-//! Such an address is an *external copy* of the item (the driver calls it a "host item"), and that
-//! host is its *owner*. The address that flip itself configures is *flip's copy*. The driver
-//! reports the external copies on this host, and gossip spreads them as the fact `host_has`.
+//! Such an address is an *external copy* of the item, and that host is its *owner*. The address
+//! that flip itself configures is *flip's copy*. The driver, which does the I/O for the node,
+//! reports the external copies on this host as "host items". Gossip spreads them to the other
+//! servers in the list `host_has`.
 //!
 //! The rules avoid a duplicate address, and never disturb the other tool:
 //!
@@ -17,8 +18,8 @@
 //!    probes before it acquires the item.
 //!
 //! [`Items::external_copy_demand`] applies rules 1 to 3, and [`Items::may_have_unreported_copy`]
-//! rule 4. A system in trial mode is exempt: there the other tool is expected to have every
-//! address.
+//! rule 4. A system (a group of items) in *trial* mode is exempt: there the other tool is expected
+//! to have every address, and flip only reports what it would do.
 
 mod status;
 #[cfg(test)]
@@ -46,8 +47,8 @@ pub(crate) struct ExternalCopies {
     ever_present: BTreeSet<ItemId>,
     /// Items that may have an unreported external copy on another host. They need a probe first.
     maybe_elsewhere: BTreeSet<ItemId>,
-    /// False if no external copy is known or was ever seen here, so that steps can skip these
-    /// rules.
+    /// False if no external copy is known or was ever seen here. The code that steps the state
+    /// machine of each item then skips these rules.
     pub(crate) any_known: bool,
 }
 
@@ -90,8 +91,9 @@ impl ExternalCopyOwners {
         self.0.range((id, 0)..=(id, usize::MAX)).next().is_some()
     }
 
-    /// Returns whether placement must keep an item off a server. An external copy of a sharded item
-    /// excludes all servers; one of a replicated item excludes only its own host.
+    /// Returns whether placement must keep an item off a server. A *sharded* item belongs on one
+    /// server, so an external copy excludes all servers. A *replicated* item belongs on every
+    /// server, so an external copy excludes only its own host.
     pub(crate) fn excludes(&self, kind: SystemKind, server: usize, id: ItemId) -> bool {
         match kind {
             SystemKind::Shard => self.has(id),
@@ -124,9 +126,11 @@ impl Items {
         }
     }
 
-    /// Returns the demand that external copies make on an item here; none if they make none.
+    /// Returns the rule that decides what this server does with an item (the *demand* on the item);
+    /// none if no external copy affects it.
     pub(crate) fn external_copy_demand(&self, base: &LowerLayers, at: ItemRef) -> Option<ItemDemand> {
         let is_on_this_host = self.has_external_copy(base, base.cx.config.me, base.cx.item_id(at));
+        // Rule 2: flip's copy is here already, or is still to be added beside the external one.
         let may_come = matches!(self.local_state(at), ItemState::Standby | ItemState::Acquiring);
         if is_on_this_host
             && (self.coexists_with_external_copy(base, at)
@@ -138,6 +142,7 @@ impl Items {
         if base.cx.config.systems[at.system].trial {
             return None;
         }
+        // Rule 1.
         if is_on_this_host || self.server_with_external_copy(base, at).is_some() {
             return Some(ItemDemand::ExternallyOwned);
         }
@@ -151,8 +156,10 @@ impl Items {
     pub(crate) fn keep_unannounced(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let item = self.table.item_mut(at);
         item.holding.had_external_copy = true;
+        // `must_rerun_alive` is set, for example, if the address was found here at the start. Its
+        // kernel lifetime is then that of the previous run, and the hook that adds addresses renews
+        // it.
         if std::mem::take(&mut item.drift.must_rerun_alive) {
-            // A previous run of the daemon set the address lifetime; the hook renews it.
             self.call_hook(base, at, HookAction::Alive, Reason::Adopted);
         }
         self.stop_announcing(base, at);
@@ -181,8 +188,8 @@ impl Items {
             && base.members.view.is_up(server)
     }
 
-    /// Updates [`ExternalCopies::any_known`]. Runs once before a round of steps, which may be very
-    /// many.
+    /// Updates [`ExternalCopies::any_known`]. Runs once before the state machines of the items are
+    /// stepped, because there may be very many items.
     pub(crate) fn update_any_external_copy_known(&mut self, base: &LowerLayers) {
         self.external_copies.any_known = !self.external_copies.ever_present.is_empty()
             || base.gossip.facts.with_host_items().any(|server| server != base.cx.config.me);
@@ -220,14 +227,16 @@ impl Items {
     }
 
     /// Returns whether flip's copy stays on the host at shutdown (rule 2), until its kernel
-    /// lifetime expires. An item that needs a lease never stays.
+    /// lifetime expires. An item that needs a *lease*, a majority's grant to hold it until a time,
+    /// never stays.
     pub(crate) fn stays_on_host_at_shutdown(&self, base: &LowerLayers, at: ItemRef) -> bool {
         self.coexists_with_external_copy(base, at) && !base.needs_lease(at)
     }
 
     /// Returns whether flip adds its copy beside an external one (`"trial": "both"`), so that the
-    /// other tool can be stopped without downtime. Not for a leased item, whose expiry could remove
-    /// the external copy too, nor for an item with its own MAC address: clients would see two.
+    /// other tool can be stopped without downtime. This exception to rule 1 does not apply to an
+    /// item that was removed from the config (`retired`), to a leased item, whose expiry could
+    /// remove the external copy too, or to an item with its own MAC address: clients would see two.
     fn adds_copy_beside_external(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let system = &base.cx.config.systems[at.system];
         let item = &system.items[at.item];

@@ -1,9 +1,10 @@
-//! Decides whether this node *sees a quorum*: so many voters are up and answer it that it may take
-//! items. The node calls `update_quorum` at the end of each input. All of these must hold:
+//! Decides whether this node *sees a quorum*: so many *voters* (the servers that have a vote) are
+//! up and answer it that it may take items, the resources that fail over. The node calls
+//! `update_quorum` at the end of each input. All of these must hold:
 //!
 //! 1. Enough other voters answer. They are called *contacts*.
 //! 2. This node has heard a voter, has no other voter to hear, or has waited long enough after its
-//!    start.
+//!    start. This wait is called *discovery*.
 //! 3. If a single voter is a quorum and no other voter answers, the *witness* does. That is an
 //!    optional address outside the cluster, which shows that this node's network works.
 //! 4. While the set of voters changes, a majority of the former voters answers too.
@@ -19,30 +20,35 @@ impl Membership {
     /// Updates whether this node sees a quorum, and reports a change.
     pub(crate) fn update_quorum(&mut self, cx: &mut Ctx) {
         let contacts = self.reachable_voter_count(cx);
-        // Reports of a second daemon with this id expire with time, so each input checks them.
+        // Members send a report if a second daemon uses the id of this server. These reports do not
+        // affect the quorum, but they expire with time, so each input checks them.
         self.evaluate_duplicate_reports(cx);
+        // Condition 3. The call also starts and stops the pings to the witness.
         let is_connected = self.update_connectivity(cx, contacts);
 
-        // With `quorum: 1`, this node needs no other voter. But after a start it first waits for
-        // one, because that voter may hold the items, know that this server is drained, or know
-        // another daemon with this server's id.
+        // Condition 2. With `quorum: 1`, this node needs no other voter. But after a start it first
+        // waits for one, because that voter may hold the items, know that an operator has drained
+        // this server, or know another daemon with this server's id.
         let is_discovery_done =
             contacts > 0 || cx.config.voters.len() < 2 || self.is_discovery_done(cx, cx.now);
-        // A voter counts itself towards the quorum.
+        // Condition 1. A voter counts itself towards the quorum.
         let has_contact = if cx.is_voter() {
             quorum::has_contact(contacts, cx.config.quorum)
         } else {
             contacts >= cx.config.quorum
         };
 
-        // After a change of the voters, the former ones may still be a quorum elsewhere until their
-        // leases are over (rule V4 in `rules::voters`).
+        // Condition 4. After a change of the voters, the former ones may still be a quorum
+        // elsewhere until their leases are over (rule V4 in `rules::voters`). `former_missing` is
+        // the number of answers that their majority lacks.
         let former_missing =
             cx.voting.former_missing(|server| server == cx.config.me || self.is_up_and_responsive(server));
         let has_quorum = is_discovery_done && is_connected && has_contact && former_missing == 0;
 
-        // With `quorum: 1`, this node sees a quorum even when it is alone. So it also counts as
-        // isolated if it hears no other voter.
+        // A node that is cut off asks the others whether it was removed from the cluster, and
+        // `set_isolated` turns that on. With `quorum: 1`, this node sees a quorum even when it is
+        // alone, so it also asks if it hears no other voter. In contrast, `isolated_since` and
+        // `Event::Isolated` follow the quorum alone.
         let hears_no_voter = contacts == 0 && cx.config.voters.len() > 1;
         self.set_isolated(cx, !has_quorum || hears_no_voter);
 
@@ -53,7 +59,8 @@ impl Membership {
 
     /// Returns the number of other voters that are up and answer. It stops counting at a quorum.
     pub(crate) fn reachable_voter_count(&self, cx: &Ctx) -> usize {
-        // If all servers probe each other, this node must have heard the voter itself.
+        // If all servers probe each other, this node must have heard the voter itself. A report of
+        // another server that the voter is up is not enough.
         let reachable = cx.other_voters().filter(|&voter| {
             self.is_up_and_responsive(voter) && (!self.is_full_mesh(cx) || self.last_heard(voter).is_some())
         });
@@ -114,8 +121,8 @@ impl Membership {
         unreachable.collect()
     }
 
-    /// Returns whether this node sees no quorum, but for so short a time that a stall may be the
-    /// only cause.
+    /// Returns whether this node sees no quorum, but for so short a time that a stall (a pause of
+    /// this process) may be the only cause.
     pub(crate) fn has_just_lost_quorum(&self, cx: &Ctx) -> bool {
         self.isolated_since.is_some_and(|since| cx.now.since(since) < cx.startup_grace())
     }

@@ -1,8 +1,9 @@
-//! Flap damping: keeps items away from a server that fails again and again.
+//! Flap damping: keeps items (the resources that fail over) away from a server that fails again and
+//! again.
 //!
-//! A *flap* is a verdict of the last ten minutes that declared the server down. A server that is up
-//! again gets items only after its *hold-down*, where `mature` and `start_delay` are timings of the
-//! config:
+//! A *verdict* is a quorum's decision that one incarnation of a server, a *generation*, is down. A
+//! *flap* is a verdict of the last ten minutes. A server that is up again gets items only after a
+//! wait, its *hold-down*, in which `mature` and `start_delay` are timings of the config:
 //!
 //! ```text
 //!  no flap:  start_delay
@@ -22,7 +23,8 @@ use crate::node::membership::Membership;
 use crate::node::membership::records::ServerRecord;
 
 impl ServerRecord {
-    /// Records a verdict, and forgets the oldest ones if there are too many.
+    /// Records a verdict, and forgets the oldest ones if there are too many. Each generation counts
+    /// once, however many servers report its verdict.
     fn note_flap(&mut self, generation: u64, at: Time) {
         self.flaps.entry(generation).or_insert(at);
         while self.flaps.len() > limits::FLAP_HISTORY_LEN {
@@ -40,7 +42,7 @@ impl ServerRecord {
 impl Membership {
     /// Records that a quorum declared a generation of a server down.
     pub(crate) fn note_flap(&mut self, server: usize, generation: u64, now: Time) {
-        // A server that was never seen did not flap.
+        // Generation 0 means that the server was never seen, so it did not flap.
         if generation > 0 {
             self.records.get_mut(server).note_flap(generation, now);
         }
@@ -75,8 +77,10 @@ impl Membership {
     pub(crate) fn merge_up_since(&mut self, cx: &mut Ctx, server: usize, generation: u64, since: Time) {
         let has_hold_down =
             self.records.get(server).flap_count(cx.now) > 0 || !cx.config.timing.start_delay.is_zero();
+        // `seen_before` moves the start of the uptime back to `since`, if that is earlier.
         let was_up_earlier = self.view.seen_before(server, generation, since);
         if was_up_earlier && has_hold_down {
+            // The hold-down now ends earlier, so the server may already be a place for items.
             cx.changes.server_came_up = true;
         }
     }

@@ -1,5 +1,6 @@
-//! Passes the output of the *bus* to the node. The bus connects the systems of different servers,
-//! and the node does the sending for it.
+//! Passes the output of the *bus* to the node. A *system* manages items of one kind, such as IP
+//! addresses, on this server. The bus connects the systems of different servers, and the node does
+//! the sending for it.
 //!
 //! Systems identify servers and items by *numbers* that survive a change of the config, whereas the
 //! node uses *positions* in the current config. So each output is translated here, and is dropped
@@ -50,6 +51,7 @@ impl EventLoop {
     }
 
     fn take_bus_output(&self) -> Option<BusOutput> {
+        // `waiting` removes the next entry from each queue, and does not block.
         match self.systems.waiting() {
             (None, None) => None,
             (message, takeover_check) => Some(BusOutput { message, takeover_check }),
@@ -66,6 +68,7 @@ impl EventLoop {
     }
 
     fn send_bus_message(&mut self, driver: &mut Driver, message: BusMessage) {
+        // A message without a recipient is for all other servers.
         let to = match message.to {
             Some(number) => {
                 // A server that has left the config gets no message.

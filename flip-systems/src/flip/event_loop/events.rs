@@ -17,12 +17,16 @@ use crate::linux::clock;
 impl EventLoop {
     pub(super) fn emit_event(&mut self, node: &Node, event: Event) {
         if matches!(event, Event::MemberUp { .. } | Event::MemberDown { .. } | Event::MemberLeft { .. }) {
+            // The systems, which bring items up and down, keep their own list of live servers.
             self.sync_members(node);
         }
 
         let now = clock::now();
         let seq = self.inbox.history.next_seq();
         let mut record = Record::new(&event, &self.config, seq, clock::wall_millis());
+        // An item moves in two events: its hook starts for some reason, and later finishes.
+        // `causes` remembers that reason, and for the second event adds it to the record and
+        // returns it.
         let root_cause = self.causes.add(&mut record, &event, &self.config);
         self.refine_failover_cause(node, &event);
 

@@ -6,7 +6,8 @@
 //! address. The caches may be stale, so that IP address is then resolved by ARP or NDP, and counts
 //! as a duplicate only if it replies with the item's MAC address.
 //!
-//! `item` is an index into `AddressState::items`.
+//! An *item* is a group of addresses that fails over as one. `item` is an index into
+//! `AddressState::items`, and `address_index` one into `AddressState::addresses`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -53,7 +54,7 @@ impl IpManager {
                 return;
             }
             // A confirmed duplicate is probed again. If the last probe got no reply, there is no
-            // duplicate any more, and the core is told so.
+            // duplicate any more, and `SameMac(None)` withdraws any earlier report to the node.
             if previous.is_confirmed {
                 confirmed_duplicate = Some(previous.host);
             } else {
@@ -72,7 +73,7 @@ impl IpManager {
         self.resolve_on_lan(state, address_index, &[host].into());
     }
 
-    /// Records a reply that confirms a duplicate, and reports it if the item is present.
+    /// Records a reply that confirms a duplicate, and reports it if this host has the address.
     pub(crate) fn handle_duplicate_mac_reply(&self, state: &mut AddressState, reply: &NeighbourReply) {
         let mut confirmed = Vec::new();
         for (address_index, probe) in &mut state.announcer.duplicate_macs {
@@ -82,7 +83,8 @@ impl IpManager {
             }
         }
 
-        // For an item that is about to be taken, the hook calls `duplicate_mac_error` instead.
+        // An address that is about to be taken is not `present` yet. The code that takes it calls
+        // `duplicate_mac_error` instead.
         for address_index in
             confirmed.into_iter().filter(|address_index| state.addresses[*address_index].present)
         {

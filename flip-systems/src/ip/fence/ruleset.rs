@@ -144,8 +144,9 @@ impl Fence {
         }
     }
 
-    /// Renews the token and adds new addresses. `has_token` is true if the previous token has not
-    /// expired.
+    /// Replaces the token by one that lasts until `expiry`, and adds new addresses. `has_token` is
+    /// true if the previous token has not expired. Only then is it deleted first, because deleting
+    /// an expired token fails the whole transaction.
     pub(super) fn renew_token(&mut self, added: &[IpAddr], expiry: Time, has_token: bool) -> io::Result<()> {
         self.add_addresses(added)?;
         self.commit(|fence, transaction| {

@@ -1,7 +1,11 @@
 //! Hints about items: without a holder, away from home, or following a database with two primaries.
 //!
-//! `hints.rs` collects them for `flip status`. An item's *home* is the server to which it belongs
-//! while all are up, and a *drained* server is kept empty by an operator.
+//! A *hint* describes a problem to the operator, with steps that solve it: commands (`run`) or
+//! advice in words (`act`). `hints.rs` collects the hints for `flip status`.
+//!
+//! An *item* is a resource that fails over, and its *home* is the server to which it belongs while
+//! all are up. A *drained* server is kept empty by an operator. A *retired* item or server was
+//! removed from the config, but is not gone yet.
 
 use std::collections::BTreeMap;
 
@@ -32,6 +36,7 @@ impl Observer<'_> {
             // A holder may keep an item that belongs to a server that is down.
             let has_server = !self.items.assigned_holders(self.base, at).is_empty()
                 || self.is_active_on_reachable_server(at);
+            // An item with an external owner is not missing: a host has it outside of flip.
             if cx.config.item_at(at).retired
                 || has_server
                 || self.items.external_owner(self.base, at).is_some()
@@ -68,7 +73,7 @@ impl Observer<'_> {
     fn unheld_hint(&self, system: usize, candidates: &[usize], items: &[usize]) -> Option<OperatorHint> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         if candidates.is_empty() {
-            // The hints of the catalog name items that no server may have.
+            // Another hint already reports items that the config allows on no server.
             return None;
         }
 
@@ -122,8 +127,9 @@ impl Observer<'_> {
         let mut hint =
             OperatorHint::new(problem).act(pluralize(down.len(), "start it", "start one of these servers"));
 
-        // Voters are removed one at a time. Before the last of these servers goes, the config must
-        // name another one for the items.
+        // If a server is gone for good, the operator can remove it. Each server gets a command of
+        // its own, without `force` (the `false`), because voters are removed one at a time. Before
+        // the last of these servers goes, the config must name another one for the items.
         for id in down {
             hint = hint.with_removal_step(&[id.to_owned()], false);
         }
@@ -143,6 +149,8 @@ impl Observer<'_> {
     }
 
     /// Returns whether an item's checks fail on all these servers, and it is safe to keep it there.
+    /// That is not safe for an item that follows a role, such as the primary of a database, or that
+    /// needs a lease (`"isolated": "drop"`).
     fn could_stay_unhealthy(&self, at: ItemRef, servers: &[usize]) -> bool {
         self.base.cx.has_health_check(at)
             && servers
@@ -162,7 +170,8 @@ impl Observer<'_> {
             .collect()
     }
 
-    /// Returns the split-brain hint for one item; none if at most one server is fit for it.
+    /// Returns the split-brain hint for one item; none if at most one server is fit for it. The
+    /// item's check passes only on a primary, so each fit server claims that role.
     fn split_brain_hint(&self, at: ItemRef) -> Option<OperatorHint> {
         let LowerLayers { cx, members, .. } = self.base;
         let primaries: Vec<_> = (0..cx.config.servers.len())
@@ -195,10 +204,13 @@ impl Observer<'_> {
         Some(OperatorHint::new(problem).act(act))
     }
 
-    /// Returns hints about items that stay away from home until an operator moves them back.
+    /// Returns hints about items that stay away from home until an operator moves them back. An
+    /// item is *sticky* if it does not return by itself.
     pub(super) fn manual_failback_hints(&self) -> Vec<OperatorHint> {
         let mut hints: Vec<_> =
             self.items.sticky_items(self.base).filter_map(|at| self.manual_failback_hint(at)).collect();
+        // The server on which an item stays is recorded in the catalog, the replicated config, and
+        // `replica` is this node's copy of that.
         if self.cluster.replica.is_none() && self.items.sticky_items(self.base).next().is_some() {
             hints.push(OperatorHint::new(
                 "`failback` has no effect: this program runs without a catalog, so it cannot record which \
@@ -215,6 +227,7 @@ impl Observer<'_> {
             return None;
         }
 
+        // `item.stay` is the server on which the item remains after a failover, if there is one.
         let stay = &config.servers[item.stay?].id;
         let home = &config.servers[self.items.table.home(at)?].id;
         if stay == home {
@@ -228,6 +241,7 @@ impl Observer<'_> {
         let system = config.systems[at.system].name.clone();
         let edit = Edit::MoveItem { system, item: name.clone(), to: HOME.to_owned() };
         let intent = StepPrecondition::Wish("to move the item back".into());
+        // The `false` is `force`, which overrides safety checks and is not needed for a move.
         Some(OperatorHint::new(problem).run(intent, Command::from_edits(vec![edit], false)))
     }
 }

@@ -12,7 +12,9 @@
 //! The module `probing` provokes such frames before an address is taken. A foreign host goes
 //! unnoticed if a switch drops its frames, or if it has the MAC address of a member.
 //!
-//! `item` is an index into `AddressState::items`.
+//! An *item* is a group of addresses that fails over as one, and `item` is an index into
+//! `AddressState::items`. A frame *claims* an address if its sender uses the address, instead of
+//! only probing for it. To *defend* an address is to announce it once more.
 
 mod decision;
 mod identification;
@@ -47,12 +49,15 @@ pub(crate) struct ConflictDetector {
     /// For each IP address, the indexes of its entries in `AddressState::addresses`.
     indexes_by_ip: BTreeMap<IpAddr, Vec<usize>>,
     /// Items that were taken although an unknown host answered, which may have been a member.
+    /// `probing` probes them again once the members have reported their MAC addresses.
     inconclusive_items: BTreeSet<usize>,
-    /// Items whose current holder is being probed for, each with the host that has replied.
+    /// Items whose current holder `probing` is looking for, each with the host that has replied.
     holder_probes: BTreeMap<usize, Option<RespondingHost>>,
-    /// The last report of our MAC addresses to all members.
+    /// The last report of our MAC addresses to all members. `mac_exchange` compares it to notice a
+    /// change.
     last_mac_report: Vec<u8>,
-    /// The members that were up at the last check.
+    /// The members that were up when `mac_exchange` last looked. One that has come up since then
+    /// has missed our reports.
     members_up: Vec<usize>,
 }
 
@@ -117,6 +122,8 @@ impl IpManager {
             if state.on_address_use(address_index, observed, owner) != ConflictAction::Nothing {
                 self.handle_conflict(&mut state, address_index, observed.mac);
             } else if self.is_claim_of_former_holder(&state, address_index, observed) {
+                // The member counts as down, perhaps because its link can send but not receive. Its
+                // announcements then attract clients whose requests never reach it.
                 self.defend_after_delay(&mut state, address_index);
             }
         }
@@ -172,13 +179,14 @@ impl AddressState {
             // cannot report its MAC addresses.
             let server = self.conflicts.member_macs.member_with(observed.mac);
             let holder = RespondingHost { server, mac: observed.mac.0 };
+            // An ARP proxy answers for every address, so its reply does not show a holder.
             *found = (owner != MacOwner::ArpProxy).then_some(holder);
         }
 
         let ItemAddress { acd, present, .. } = &mut self.addresses[address_index];
-        // `acd` learns only here whether the address is held. If the address is also configured
-        // outside of flip, it does not count as held, and conflicts are left to the tool that
-        // configured it.
+        // `acd` learns only here whether the address is held, which needs the kernel to have it
+        // (`present`). If the address is also configured outside of flip (`host_copy`), it does not
+        // count as held, and conflicts are left to the tool that configured it.
         if *present && self.items[item].host_copy.is_none() {
             acd.hold();
         } else {

@@ -12,11 +12,13 @@ use flip_core::config::{
 /// The addresses whose connections need handling.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConnectionPolicy {
-    /// Those with `kill_connections`.
+    /// Those with `kill_connections`: the holder kills the connections before the address leaves.
     pub(crate) kill: BTreeSet<IpAddr>,
-    /// Those with `tickle`.
+    /// Those with `tickle`: the new holder sends ACKs to the clients of the former one, so that
+    /// they notice that their connections are gone.
     pub(crate) tickle: BTreeSet<IpAddr>,
-    /// Those with `finish`, and how long their connections may drain.
+    /// Those with `finish`, and how long their connections may *drain*: stay with the former holder
+    /// after a planned move.
     pub(crate) finish: BTreeMap<IpAddr, Duration>,
 }
 

@@ -44,6 +44,7 @@ pub struct ReloadOptions {
 /// Carries out `flip reload` and SIGHUP.
 pub struct ConfigReloader {
     files: ConfigFiles,
+    /// The settings that apply only to this server, as they were at the daemon's start.
     local: LocalSettings,
     engine: Arc<Engine>,
     plugins: Option<Arc<Mutex<Plugins>>>,
@@ -58,7 +59,9 @@ pub struct ConfigReloader {
 /// The config text and the scripts that are in use.
 struct AppliedFiles {
     text: String,
+    /// The names of the scripts, each with the file that was found for it.
     known_scripts: Vec<ResolvedScript>,
+    /// The compiled scripts.
     scripts: Scripts,
 }
 

@@ -40,8 +40,9 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
             restored = enter(server, &mut endpoint) => restored?,
         };
 
-        // Datagrams that came while the member was joining are dropped. They are beacons, by which
-        // members tell a seed that their cluster exists, and are not for the node.
+        // Datagrams that came while the member was joining are dropped, because they are not for
+        // the node. Members send them to each seed (an address at which they expect a member) that
+        // is not up, only to show that their cluster exists.
         while endpoint.sockets.try_recv(&mut [0; RECV_BUFFER_SIZE]).is_some() {}
 
         settings.warn_if_ignored(&setup.config);

@@ -4,6 +4,10 @@
 //! - The file is ignored, or applies to one server only, because its `version` was not raised.
 //! - A change in the file is *hidden*, because the edit of a command stays in effect over it.
 //! - The edit of a command is *undone*, because it expires with the previous file.
+//!
+//! The *catalog* is the cluster's replicated config. Its base is the *file layer*, the cluster-wide
+//! part of a config file. A command overrides single entries of that layer with *records*. A record
+//! that overrides an entry of the file expires when a file with a higher `version` takes effect.
 
 use std::sync::Arc;
 
@@ -31,6 +35,7 @@ impl ReplaceWarning {
         }
 
         let raise_version = format!("set \"version\": {}", current.version + 1);
+        // Neither layer is empty here, so their ranks compare as their versions do.
         if file.rank() < current.rank() {
             let message = format!(
                 "the file is ignored: it has version {}, but the cluster runs version {}",
@@ -86,7 +91,8 @@ fn find_clashes(file: &FileLayer, catalog: &Catalog) -> Clashes {
     let mut hidden = Vec::new();
     let mut undone = Vec::new();
     for (key, record) in catalog.records() {
-        // No file can have a `Home` key, so it cannot clash with one.
+        // A `Home` key holds state such as the server to which an item belongs. No file has such a
+        // key, so it cannot clash. Neither can a record that has expired already.
         if matches!(key, CatalogKey::Home(..)) || !catalog.is_in_effect(record) {
             continue;
         }

@@ -103,7 +103,8 @@ impl MembershipView {
         *digest = OnceLock::new();
     }
 
-    /// Gives the verdicts the short ids of another config, because they are sent again.
+    /// Translates the *short ids* (the 16-bit ids of servers on the wire) in the stored verdicts to
+    /// those of a new config, because this node may have to send these verdicts again.
     pub(crate) fn renumber(&mut self, to: &IndexMap) {
         for verdict in self.records.iter_mut().filter_map(|record| record.verdict.as_mut()) {
             for member in std::iter::once(&mut verdict.about).chain(&mut verdict.ballots) {
@@ -178,8 +179,8 @@ impl MembershipView {
         AliveOutcome::NewlyUp
     }
 
-    /// Notes that others saw this generation of a server before this node did, at `at`. Returns
-    /// true if that is new.
+    /// Moves `since` back to `at`, the time at which others saw this generation of a server up.
+    /// Returns false, and changes nothing, unless it is up here and `at` is earlier.
     pub fn seen_before(&mut self, server: usize, generation: u64, at: Time) -> bool {
         let record = &mut self.records[server];
         let is_earlier = record.life == Liveness::Up && record.generation == generation && at < record.since;

@@ -114,6 +114,7 @@ impl ProcessTree {
     }
 
     fn spawn(main: ChildMain<'_>, containment: Containment) -> io::Result<Self> {
+        // Without real-time priority for this process, a busy machine may kill the command late.
         raise_priority();
 
         let processes = match containment {

@@ -128,7 +128,10 @@ enum RunAction {
 /// The state of one `flip run`. It waits while `job` is `None`, and exits when the job has ended.
 struct CommandSupervisor<'a> {
     args: &'a RunArgs,
+    /// Makes the kernel kill this process, and with it the command, when the lease expires.
     kill_timer: KillTimer,
+    /// Drops the command's outgoing packets once the lease has expired, because the kernel keeps
+    /// sending what a killed process has left in its sockets.
     egress_fence: Option<EgressFence>,
     /// The socket of the daemon that was contacted last.
     socket: Option<PathBuf>,

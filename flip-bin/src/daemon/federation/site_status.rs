@@ -14,6 +14,8 @@ use super::leader::SiteLeader;
 impl SiteLeader {
     /// Returns the sites as this one sees them.
     pub(super) async fn federation_status(&self) -> FederationStatus {
+        // This site's standing in the federation, such as invited or member. It depends on the
+        // time, because an invitation expires.
         let membership = self.store.get().site.at(clock::wall_millis());
         let Some(status) = self.site_node.status().await else { return FederationStatus::default() };
 

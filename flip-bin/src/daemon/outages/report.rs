@@ -3,6 +3,10 @@
 //! A log consists of spans: periods in which an observation held, such as "this host has the
 //! address". Each server records them by its own clock, so they are shifted to the clock of this
 //! server before `FullOutageReport` compares them.
+//!
+//! A server has two clocks. Its log uses `self.clock`, which is the wall clock at the start plus
+//! monotonic time. The report uses the present wall clock, which may have been set since. So this
+//! server's own spans are shifted too.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -58,6 +62,7 @@ impl OutageRecorder {
             fetches.spawn(async move { (id, fetch_spans(addr, &config, fetch_since).await) });
         }
 
+        // `fetch_since` is a time of the wall clock, so these spans are filtered after the shift.
         let own = self.spans_since(0);
         // Fix the end of the report now, so that waiting for a dead server does not extend it.
         let to_ms = clock::wall_millis();
@@ -75,11 +80,13 @@ impl OutageRecorder {
         records.sort_by(|a, b| a.server.cmp(&b.server));
         missing.sort();
 
+        // The report begins with the oldest span, but not before `since`.
         let first = records.iter().flat_map(|record| &record.spans).map(|span| span.from).min();
         let from_ms = first.unwrap_or(to_ms).max(since);
         let items: Vec<_> =
             WatchedItem::all(&config).into_iter().map(|item| (item.name, item.trial)).collect();
-        // The report names only the servers that have answered. The others are added without spans.
+        // The report lists only the servers that have answered. The other members still go into the
+        // comparison, with empty logs.
         let servers: Vec<_> = records.iter().map(|record| record.server.clone()).collect();
         for server in recorded_member_ids(&config) {
             if !servers.contains(&server) {
@@ -103,8 +110,9 @@ impl OutageRecorder {
         });
     }
 
-    /// Returns this server's spans that end after `from`, and a span of 1 ms for each server that
-    /// runs on this same host.
+    /// Returns this server's spans that end after `from`. For each server that runs on this same
+    /// host, it adds a marker in the form of a span of 1 ms. Such servers all see the host's
+    /// addresses, and the report must not count them as two holders.
     fn spans_since(&self, from: u64) -> OutageLogResponse {
         let wall_ms = self.clock.now();
         let mut spans = lock(&self.log).spans_since(from, wall_ms);

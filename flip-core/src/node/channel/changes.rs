@@ -24,13 +24,14 @@ pub(crate) struct PendingChanges {
     pub(crate) step_items: Vec<ItemId>,
     /// Servers whose items need a step: those that they have, and those that are assigned to them.
     pub(crate) step_servers: Vec<usize>,
-    /// True if a server is up, which may be a neighbour of items and a place for them.
+    /// True if a server has come up. It may get items, and may have outdated ARP or NDP entries for
+    /// those that are here, so the placement is computed and the items are announced again.
     pub(crate) server_came_up: bool,
     /// True if all items that are here must be announced to their neighbours again.
     pub(crate) reannounce_all: bool,
     /// True if the placement must be computed.
     pub(crate) needs_placement: bool,
-    /// True if another server is fit for other items than before.
+    /// True if the set of items that another server is fit to hold has changed.
     pub(crate) fitness_changed: bool,
     /// The latest time to compute the placement, which waits for other cases that may become
     /// verdicts.
@@ -43,7 +44,7 @@ pub(crate) struct PendingChanges {
     pub(crate) reannounce: Vec<ItemId>,
     /// Items that another server released.
     pub(crate) released: Vec<ItemId>,
-    /// Items that an operator confirmed as released here.
+    /// Items that this node had failed to release, and that an operator has confirmed as released.
     pub(crate) confirmed: Vec<ItemRef>,
     /// True if no case is near a verdict, so that the placement need not wait for one.
     pub(crate) cases_settled: bool,
@@ -51,6 +52,7 @@ pub(crate) struct PendingChanges {
     pub(crate) quorum_gained: bool,
     /// Servers that were declared down.
     pub(crate) servers_down: Vec<usize>,
-    /// The generation of this node that a quorum declared down.
+    /// The generation (the number of a run) of this node that a quorum declared down. The node has
+    /// to continue under a later one.
     pub(crate) declared_down: Option<u64>,
 }

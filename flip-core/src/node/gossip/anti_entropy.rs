@@ -7,8 +7,11 @@
 //! 3. If they differ, it sends its whole state in `request_state`, and gets the other's in return.
 //!    Both merge what is newer.
 //!
-//! A node also exchanges the state with the first server that it finds up. Another config is only
-//! reported here, not repaired.
+//! A node also exchanges the state with the first server that it finds up. A difference in the
+//! config is only reported here, not repaired.
+//!
+//! In a small cluster all servers probe each other (a *full mesh*), and in a larger one the SWIM
+//! protocol probes them. A *generation* is one run of a server's daemon.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +34,7 @@ const FIRST_STATE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The state of the exchange with the other servers.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct SyncState {
-    /// Number of times that the newest facts are still to be sent again.
+    /// Number of times that `publication` still has to repeat this node's newest facts.
     pub(super) facts_retransmits_left: usize,
     /// True if another server was up since this generation began.
     contacted: bool,
@@ -47,7 +50,9 @@ pub(crate) struct SyncState {
     pub(super) facts_requested_at: BTreeMap<usize, Time>,
     /// Since when all digests of other servers have differed from this node's.
     differs_since: Option<Time>,
-    /// True once another server has sent all its flags, or a digest that matches this node's.
+    /// True once another server has sent all its flags, or a digest with the same flags as this
+    /// node's. Until then, `items::acquisition` waits before it takes an item from its holder,
+    /// because an operator may have drained this node while it was away.
     pub(crate) knows_flags: bool,
 }
 
@@ -72,7 +77,8 @@ impl Gossip {
         members.view.is_up(to) && std::mem::take(&mut self.sync.digest_due)
     }
 
-    /// Sends a server the digest of what this node knows, and the versions of the script facts.
+    /// Sends a server the digest of what this node knows. The values that Lua scripts share (script
+    /// facts) are not in the digest, so their versions follow in a message of their own.
     pub(crate) fn send_digest(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
         cx.send(to, &Message::Digest(self.digest(cx, members, to)));
         self.send_script_versions(cx, to);
@@ -171,12 +177,14 @@ impl Gossip {
     /// Returns everything that this node knows, in a form that asks for no answer.
     pub(crate) fn full_state(&self, cx: &Ctx, members: &Membership, now: Time) -> FullState {
         let servers = 0..cx.config.servers.len();
+        // The whole state need not fit into a datagram, so long lists of items are included too.
         let by_stream = true;
         FullState {
             answer: false,
             generation: cx.generation,
             members: servers.clone().map(|server| members.member_snapshot(cx, server, now)).collect(),
             facts: servers
+                // Generation zero means that no facts of this server are known.
                 .filter(|server| self.facts.of(*server).generation > 0)
                 .map(|server| (cx.config.servers[server].short.0, self.facts.to_wire(server, now, by_stream)))
                 .collect(),
@@ -190,8 +198,9 @@ impl Gossip {
         self.send_digest_to(cx, members, servers);
     }
 
-    /// Tells the other servers that this node runs another config. `is_announced_to_few` is the
-    /// result of [`Membership::expect_shared_change`].
+    /// Sends digests, so that the other servers learn that this node runs another config.
+    /// `is_announced_to_few` is true if all servers of a large cluster make the same change, so
+    /// that only some of them need the digest. [`Membership::expect_shared_change`] decides that.
     pub(crate) fn announce_config(
         &mut self,
         cx: &mut Ctx,

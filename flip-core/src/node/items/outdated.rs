@@ -2,8 +2,9 @@
 //! config, and stays listed until nothing refers to it. An *outdated* item was redefined, and its
 //! old form must be released first.
 //!
-//! An item's step asks `Items::forced_release_reason` before anything else. The code that adopts
-//! a new config uses the other functions to find out when it may drop the old entries.
+//! Each pass of an item's state machine asks `Items::forced_release_reason` before anything else.
+//! The code that adopts a new config uses the other functions to find out when it may drop the old
+//! entries.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -45,6 +46,7 @@ impl Items {
         if base.members.is_removed() {
             return Some(Reason::Removed);
         }
+        // The flag is set while retired or outdated items remain from an earlier config.
         if !self.table.has_config_leftovers {
             return None;
         }

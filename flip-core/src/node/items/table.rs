@@ -26,7 +26,8 @@ use crate::placement::{self, HolderList};
 /// All items of the config as this node knows them.
 #[derive(Debug, Default)]
 pub(crate) struct ItemTable {
-    /// The items for which the driver is to call `observe`.
+    /// The items for which the driver (the I/O loop around the node) is to call `observe`, the
+    /// check whether an item is really here.
     pub(crate) due_observations: VecDeque<ItemId>,
     /// By system, then by item.
     pub(crate) items: Vec<Vec<ItemSlot>>,
@@ -80,7 +81,7 @@ pub(crate) struct ItemTable {
 pub(crate) struct ItemSlot {
     /// None until something about the item changes here.
     local: Option<Box<LocalItem>>,
-    /// When this node started, or got it in its config.
+    /// When this node started, or when the item came into its config.
     pub(crate) known_since: Time,
     /// It came into the config while this node ran, and has not been here since.
     pub(crate) newly_added: bool,

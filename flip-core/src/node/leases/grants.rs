@@ -2,8 +2,11 @@
 //! *grants* an item by *promising* it to that server alone for the length of a lease. It refuses an
 //! item that is promised to another server, and says for how long.
 //!
-//! A `position` is an item's index in `ItemIndex`. The *epoch* of a claim, the random session of
-//! the process and a counter, tells it from all earlier claims.
+//! A `position` is an item's index in `ItemIndex`. The *epoch* of a claim distinguishes it from all
+//! earlier claims. It consists of a counter and the *session*, a random id of the claiming process.
+//!
+//! A voter forgets its promises when it restarts. So it starts with a *quarantine*: it grants
+//! nothing until the longest lease that it may have promised before has ended.
 
 use std::time::Duration;
 
@@ -48,6 +51,7 @@ impl NodeLeases {
         claim: &Claim,
         succession: Succession,
     ) {
+        // The protocol allows no more entries in one claim, so a longer claim is malformed.
         if claim.items.len() > limits::CLAIMS_PER_DATAGRAM {
             return;
         }
@@ -58,6 +62,7 @@ impl NodeLeases {
             // An earlier run of this node may have promised that length too.
             self.extend_quarantine(cx, lease);
         }
+        // The next run of this node reads from the disk how long its quarantine has to be.
         self.persist_promise_length(cx, lease);
 
         let mut grant =
@@ -65,6 +70,7 @@ impl NodeLeases {
         // Each chunk is one item, followed by its addresses (see `addresses.rs`).
         for entries in claim.items.chunk_by(|_, (_, counter)| *counter == ADDRESS_ENTRY) {
             let [(id, counter), addresses @ ..] = entries else { continue };
+            // An item that this node's config lacks is neither granted nor refused.
             let Some(position) = cx.item_index.find(ItemId(*id)) else { continue };
 
             let epoch = ClaimEpoch { session: claim.session, counter: *counter };
@@ -88,6 +94,8 @@ impl NodeLeases {
                     let wait = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
                     grant.refused.push((*id, *counter, wait));
                 }
+                // The same process has sent a newer claim for this item, so this one gets no
+                // answer.
                 ClaimDecision::Stale => {}
             }
         }

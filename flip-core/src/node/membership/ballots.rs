@@ -85,6 +85,8 @@ impl Membership {
     /// Handles the ballot of another voter, and opens a case about the same server.
     pub(crate) fn on_ballot(&mut self, cx: &mut Ctx, voter: usize, ballot: Ballot) {
         let Some(server) = cx.server_of(ballot.about) else { return };
+        // A ballot counts only if both nodes have the same voters. The hashes may differ merely
+        // because one config lacks a server, so the agreed voter set is compared too.
         if ballot.electorate != cx.voters_hash && !self.has_agreed_on_same_voters(cx, voter) {
             return self.report_config_skew(cx, voter);
         }
@@ -168,6 +170,7 @@ impl Membership {
 
         let ballots =
             evidence(ballots_down.into_iter().map(|(voter, generation)| (cx.short_of(voter).0, generation)));
+        // `ack` asks each receiver to acknowledge the verdict.
         let verdict =
             Verdict { electorate: cx.voters_hash, about: self.member_id(cx, server), ballots, ack: true };
         self.accept_verdict(cx, server, verdict);

@@ -60,6 +60,8 @@ impl Membership {
 
         self.cases.insert(server, Case::new(cause, cx.now));
         cx.event(Event::CaseOpened { server, cause });
+        // If too many voters are silent now, the cluster may have removed this server. This call
+        // asks the voters about that.
         self.suspect_removal(cx);
         self.advance_case(cx, server);
     }
@@ -228,11 +230,13 @@ impl Membership {
 
         let after = cx.now.since(case.opened);
         cx.event(Event::CaseClosed { server, after });
+        // After a whole window of silence, failed TCP streams are no evidence of a firewall.
         if case.is_silent() {
             self.on_contact_restored(cx, server);
         }
 
-        // The placement may continue, unless another case is near a verdict.
+        // The placement of items on servers waits while a case may soon become a verdict. It may
+        // continue now, unless another case has a Down ballot.
         cx.changes.cases_settled = !self.others_near_verdict(cx, cx.now);
     }
 
@@ -244,7 +248,8 @@ impl Membership {
         for server in open {
             self.drop_case(cx, server);
             cx.event(Event::Abstained { server, reason: AbstainReason::Stalled });
-            // A server that was never seen is not probed, whatever the cause of its case was.
+            // A server that was never seen is not probed, so no missed probe would reopen its case.
+            // The timer for unseen servers does that instead.
             if self.view.get(server).life == Liveness::Unknown {
                 self.wait_for_unseen(cx);
             }
@@ -267,8 +272,8 @@ impl Membership {
     /// a later generation (incarnation) of this server than the present one.
     pub(crate) fn on_hint(&mut self, cx: &mut Ctx, about: MemberId) {
         if about.id == cx.config.my().short.0 {
-            // This node needs a later generation than the known one to be heard, unless it has just
-            // sent its leave message.
+            // The others ignore a generation below the one that they know. So this node acts as if
+            // that generation had been declared down, and starts a later one, unless it is leaving.
             if about.generation > cx.generation && self.leaving.is_none() {
                 cx.changes.declared_down = Some(about.generation);
             }

@@ -2,7 +2,7 @@
 //! expired timeouts prove nothing, and the node must hear from the others again before it acts.
 //!
 //! 1. The node calls `detect_stall` before it handles an input. After a stall, that drops all
-//!    evidence against other servers, and sets a timer.
+//!    evidence against other servers (open pings, ballots and suspicions), and sets a timer.
 //! 2. The timer calls `probe_voters_after_stall`. It is due at once after a first stall. After
 //!    repeated stalls it backs off, so that many nodes on one host do not keep that host busy.
 //!
@@ -47,14 +47,16 @@ impl Membership {
         for server in self.probe_schedule.clear_unanswered() {
             cx.timers.cancel(NodeTimer::ProbeTimeout(server));
         }
+        // Each suspicion is kept as a *case*, the investigation of one server.
         self.discard_cases(cx);
 
         cx.timers.set_earlier(NodeTimer::StallProbe, self.stall_backoff.next_probe_at(cx.now));
         true
     }
 
-    /// Returns true for half a window after a stall. By then, all ballots that are still meant were
-    /// repeated.
+    /// Returns true for half a window after a stall. Ballots that arrive in that time may have
+    /// waited in the socket, and may be outdated. A voter repeats its ballot every half window for
+    /// as long as it suspects the server, so the valid ones arrive again.
     pub(crate) fn has_just_stalled(&self, cx: &Ctx, now: Time) -> bool {
         self.last_stall.is_some_and(|stall| now.since(stall) <= cx.config.timing.window() / 2)
     }
@@ -69,8 +71,9 @@ impl Membership {
         self.last_stall.is_some_and(|stall| now.since(stall) <= period)
     }
 
-    /// Returns until when this node announces nothing after a stall. The others may have taken over
-    /// its items meanwhile, and the messages that waited in its socket do not show that.
+    /// Returns until when this node must not announce its addresses to the network after a stall.
+    /// The others may have taken them over meanwhile, and the messages that waited in its socket do
+    /// not show that.
     pub(crate) fn announcements_suppressed_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
         let until = self.last_stall? + cx.config.timing.window() / 2 + Duration::from_millis(1);
         self.has_just_stalled(cx, now).then_some(until)

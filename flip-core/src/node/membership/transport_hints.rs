@@ -47,6 +47,7 @@ impl Membership {
     pub(crate) fn partial_partition_hints(&self, cx: &Ctx, now: Time) -> Vec<OperatorHint> {
         let me = &cx.config.my().id;
         let mut hints = Vec::new();
+        // `cases` has the servers that this node suspects of being down.
         for &server in self.cases.keys() {
             let heard_by = self.voters_that_hear(cx, server, now);
             // A blocked protocol has a hint of its own.

@@ -98,8 +98,9 @@ impl Membership {
         cx.timers.set(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
 
         let all_healthy = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.is_empty();
-        // A large cluster skips the probes while servers start or this node is overloaded. A server
-        // that hears nobody has never had a quorum, so it still tries TCP from its side.
+        // A large cluster skips the probes while servers start (the timer `NeverSeen` runs) or this
+        // node is overloaded. A node that has never had a quorum probes anyway: its UDP may be
+        // blocked altogether.
         let is_busy = cx.timers.has(&NodeTimer::NeverSeen) || self.has_recent_stall(cx.now);
         let skips_round = cx.is_large_cluster() && self.ever_had_quorum && is_busy;
         if all_healthy || skips_round || self.leaving.is_some() || self.is_removed() {
@@ -135,8 +136,9 @@ impl Membership {
         }
     }
 
-    /// Returns whether nothing suggests that a server's datagrams get lost. Outside a full mesh,
-    /// two servers seldom talk to each other, so silence alone does not.
+    /// Returns whether nothing suggests that a server's datagrams get lost. Unless all servers
+    /// probe each other (a full mesh), two servers seldom talk to each other. Silence then counts
+    /// only while this node pings the server in a *case*, its investigation of a suspected failure.
     fn are_datagrams_arriving(&self, cx: &Ctx, server: usize) -> bool {
         let is_not_probed = !self.is_full_mesh(cx) && !self.cases.contains_key(&server);
         self.view.is_up(server) && (is_not_probed || self.is_responsive(server))
@@ -153,7 +155,7 @@ impl Membership {
         if heard && cx.channel.paths.uses_secondary(cx.addr_of(server)) {
             return None;
         }
-        // The loss has a hint of its own, and explains all the rest.
+        // High packet loss has a hint of its own, and would explain failed streams too.
         if heard && self.pings.loss(server) >= limits::HIGH_LOSS_THRESHOLD {
             return None;
         }

@@ -56,14 +56,17 @@ pub(crate) struct JoinTable {
     /// The secret behind the challenges. It is drawn when the first one is needed.
     secret: Option<[u8; 32]>,
     attempts: BTreeMap<AttemptId, JoinAttempt>,
-    /// The attempts whose id or address belongs to a member that seems to run, each with its
-    /// beginning.
+    /// The attempts whose server id or address belongs to a member that seems to run, each with its
+    /// beginning. `admission` pings that member to see whether it has answered since then.
     contested: BTreeMap<AttemptId, Time>,
     queries: BTreeMap<AttemptId, PendingProgramQuery>,
     /// Requests that the program has not taken yet, with their ids.
     pub(crate) new_queries: VecDeque<(u64, String)>,
+    /// The counter from which queries and the edits of `admission` get their numbers.
     last_id: u64,
+    /// The catalogs that this server fetches because it does not know its cluster's members.
     recovery: recovery::Recovery,
+    /// This server's own attempt to join a cluster that does not know it, while it keeps running.
     rejoin: rejoin::Rejoin,
 }
 
@@ -80,7 +83,7 @@ struct JoinAttempt {
     /// The id and address of the joining server.
     id: String,
     addr: String,
-    /// The number under which the edit is answered.
+    /// The id with which the edit was submitted, and with which its result comes back.
     requester: u64,
     /// The result; none while the edit is being made.
     result: Option<Result<(), String>>,
@@ -102,6 +105,8 @@ impl ReplicaManager {
         let response = match request {
             // Without a valid challenge, the request may be a replay.
             _ if !valid_challenges.contains(&challenge) => JoinResponse::Challenge(valid_challenges[0]),
+            // Two clusters have met, and this node's cluster has yielded to the other one. This
+            // node's catalog is about to be replaced, so it must not be passed on.
             JoinRequest::Enter { .. } | JoinRequest::Page(_) if self.has_yielded() => {
                 JoinResponse::Refused { why: "it is joining another cluster".into(), again: true }
             }
@@ -135,8 +140,9 @@ impl ReplicaManager {
         JoinResponse::Page(replica.build_page(&CatalogExchange::question(&Catalog::default(), after)))
     }
 
-    /// Answers a server's query whether the config still names it. If it has just released items,
-    /// this node announces its own items again.
+    /// Answers a server's query whether the config still names it: `Entered` means yes. If the
+    /// server was removed and has just released its items, this node announces its own items to the
+    /// network again, because it may be their new holder.
     fn answer_membership_query(
         &mut self,
         base: &LowerLayers,
@@ -152,6 +158,9 @@ impl ReplicaManager {
             reached!("removal: a removed server released its items");
             items.reannounce_all(base);
         }
+        // The asking server believes that it was removed only if `quorum` is true. So only a node
+        // that can speak for the cluster sets it: one that sees a quorum and is not stopping. A
+        // lone server that may still find its cluster does not qualify either.
         let quorum =
             base.members.has_quorum && base.members.leaving.is_none() && !self.may_still_find_cluster(base);
         JoinResponse::Unknown { quorum }
@@ -184,8 +193,10 @@ impl ReplicaManager {
     }
 }
 
-/// Returns whether all members are stopping, so that only a joining server could take over their
-/// votes.
+/// Returns whether all other members that are up are stopping, so that only a joining server could
+/// take over their votes. A stopping node normally refuses edits, but in that case it still admits
+/// a server. This applies only to clusters that remove absent members (`forget_after`), and only
+/// until this node sends its leave message.
 pub(super) fn needs_successor(base: &LowerLayers) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
     let has_said_goodbye = members.leaving.as_ref().is_some_and(|leaving| leaving.unacknowledged.is_some());

@@ -7,6 +7,9 @@
 //! more. So an edit is refused if this daemon lacks a privilege, or if no daemon is likely to have
 //! it. Otherwise the edit is made, and its answer names the servers to restart. Until their
 //! restart, these servers get none of the items that they cannot serve.
+//!
+//! A `PrivilegePlan` lists the Linux capabilities that a daemon keeps for a config. Its `vital`
+//! ones are those without which that config cannot work.
 
 use std::collections::BTreeSet;
 
@@ -50,8 +53,9 @@ struct ServerPrivileges<'a> {
 }
 
 impl ServerPrivileges<'_> {
-    /// Returns the capabilities that this change newly needs and that the daemon gave up. Those
-    /// that the running config needs already are not blamed on the change.
+    /// Returns the vital capabilities of the new config that the daemon gave up. Those that the
+    /// running config needs already are left out, because the change is not the cause of their
+    /// lack.
     fn newly_missing(&self) -> Vec<Capability> {
         let mut missing = self.retained.missing_capabilities(&self.needed);
         missing
@@ -59,7 +63,8 @@ impl ServerPrivileges<'_> {
         missing
     }
 
-    /// Returns whether the daemon has to restart, and this change is the reason.
+    /// Returns whether the daemon has to restart, and this change is the reason: the new config
+    /// needs more than the daemon kept, and also more than the running config needs.
     fn needs_restart(&self) -> bool {
         self.retained.describe_missing(&self.needed).is_some()
             && self.needed_before.describe_missing(&self.needed).is_some()
@@ -90,6 +95,8 @@ fn check_privileges(retained_here: &PrivilegePlan, running: &Config, wanted: &Co
     let missing: BTreeSet<_> = lacking.iter().flat_map(|server| server.newly_missing()).collect();
 
     let is_lacking_here = lacking.iter().any(|server| server.is_own);
+    // The change can take effect before any restart if, for each missing capability, some server
+    // that needs the capability still has it.
     let each_is_kept_somewhere = missing.iter().all(|capability| {
         all.iter().any(|server| {
             server.needed.vital.contains(capability) && !server.newly_missing().contains(capability)

@@ -17,6 +17,10 @@
 //!
 //! A node uses a set as soon as it learns of it. It votes in Paxos, and reports a set as stored,
 //! only from what is on its disk.
+//!
+//! A voter also helps to issue *fencing tokens*, numbers that grow with each new holder of a lease.
+//! It does not store each token, only a *ceiling* above them. After a start, it grants no lease
+//! during a *quarantine*, in which the leases that it granted before the start run out.
 
 mod changes;
 mod consensus;
@@ -93,7 +97,8 @@ pub(crate) struct VoterAgreement {
     /// True if this server started with a config file that names other voters than before, until
     /// `found_anew_if_forced` has acted on that (V10).
     has_edited_voters_in_file: bool,
-    /// True if the disk id was drawn in this run, and no set has named it yet.
+    /// True if the disk id was drawn in this run, and no set has named it yet. Such a disk has
+    /// granted nothing, so `switching` may skip the quarantine.
     has_unused_disk: bool,
     /// The status that the other voters got last, and when.
     announced: Option<(VoterStatus, Time)>,
@@ -107,7 +112,8 @@ pub(crate) struct VoterAgreement {
     next_version_check: Time,
     /// When [`Self::check_departures`] is due.
     departures_due: Time,
-    /// When the last set of this run that named this server was replaced.
+    /// When the last set of this run that named this server was replaced. A server that is stopping
+    /// counts the time for handing over its vote from then.
     own_set_replaced_at: Option<Time>,
     /// True if something has happened since [`Self::advance`].
     pub(crate) is_due: bool,
@@ -122,6 +128,7 @@ impl VoterAgreement {
             StoredVoterState::Written(bytes) => (VoterState::decode(bytes), VoterSource::Unfounded),
         };
 
+        // The new disk id is used only if there is no stored state.
         let disk = DiskId(base.cx.random_number());
         let has_unused_disk = stored.is_none() && source == VoterSource::Unfounded;
         let blank = VoterState { disk, revision: 1, token_ceiling: 0, source, acceptor: Acceptor::default() };
@@ -131,7 +138,8 @@ impl VoterAgreement {
         let listens_until = base.leases.quarantine_end();
         let renumber_at = state.source.set().map(|_| listens_until - RENUMBER_LEAD_TIME);
 
-        // The first input applies the set. Until then, this node counts no voters.
+        // The node fetches the set from `changed_active_voters` at its first input. Until then, the
+        // other parts of the node count no voters.
         base.cx.voting = ActiveVoters::new(Some(state.disk), VoterSource::Unfounded);
         base.cx.pending_voters.clear();
         base.leases.apply_voter_set(&base.cx);
@@ -266,14 +274,18 @@ impl VoterAgreement {
                 self.on_paxos_request(base, replica, from, instance, |acceptor| acceptor.on_accept(proposal));
             }
             VoterMessage::Vote(instance, disk, vote) => self.on_vote(base, from, instance, disk, vote),
+            // A claim asks this voter for leases, and proposes a fencing token for them.
             VoterMessage::Claim(set, disk, token, claim) => {
                 if self.may_grant(base, replica, from, set, disk) {
+                    // If the claimant has restarted on the same host, it inherits the leases that
+                    // were promised to its earlier process.
                     let succession = self.succession(base, from);
                     base.leases.grant(&mut base.cx, &base.members, from, &claim, succession);
                     base.leases.vote_on_token(&mut base.cx, from, &claim, token);
                 }
             }
             VoterMessage::TokenVote(vote) => base.leases.on_token_vote(&mut base.cx, from, &vote),
+            // Another cluster has merged with this one, and may have used the tokens below this.
             VoterMessage::MinToken(token) => self.on_min_token(base, replica, token),
             VoterMessage::Renew(set, disk, renewal) => {
                 if self.may_grant(base, replica, from, set, disk) {

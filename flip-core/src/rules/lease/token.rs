@@ -36,7 +36,8 @@ const COUNTER_BITS: u32 = 30;
 const CEILING_STEP: u64 = 1 << 16;
 /// A counter is full with so many tokens left, which last until the next set is chosen.
 const COUNTER_RESERVE: u64 = 1 << 24;
-/// The highest number of a first set, whatever the wall clock says. It leaves room for changes.
+/// The highest number of a cluster's first set. That number is taken from the wall clock, in
+/// seconds, and this limit leaves room for later sets even if the clock is wrong.
 pub(crate) const MAX_FOUNDING_NUMBER: u64 = (1 << 33) - (1 << 28);
 
 /// Returns a token below all that are drawn under the set of this number, and above those of

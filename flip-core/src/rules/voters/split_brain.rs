@@ -22,9 +22,11 @@ pub(crate) struct Side<'a> {
 pub(crate) enum Encounter {
     /// The stranger has the same set, or one that can do no harm.
     Harmless,
-    /// This member's set is out of date: the stranger's set has followed or replaced it.
+    /// This member's set is out of date: the stranger's set has followed or replaced it. The caller
+    /// adopts that set at once, whereas it acts on `Yields` only after that result has lasted for a
+    /// while.
     Outdated,
-    /// Both may have holders, and the stranger's cluster has to yield.
+    /// Both clusters may have granted leases, and the stranger's cluster has to yield.
     Prevails,
     /// This member has to yield to the stranger's cluster.
     Yields,
@@ -42,8 +44,10 @@ impl Side<'_> {
         if their_founding.replaces(own_founding) {
             Encounter::Outdated
         } else if !theirs.has_majority {
+            // A cluster without a majority cannot grant leases.
             Encounter::Harmless
         } else if own_founding.prevails_over(self.has_majority, their_founding, theirs.has_majority) {
+            // This founding has replaced the other one, or it has a majority too and is older.
             Encounter::Prevails
         } else {
             Encounter::Yields
@@ -52,9 +56,12 @@ impl Side<'_> {
 
     fn meet_in_same_founding(self, theirs: Self) -> Encounter {
         let is_newer = theirs.set.number > self.set.number;
+        // A side that cannot grant leases is no rival. It only catches up with a newer set.
         if !self.has_majority {
             return if is_newer { Encounter::Outdated } else { Encounter::Harmless };
         }
+        // There is no conflict if the other side cannot grant leases, or if both sides ask the same
+        // voters for them.
         if !theirs.has_majority || self.set.voters == theirs.set.voters {
             return Encounter::Harmless;
         }
@@ -67,9 +74,10 @@ impl Side<'_> {
         } else if is_newer {
             Encounter::Outdated
         } else if self.set.is_settled() {
+            // A set is *settled* when the leases that were granted under the former set are over.
             Encounter::Yields
         } else {
-            // The others may just not have heard of this set yet.
+            // This set is still new, so the other side may just not have heard of it yet.
             Encounter::Harmless
         }
     }

@@ -1,5 +1,8 @@
 //! The methods of a `Handle` by which the embedding program, such as flip's daemon, adds its own
 //! features to a node.
+//!
+//! `RequestOrigin::Script` also stands for the program's own reports. Unlike the commands of an
+//! operator, these are logged only at debug level.
 
 use flip_core::Command;
 use flip_core::internal::NodeInput;

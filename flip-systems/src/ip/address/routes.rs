@@ -7,6 +7,9 @@
 //! (`ip route show proto 102`). So flip never deletes those of other programs, and a restarted
 //! daemon finds what its previous run left behind.
 //!
+//! A *prefix route* is the route to the address's own network. `sync_prefix_routes` adds it where
+//! the host has no address of its own in that network.
+//!
 //! `item` is an index into `AddressState::items`.
 
 use std::io;
@@ -47,6 +50,7 @@ impl AddressState {
             }
         }
 
+        // Adding a route fails if it exists, so flip's earlier copy is deleted first.
         for PendingRoute { route, ifindex, .. } in &routes {
             let message = route_message(route, lookup_ifindex(route.via, *ifindex), self.mark);
             self.netlink.delete_route(message).map_err(|error| explain_add_error(route, &error))?;
@@ -106,6 +110,7 @@ impl AddressState {
                 self.netlink.add_route(message)
             }
             Err(error) if is_unreachable(&error) => {
+                // `lookup_ifindex` leaves the link open, unless the gateway is link-local.
                 self.netlink.add_route(route_message(wanted, lookup_ifindex(wanted.via, ifindex), self.mark))
             }
             added => added,
@@ -162,6 +167,7 @@ impl AddressState {
                     Some(ifindex) => lookup_ifindex(route.via, ifindex),
                     // A route over another link outlasts the link of the address.
                     None if route.via.is_some() => ANY_LINK,
+                    // A route without a gateway has vanished with its link.
                     None => continue,
                 };
                 if let Err(error) = self.netlink.delete_route(route_message(route, ifindex, self.mark)) {
@@ -189,6 +195,8 @@ impl AddressState {
             }
         }
 
+        // The routes and rules for draining connections after a move have the same mark. They
+        // belong to `hidden_address`, and are skipped here.
         let mut removed = 0;
         for message in self.netlink.routes()? {
             let is_ours = u8::from(message.header.protocol) == self.mark

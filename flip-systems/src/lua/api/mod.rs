@@ -262,7 +262,8 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
     }
 }
 
-/// Creates a stand-in that only logs, for a function that must not act while answers are replayed.
+/// Creates a stand-in that only logs. With `--answers`, a script gets recorded answers instead of
+/// using the network and programs, so it must not change the host's addresses either.
 fn create_replay_stub(lua: &Lua, name: &str, context: Arc<ApiContext>) -> NativeLookup {
     let note = format!("flip.{name} is skipped with --answers").into_lua_multi(lua)?;
     synchronous(lua.create_function(move |lua, ()| {

@@ -41,6 +41,7 @@ impl LuaSystem {
 
     /// Yields whether an item is here; `None` if the script cannot tell.
     pub(super) fn query_presence(&self, item: usize, occasion: Occasion) -> PresenceFuture {
+        // The reason tells the script on which occasion it is called.
         let reason = match occasion {
             Occasion::Startup => Reason::Adopted,
             Occasion::Periodic => Reason::Drift,
@@ -55,8 +56,12 @@ impl LuaSystem {
     }
 }
 
-/// Runs the queries, one for each item, and returns the items that are here. With a `reporter` the
-/// caller is a starting node, which waits only briefly.
+/// Runs the queries, one for each item, and returns the items that are here.
+///
+/// A `reporter` exists only if the caller is a starting node, which waits no longer than
+/// `STARTUP_OBSERVE_TIMEOUT`. If that node is to take leftovers down (`removes_leftovers`), the
+/// remaining queries go on in the background, and the reporter tells it of each item that they
+/// find. Otherwise they are cancelled.
 async fn collect_present_items(
     queries: Vec<PresenceFuture>,
     reporter: Option<Reporter>,
@@ -135,6 +140,8 @@ async fn observe_address(
     let item = call.item.clone();
     let attempt = engine.call_once(call, entry).await;
     match attempt.report.result {
+        // `Absent` does not refer to the item. It is the success of a call to an optional function
+        // that the script does not have.
         Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => Some(true),
         Ok(ScriptOutcome::No(_)) if attempt.retry_after.is_none() => Some(false),
         Ok(ScriptOutcome::No(error)) | Err(error) => {

@@ -56,6 +56,8 @@ async fn unfreeze_at_expiry(node: &Handle) {
 
     // `since_ms` names the freeze that has expired, so that a later freeze is not lifted.
     let edits = vec![Edit::Unfreeze { since_ms: Some(since_ms) }];
+    // With `local`, the answer waits only for this server's disk. After a failure, `watch` calls
+    // this function again.
     match node.command(Command::Edit { edits, local: true, force: false, timeout: UNFREEZE_TIMEOUT }).await {
         Ok(_) => tracing::info!("the freeze has expired"),
         Err(why) => {

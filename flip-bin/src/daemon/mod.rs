@@ -259,6 +259,7 @@ impl Daemon {
         let engine = builder.engine().cloned().context("the script engine is not initialized")?;
         let plugins = start_plugins(&engine, &config)?;
 
+        // `kept` makes the node refuse edits that need privileges which this process has dropped.
         let builder = builder.restored(restored).kept(privileges.plan.clone());
         if config.is_urgent() {
             raise_priority();

@@ -17,7 +17,8 @@ impl ItemStatus {
         is_here && failure.failures == 0 && failure.retry_ms.is_some()
     }
 
-    /// Describes the item's conflict with another host, if the answering node holds it.
+    /// Describes the item's conflict with another host, if the answering node holds the item: that
+    /// host answers for the item's IP address, or has its MAC address (`same_mac`).
     #[must_use]
     pub fn conflict(&self) -> Option<String> {
         let announced = self.announced.as_ref()?;
@@ -35,7 +36,7 @@ impl ItemStatus {
     #[must_use]
     pub fn local_problem(&self) -> Option<String> {
         let mut problems = Vec::new();
-        // With `returns_in_ms`, the problem is over, and only the hold-down is left.
+        // With `returns_in_ms`, the problem is over, and the item only waits that long to return.
         if let Some(unusable) = &self.unusable
             && unusable.returns_in_ms.is_none()
         {

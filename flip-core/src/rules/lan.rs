@@ -18,9 +18,13 @@
 //! - An item is *dropped* by the network. Probes from the item's address get no answer for 15 s,
 //!   although those from another address of this server do, and no other server reaches the item.
 //!
-//! A switch may block a port for half a minute after link-up (spanning tree). So after each start
-//! and each loss of the carrier, items that are elsewhere wait for a first answer. If nobody
-//! answers any server, they wait for 5 s at most.
+//! A switch may block a port for half a minute after link-up (spanning tree). So if the first round
+//! after a start or a loss of the carrier is silent, and this server holds no item, none moves here
+//! until a neighbour has answered. If nobody answers any server, that wait ends after 5 s, with the
+//! tenth silent round.
+//!
+//! A dropped item moves away, and may return only after a *backoff*. The backoff restarts whenever
+//! another server is seen to serve the item (see `unanswered_item`).
 //!
 //! A server probes every 2 s, or every 10 s while it holds nothing in that network.
 
@@ -64,7 +68,7 @@ pub struct LanWatch {
     due: Time,
     /// When the first round began, or would have.
     started_at: Option<Time>,
-    /// Items are here.
+    /// True if this server held items in this network at the last call of `work` that was due.
     holds_items: bool,
     /// A neighbour has answered since the link got its carrier.
     answered_since_link_up: bool,
@@ -148,7 +152,7 @@ pub struct LanProblems {
     pub cut_off: bool,
     /// Items that get no answers, although this server does.
     pub dropped: BTreeSet<IpAddr>,
-    /// The link has just come up, and no host has answered yet. Items that are elsewhere wait.
+    /// The link has just come up, and no host has answered yet. No item moves here meanwhile.
     pub new: bool,
     /// Nobody answers, neither here nor on other servers. That moves nothing.
     pub silent: bool,
@@ -205,7 +209,8 @@ impl LanWatch {
         self.holds_items = !here.items.is_empty();
         self.update_held_items(here.items, now);
 
-        // If this server is late itself, answers may still wait in its socket.
+        // If this call comes late, answers may still wait in the socket. So the round is discarded
+        // instead of being counted as silent.
         let is_late = now.since(self.due) > PROBE_TIMEOUT;
         if let Some(round) = self.round.take()
             && !is_late
@@ -267,8 +272,8 @@ impl LanWatch {
         actions.questions.extend(self.probes_of(&round, unicast_mac));
         self.round = Some(round);
 
-        // An answer for a dropped item that has left shows that another server serves the item,
-        // and restarts the item's backoff here.
+        // A dropped item that has left is probed too. An answer shows that another server serves
+        // the item, and restarts the item's backoff here.
         if let Some(item) = self.dropped_item_to_probe() {
             actions.questions.push(LanProbe { asker: here.own.unwrap_or(source), neighbour: item, at: None });
         }
@@ -324,8 +329,8 @@ impl LanWatch {
         here.own.iter().chain(here.items).copied().find(|other| *other != source)
     }
 
-    /// Pairs the sources of a round with its neighbours. That makes two probes at most, because
-    /// each packet delays low-priority announcements.
+    /// Pairs the sources of a round with its neighbours. That makes two probes at most, because the
+    /// probes share a budget of ARP packets with the announcements of addresses, and delay them.
     fn probes_of(
         &self,
         round: &LanProbeRound,
@@ -358,6 +363,7 @@ impl LanWatch {
 
     /// Records a neighbour's reply to a probe from the source address `source`.
     pub fn answered(&mut self, source: IpAddr, neighbour: IpAddr, mac: [u8; 6], now: Time) {
+        // The reply may come from a dropped item that has left (see `begin_round`).
         if let Some(state) = self.unanswered_items.get_mut(&neighbour) {
             state.note_answered_elsewhere(now);
         }
@@ -413,6 +419,7 @@ impl LanWatch {
             return None;
         }
 
+        // Only the control got an answer, so the network may be dropping this item.
         let state = self.unanswered_items.entry(item).or_insert(UnansweredItem::new(now));
         state.count_unanswered_round(now);
 

@@ -1,9 +1,12 @@
 //! Loads the whole state of a server from its state dir, and stores what its node asks for.
 //!
 //! Loading has two steps: `load_membership` reads what is needed to get into the cluster, and
-//! `load_node_state` reads the rest. The event loop then passes each write to the `StateStore`. The
-//! generation, the lease duration and the keys are written at once, and repeated if that fails
-//! (`write_retry.rs`). All other writes go to a background thread (`writer.rs`).
+//! `load_node_state` reads the rest. The event loop then passes each write to the `StateStore`.
+//!
+//! Three things must be stored before the node's next output is carried out: the *generation* (the
+//! number of this run), the duration of the longest lease that the node may have promised, and the
+//! keys. So they are written at once, and repeated if that fails (`write_retry.rs`). All other
+//! writes go to a background thread (`writer.rs`).
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -24,8 +27,8 @@ impl StateDir {
     pub(crate) fn load_membership(&self, notes: &mut Vec<String>) -> io::Result<StoredMembership> {
         Ok(StoredMembership {
             catalog: self.load_catalog(notes)?,
-            // The limit is twice that of a config file, to leave room for the header of the stored
-            // copy.
+            // This is a copy of the config file that was merged last. The limit is twice that of a
+            // config file, to leave room for the header of the copy.
             loaded_file: self.read(LOADED_FILE, 2 * MAX_CATALOG_FILE_LEN)?.unwrap_or_default(),
             vote: self.read(BOOTSTRAP_FILE, MAX_JOIN_REQUEST_LEN)?.unwrap_or_default(),
             address: self.last_address(),
@@ -54,6 +57,7 @@ pub struct StateStore {
     /// Does the other writes at once, and repeats those that fail.
     retries: PendingStateWrites,
     problems: StorageProblems,
+    /// Stores the addresses of this server and of the members, for the next start.
     addresses: AddressCache,
     /// True if a server has come up or the config has changed since the addresses were stored.
     has_new_addresses: bool,
@@ -98,7 +102,8 @@ impl StateStore {
         self.problems.clone()
     }
 
-    /// Notes that commands run here under a lease. If this process crashes, they may outlive it.
+    /// Notes that a user's commands run here under a lease. If this process crashes, they may
+    /// outlive it, and the next run learns that from `has_leftover_commands`.
     pub fn record_commands_running(&self) {
         if let Err(error) = self.dir.record_commands_running() {
             tracing::warn!(
@@ -108,7 +113,8 @@ impl StateStore {
         }
     }
 
-    /// Carries out a write. `done` gets the result of one that the node waits for.
+    /// Carries out a write. `done` is called only for the catalog and the voter's state, whose
+    /// results the node waits for.
     pub(crate) fn write(&mut self, write: StateWrite, done: StoreCallback) {
         match write {
             StateWrite::Generation(generation) => self.retries.store_generation(&self.dir, generation),
@@ -138,7 +144,8 @@ impl StateStore {
         }
     }
 
-    /// Does the writes that are due. Returns when failed ones are repeated.
+    /// Does the writes that are due at the end of a turn of the event loop. Returns the time at
+    /// which failed writes are to be repeated.
     pub(crate) fn end_turn(&mut self, node: &Node, now: Time) -> Option<Time> {
         if std::mem::take(&mut self.has_new_addresses) {
             self.addresses.update(node);

@@ -49,7 +49,7 @@ pub struct ConfigBundle {
     pub warnings: Vec<ConfigProblem>,
     /// The scripts that it names and all others of the directory, compiled.
     pub scripts: Scripts,
-    /// Whether each of those names has a script, and which functions that has.
+    /// For each script name in the config: whether that script exists, and which functions it has.
     pub known: Vec<ResolvedScript>,
     /// The part that concerns the whole cluster.
     pub file: FileLayer,
@@ -258,6 +258,8 @@ fn read_config(
 
     let source = ConfigSource { file: "", text: &text };
     let host_name = host_name();
+    // `own_id` stays `None` if the config's `id` or the host name selects a server, or if nothing
+    // does. Only in the last case is there a fallback, the first server.
     let own_id =
         id.map(str::to_owned).or_else(|| config::find_local_server(&source, &host_name, is_local_address));
     let needs_fallback = own_id.is_none() && unlisted == UnlistedHost::ReadAsFirstServer;
@@ -288,7 +290,8 @@ fn read_config(
 }
 
 /// Returns the text of a config as the server `id` reads it. That is `text` itself, unless the
-/// config does not list the server and has `join_systems`: then it is turned into a join config.
+/// config does not list the server and has `join_systems`, the key that lets unlisted hosts join:
+/// then the text is turned into a join config.
 fn text_for_server(text: String, id: Option<&str>, host_name: &str) -> Result<String, String> {
     let source = ConfigSource { file: "", text: &text };
     let id = match id {

@@ -127,6 +127,7 @@ fn edits_to_match(system: &str, listed: &[Map<String, Value>], present: &[Listed
     let mut wanted = BTreeMap::new();
     for entry in listed {
         let mut value = Value::Object(entry.clone());
+        // This key tells the pool's items from those that were added in other ways.
         value["pool"] = true.into();
         wanted.insert(entry["name"].as_str().unwrap_or_default(), value);
     }
@@ -148,6 +149,7 @@ fn edits_to_match(system: &str, listed: &[Map<String, Value>], present: &[Listed
     }
 
     for value in wanted.into_values() {
+        // With `new: false`, the edit may replace an existing item.
         edits.push(Edit::SetItem { system: system.to_owned(), value, new: false });
     }
     edits

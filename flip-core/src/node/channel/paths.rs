@@ -9,10 +9,12 @@
 //!  not receiving from this node    all paths, until it reports one that works
 //! ```
 //!
-//! So failure detection trusts whichever path works, and traffic does not double while all is well.
-//! A *path report* lists the paths on which its sender has recently received from the peer.
+//! In this way, failure detection trusts whichever path works, and traffic does not double while
+//! all is well. A peer is *suspected* from an unanswered ping until a datagram of it arrives. A
+//! *path report* lists the paths on which its sender has recently received from the peer.
 //!
-//! A server's primary (first) address identifies it: datagrams are sealed for it on every path.
+//! A server's primary (first) address identifies it: a datagram is authenticated for that address,
+//! whichever path it takes. The config lists the secondary addresses in `more`.
 //!
 //! `Ctx::send_datagram` asks `PathTable::route` where a datagram goes. The paths of a server are in
 //! the order of preference: its UDP addresses as configured, then TCP if UDP is blocked. A server
@@ -52,15 +54,18 @@ struct PeerPaths {
     best: usize,
     /// Since when the server is suspected.
     suspected_since: Option<Time>,
-    /// The last period in which the server was suspected.
+    /// The last period in which the server was suspected. For a while after it, the module
+    /// `reports` lists only the paths that were heard since its start.
     last_suspicion: Option<Range<Time>>,
     /// After a suspicion, datagrams go on all paths until this time or the server's next report.
     await_report_until: Time,
     /// The server's last report: a bit for each path on which it receives from this node.
     reported_mask: Option<u8>,
-    /// When the server last reported, or when the TCP path was added.
+    /// When the server last reported, or when the TCP path was added. The module `tcp` discards a
+    /// report that is too old.
     reported_at: Time,
-    /// True if TCP has been the best path.
+    /// True if TCP has been the best path. The module `tcp` then keeps that path until UDP has
+    /// worked for a long time.
     has_needed_tcp: bool,
 }
 
@@ -68,7 +73,7 @@ struct PeerPaths {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PathTarget {
     pub(crate) address: SocketAddr,
-    /// True if it goes by TCP, each in a stream of its own.
+    /// True if datagrams go by TCP, each in a stream of its own.
     pub(crate) by_stream: bool,
 }
 
@@ -139,16 +144,19 @@ impl PathTable {
         let Some(peer) = self.servers.get(&to) else { return vec![PathTarget::by_udp(to)] };
         let is_healthy =
             peer.suspected_since.is_none() && peer.await_report_until <= now && peer.reaches_peer(peer.best);
-        // TCP may have become the best path by arriving first after a stall, while UDP works.
+        // TCP is never used alone. It may have become the best path only because its datagram
+        // arrived first after a stall, while UDP works.
         let is_on_udp = !peer.paths[peer.best].target.by_stream;
         let in_use =
             if is_healthy && is_on_udp { &peer.paths[peer.best..=peer.best] } else { &peer.paths[..] };
         in_use.iter().map(|path| path.target).collect()
     }
 
-    /// Records that a datagram of a server arrived on a path. `is_duplicate` is true if it has come
-    /// on another path before. Returns whether a report is due, because the server was suspected
-    /// and the last reports to it were empty.
+    /// Records that a datagram of a server arrived on the path `index`. `is_duplicate` is true if
+    /// it has come on another path before.
+    ///
+    /// Returns true if the datagram ends a suspicion. The caller should then send a path report:
+    /// the reports during the suspicion listed no path, so the server takes all paths for broken.
     pub(crate) fn on_datagram(
         &mut self,
         server: SocketAddr,
@@ -165,11 +173,14 @@ impl PathTable {
         let suspected_since = peer.suspected_since.take();
         if let Some(since) = suspected_since {
             peer.last_suspicion = Some(since..now);
+            // This node hears the server again, but only a report shows which paths work in the
+            // other direction.
             peer.await_report_until = now + 2 * PATH_REPORT_INTERVAL;
         }
 
-        // Traffic moves to this path if it is an earlier one that works again, or if it has ended a
-        // suspicion. A duplicate never moves it, because another path was faster.
+        // Traffic moves to this path if it comes earlier in the order of preference and works
+        // again, or if it has ended a suspicion. A duplicate never moves the traffic, because
+        // another path was faster.
         let is_better = index < peer.best && peer.paths[index].is_stable(now) && peer.reaches_peer(index);
         let is_preferred = is_better || suspected_since.is_some();
         if index != peer.best && !is_duplicate && is_preferred {

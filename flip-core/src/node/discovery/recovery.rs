@@ -8,17 +8,17 @@
 //! | `recover_after` | DNS lists too few of the voters, and some member has seen that for that long | all addresses that it lists |
 //! | a closed port | there is only one voter, and its host reports that nothing listens at its port | all seeds and peers |
 //!
-//! If the evidence is wrong, there are two clusters until they meet (V18).
+//! `force_quorum` is a call of the program, and `recover_after` is a duration in its settings. A
+//! *seed* is a configured address or DNS name at which a server looks for its cluster. If the
+//! evidence is wrong, there are two clusters until they meet (V18).
 //!
 //! `advance` runs in each round of greetings, the TCP queries of the parent module:
 //!
 //! 1. It opens an `Outage` when too few voters answer.
 //! 2. `find_cause` looks for the evidence in the table.
 //! 3. `count_agreements` names the addresses to greet, until all of them have agreed.
-//! 4. The member with the newest catalog (the replicated config) goes ahead, so that as few edits
-//!    as possible are lost.
-//!
-//! A *seed* is an address at which a server looks for its cluster.
+//! 4. Only for the member with the newest catalog (the replicated config) is the agreement
+//!    complete, so that as few edits as possible are lost. That member calls `recover`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -43,6 +43,7 @@ pub(super) struct QuorumRecovery {
 
 /// A call of `force_quorum` that waits for this node to notice the lost quorum.
 struct ForcedRecovery {
+    /// The id under which the call is answered.
     request: u64,
     /// If the quorum is not lost by then, the call succeeds without doing anything.
     deadline: Time,
@@ -51,10 +52,11 @@ struct ForcedRecovery {
 impl QuorumRecovery {
     /// Takes a step in each round of greetings. Returns the addresses whose agreement is missing.
     pub(super) fn advance(&mut self, parts: &mut ClusterParts<'_>) -> Vec<SocketAddr> {
-        // Only members of the library recover.
+        // A daemon has no library settings, so it never opens an outage.
         let settings = parts.replica.library_settings();
         let missing = if settings.is_some() { missing_voters(parts) } else { None };
         let recover_after = settings.and_then(|settings| settings.recover_after);
+        // The DNS names of the seeds are looked up for as long as their answers may be evidence.
         parts.base.members.seeds.is_needed_for_recovery = missing.is_some() && recover_after.is_some();
         let Some(missing) = missing else {
             self.outage = None;
@@ -63,6 +65,8 @@ impl QuorumRecovery {
 
         let now = parts.base.cx.now;
         let founding = parts.voters.set().map(|set| set.founding.id);
+        // The evidence is about the voters of one bootstrap. If this member now belongs to another
+        // one, the collection starts over.
         if self.outage.as_ref().is_some_and(|outage| outage.founding != founding) {
             self.outage = None;
         }
@@ -119,6 +123,8 @@ impl QuorumRecovery {
         }
 
         let cx = &mut parts.base.cx;
+        // All waiting calls are answered after a recovery, or if this member leaves. Otherwise only
+        // those at their deadline are, and the timer brings the others back here.
         let ends_all = missing.is_some() || is_leaving;
         for forced in self.forced.extract_if(.., |forced| ends_all || forced.deadline <= now) {
             let result =
@@ -150,8 +156,8 @@ impl QuorumRecovery {
     }
 }
 
-/// Returns the voters without which there is no quorum, once this node has had the time to hear
-/// them.
+/// Returns the voters that are silent or have lost their disks, if the others are no quorum without
+/// them. Returns none shortly after the start, when this node has not had the time to hear them.
 fn missing_voters(parts: &ClusterParts<'_>) -> Option<Vec<Voter>> {
     let cx = &parts.base.cx;
     if cx.now.since(cx.started) < cx.startup_grace() {

@@ -2,7 +2,8 @@
 //!
 //! Servers that are up get routine pings, the *probes*. In a small cluster (a *full mesh*), the two
 //! servers of each pair take turns to ping each other, at the times that
-//! [`probe_schedule`](super::probe_schedule) computes. In a larger cluster, the SWIM layer probes.
+//! [`probe_schedule`](super::probe_schedule) computes. In a larger cluster, the SWIM gossip
+//! protocol chooses whom to probe, and reports a missing answer to `on_probe_failed`.
 //!
 //! An unanswered probe opens a [*case*](super::cases), a series of pings that decides whether the
 //! server is down. A pong closes the case.
@@ -32,6 +33,8 @@ impl Membership {
         let nonce = cx.rng.random();
         self.pings.sent(nonce, PendingPing { to, sent: cx.now, purpose });
         cx.send(to, &Message::Ping(self.build_ping(cx, to, nonce)));
+        // Two things travel with a ping: the question which protocol features the server has, if
+        // that is still unknown, and a lease renewal that is nearly due (`record_ping`).
         self.request_feature_version(cx, to);
         cx.channel.outbox.record_ping(to);
     }
@@ -49,13 +52,15 @@ impl Membership {
 
         let record = self.records.get_mut(server);
         record.last_proven_alive = record.last_proven_alive.max(Some(ping.sent));
-        // Items wait for this pong before they move to or from the server (see `holders`).
+        // Before a planned move of an item to or from the server, the module `holders` pings the
+        // server and waits for this pong. So the server's items are evaluated again.
         if record.holder_pinged_at.take().is_some() {
             cx.changes.step_servers.push(server);
         }
 
-        // A contact ping shows that this node reaches the voters while it suspects `subject`. The
-        // answer counts only if its sender is still a voter.
+        // While this node suspects `subject`, it sends *contact pings* to the voters. Their answers
+        // show that this node is not the one that is cut off. An answer counts only if its sender
+        // is still a voter.
         if let PingPurpose::Contact(subject) = ping.purpose
             && cx.config.voters.contains(&server)
             && let Some(case) = self.cases.get_mut(&subject)
@@ -63,21 +68,24 @@ impl Membership {
             case.contact_answered(server, ping.sent);
         }
 
-        // Only a pong to a nonce of this node proves liveness, and only for the generation that
-        // sent it.
+        // The generation grows with each start of a server. A pong from an earlier run does not
+        // prove that the present one is alive.
         if pong.generation >= self.view.get(server).generation {
             self.close_case(cx, server);
         }
     }
 
-    /// Returns how long after its ping a pong is accepted. A large cluster accepts later pongs,
-    /// because each ignored pong leaves a case open, whose pings would delay all answers even more.
+    /// Returns how long after its ping a pong is accepted. Normally that is the time after which a
+    /// case opens (`open_after`). A large cluster allows the duration of a case (`window`), and
+    /// more under overload, because each ignored pong leaves a case open, whose pings would delay
+    /// all answers even more.
     pub(crate) fn pong_timeout(&self, cx: &Ctx) -> Duration {
         let timing = &cx.config.timing;
         if cx.is_large_cluster() { timing.window() * self.overload_factor(cx) } else { timing.open_after() }
     }
 
-    /// Starts to take turns with each other server, because all servers probe each other.
+    /// Starts the probes of a full mesh: schedules the first turn with each other server, after a
+    /// random delay.
     pub(crate) fn start_mesh_probes(&mut self, cx: &mut Ctx) {
         let interval = cx.config.timing.probe_interval;
         for server in cx.others() {
@@ -130,8 +138,8 @@ impl Membership {
         }
     }
 
-    /// Records the ping of another server, which proves that it is alive, and schedules the next
-    /// turn.
+    /// Records that another server has taken its turn, and schedules this node's next one. Outside
+    /// of a full mesh there is no timer for turns, and nothing to schedule.
     pub(crate) fn on_ping_received(&mut self, cx: &mut Ctx, server: usize) {
         let timing = self.probe_timing(cx, server);
         let answered_ping_at = self.last_proven_alive(server);
@@ -143,8 +151,8 @@ impl Membership {
     }
 
     /// Opens a case after an unanswered probe of the SWIM layer, unless the server was heard since.
-    /// A probe from before a stall does not count, because it may have been answered during the
-    /// stall.
+    /// A probe from before a *stall*, a time in which this process did not run, does not count: the
+    /// server may have answered meanwhile.
     pub(crate) fn on_probe_failed(&mut self, cx: &mut Ctx, server: usize, sent: Time) {
         if self.last_stall.is_none_or(|stall| sent >= stall)
             && self.last_heard(server).is_none_or(|heard| heard < sent)

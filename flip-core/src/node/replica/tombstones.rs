@@ -1,7 +1,8 @@
-//! Decides when the tombstones of the catalog, the cluster's replicated config, are purged.
-//! A *tombstone* is the record of a removal, and must stay until every server has it. Purging
-//! raises the *floor*, the stamp counter up to which tombstones are gone. `purge_tombstones` runs
-//! whenever another server reports the same catalog.
+//! Decides when the tombstones of the catalog, the cluster's replicated config, are purged. A
+//! *tombstone* is the record of a removal, and must stay until every server has it. Each record has
+//! a counter, which grows with the edits. Purging raises the *floor*, the counter up to which
+//! tombstones are gone. `purge_tombstones` runs whenever another server's *digest*, a summary of
+//! its catalog, shows the same catalog as this server has.
 //!
 //! Normally the floor rises once all servers have reported the same catalog. But with
 //! `forget_after`, which removes members that stay away, some member may be missing at any moment.
@@ -19,7 +20,7 @@ use crate::base::limits::MAX_AUTO_VOTERS;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 
-/// A floor that waits for servers that were gone when all others had the same catalog.
+/// A floor that waits for the servers that were absent when all others had the same catalog.
 pub(super) struct PendingFloor {
     floor: u64,
     absent: BTreeSet<ServerHash>,
@@ -39,7 +40,9 @@ impl ReplicaManager {
             let pending = replica
                 .pending_floor
                 .get_or_insert_with(|| PendingFloor { floor: newest_tombstone, absent: absent.clone() });
-            // The floor waits for those that have been absent ever since it was noted.
+            // The floor waits only for the servers that have been absent ever since it was noted.
+            // Once none of them is left, the noted floor applies, and not the newest tombstone:
+            // servers that are absent now may lack later tombstones.
             if !pending.absent.is_disjoint(&absent) {
                 pending.absent.retain(|server| absent.contains(server));
                 return;
@@ -53,10 +56,12 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns the voters to which every member sends its digest, in a large cluster whose members
-    /// come and go. Without them, no server would hear from all others between two changes, so no
-    /// floor would rise. A single collector would not do, because it is often replaced before its
-    /// floor is due.
+    /// Returns the *collectors*: the few voters to which every member of a large cluster sends its
+    /// digest while there are tombstones and `forget_after` is set.
+    ///
+    /// Without collectors, digests would spread only by gossip. If members come and go, the catalog
+    /// would change again before any server has heard from all others, so no floor would rise. A
+    /// single collector would not do, because it is often replaced before its floor is due.
     pub(super) fn tombstone_collectors(&self, base: &LowerLayers) -> Vec<usize> {
         let LowerLayers { cx, members, .. } = base;
         let has_tombstones =
@@ -68,11 +73,12 @@ impl ReplicaManager {
         cx.other_voters().filter(|voter| members.view.is_up(*voter)).take(MAX_AUTO_VOTERS).collect()
     }
 
-    /// Returns the servers that are not `in_sync`, if all of them are gone and `forget_after` is
-    /// going to remove them. Returns none if the purge has to wait for some other server.
+    /// Returns the servers that have not reported the same catalog (`in_sync`), if all of them are
+    /// down or have left, and `forget_after` is going to remove them. Returns none if the purge has
+    /// to wait for some other server.
     ///
-    /// A removed server counts while it is up or votes: it has yet to learn of its removal, or may
-    /// have acknowledged edits.
+    /// The servers of the newest config are checked, and so is a removed server while it is up or
+    /// votes (`active`): it has yet to learn of its removal, or may have acknowledged edits.
     fn absent_servers(
         &self,
         base: &LowerLayers,

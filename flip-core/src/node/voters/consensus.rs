@@ -1,5 +1,5 @@
-//! Has the next voter set chosen, by single-decree Paxos ([`crate::rules::voters::paxos`]). This
-//! file decides who proposes when, and who may answer.
+//! Chooses the next *voter set*, the servers whose votes grant leases, by single-decree Paxos
+//! ([`crate::rules::voters::paxos`]). This file decides who proposes when, and who may answer.
 //!
 //! Each set is chosen in an *instance* of its own. The acceptors are the voters of the present set,
 //! or for the first set the config's voters (the *founders*). Each acceptor may also propose, and
@@ -37,9 +37,11 @@ const PROPOSER_DELAY: Duration = Duration::from_millis(500);
 pub(super) struct ProposalAttempt {
     /// The attempt that is under way, and its instance.
     proposer: Option<(Instance, Proposer)>,
-    /// The highest round that this node has seen, together with this node's own session.
+    /// The highest round that this node has seen. Its `session` is always this node's own, a random
+    /// number that makes its proposal numbers unique.
     highest: ProposalNumber,
-    /// Since when there is something to propose, or when the last attempt failed.
+    /// The time from which this node's turn is counted: when there was first something to propose.
+    /// A lost attempt, or a request of another proposer, moves it into the future.
     waiting_since: Option<Time>,
     /// When the request of the present phase is sent again.
     send_at: Time,
@@ -69,6 +71,9 @@ impl VoterAgreement {
         let Some(instance) = instance else { return false };
 
         let acceptors = self.acceptors(&base.cx);
+        // In some cases, such as after an upgrade, all members must report that they have no set
+        // before the first one is proposed. Otherwise only the acceptors are asked for their
+        // *status*, the message that names a server's disk and its set.
         let awaited = self.members_to_hear_before_founding(&base.cx, replica);
         let needed = if awaited.is_empty() { &acceptors } else { &awaited };
         let awaits_statuses = self.poll_statuses(base, replica, needed);
@@ -179,6 +184,7 @@ impl VoterAgreement {
             return;
         };
 
+        // `advance` has to run again, because this vote may complete a quorum.
         self.is_due = true;
         attempt.highest.round = attempt.highest.round.max(vote.promised.round);
         let may_continue = proposer.on_vote(&base.cx.config.servers[from].id, disk, vote);
@@ -205,6 +211,8 @@ impl VoterAgreement {
         }
         if self.instance(&base.cx) != Some(instance) {
             if from != base.cx.config.me {
+                // This node takes no part in that instance. Its status tells the proposer which set
+                // it has.
                 self.send_status(base, replica, from);
             }
             return;
@@ -215,6 +223,7 @@ impl VoterAgreement {
             self.attempt.waiting_since = self.attempt.waiting_since.max(Some(base.cx.now + POLL_INTERVAL));
         }
         self.update(|state| vote(&mut state.acceptor));
+        // The rest of the node reads this copy, to know that a set may have been chosen already.
         base.cx.voting.has_accepted_proposal = self.state.acceptor.accepted.is_some();
 
         self.attempt.unanswered.insert(base.cx.config.servers[from].id.clone());
@@ -241,7 +250,10 @@ impl VoterAgreement {
         }
     }
 
-    /// Returns the instance of Paxos in which this node takes part now.
+    /// Returns the instance of Paxos in which this node takes part now. There is none if this node
+    /// is no acceptor, if its set is not settled, or if it has no set and still listens for an
+    /// existing cluster. `Legacy` means that the voters still come from the config, as in older
+    /// releases.
     fn instance(&self, cx: &Ctx) -> Option<Instance> {
         let instance = match &self.state.source {
             VoterSource::Member(set) if set.is_settled() => Instance::After(set.id()),
@@ -258,7 +270,9 @@ impl VoterAgreement {
         set.voters.iter().filter_map(|voter| cx.config.servers.with_id(&voter.name)).collect()
     }
 
-    /// Returns whether these answers decide the present instance. Founders count by name (V9).
+    /// Returns whether these answers decide the present instance. `answer` returns the disk from
+    /// which a server has answered. No set names the disks of the founders, so any disk counts for
+    /// them (rule V9 in `rules::voters`).
     fn is_quorum(&self, cx: &Ctx, answer: impl Fn(&str) -> Option<DiskId>) -> bool {
         if let Some(set) = self.set() {
             return is_quorum(&set.voters, answer);

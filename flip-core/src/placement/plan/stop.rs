@@ -1,4 +1,4 @@
-//! Whether a server may stop: finds the items that would be left without a holder.
+//! Finds out whether a server may stop: lists the items that would be left without a holder.
 //!
 //! `flip plan` uses this for the event `stop`. The stop is simulated in two phases: the server is
 //! drained and hands its items over, and then it is gone together with its vote. So an item is lost
@@ -23,13 +23,15 @@ pub(crate) struct StopImpact {
 /// Returns what would be missing if `server` stopped. An item that has no holder now is not counted
 /// as lost, unless there would be no quorum: the cluster then needs `server` to place the item.
 ///
-/// A drained server without items was already allowed to stop, so it counts as stopped. Otherwise
-/// all servers could ask at the same time, and all of them would stop.
+/// Another server that is drained and has no items may stop at any time, so it counts as stopped.
+/// Otherwise several drained servers could ask at once, and each would be allowed to stop because
+/// it counts on the votes of the others.
 pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: usize) -> StopImpact {
     let present = &cluster.present;
     let stopped_servers: Vec<_> = (0..config.servers.len())
         .filter(|other| *other == server || is_down_or_fully_drained(present, *other))
         .collect();
+    // `seen` is true if the voters that are up are a quorum.
     let had_quorum = quorum_after(config, present).seen;
     if !present.servers[server].live {
         return StopImpact { lost_items: Vec::new(), stopped_servers, has_quorum: had_quorum };
@@ -50,12 +52,14 @@ pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: us
     let mut lost_items = Vec::new();
     for at in config.item_refs() {
         let item = config.item_at(at);
-        // In a trial, another tool has the items.
+        // Two kinds of items cannot be lost: those of a system on trial, which another tool still
+        // has, and retired ones, which the config no longer names.
         if config.systems[at.system].trial || item.retired {
             continue;
         }
 
-        // An item that no other server may have stays, also on a drained server.
+        // `before_stop` are the holders after phase 1. If that phase finds no server for the item,
+        // the item stays with its present holders, even on a drained server.
         let holders: Holders = present.live_holders(item).collect();
         let successors = placed_after_drain.as_ref().map(|placed| &placed[at.system][at.item]);
         let before_stop = successors.filter(|successors| !successors.is_empty()).unwrap_or(&holders);
@@ -65,6 +69,7 @@ pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: us
             let loses_all_holders = before_stop.iter().all(|holder| stopped_servers.contains(holder));
             !holders.is_empty() && loses_all_holders && after_stop.is_empty()
         } else {
+            // The item's `isolated` policy decides whether it stays, moves or is released.
             holders_without_quorum(item, before_stop, after_stop, &after.present).is_empty()
         };
         if is_lost {

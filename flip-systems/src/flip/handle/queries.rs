@@ -25,6 +25,7 @@ impl Handle {
         self.status_for(RequestOrigin::Operator).await
     }
 
+    /// Like `status`, but a script may get a cached status.
     pub(in crate::flip) async fn status_for(&self, origin: RequestOrigin) -> Option<Arc<Status>> {
         self.request(move |event_loop, driver| event_loop.status(&driver.node, origin)).await
     }

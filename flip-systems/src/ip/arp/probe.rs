@@ -1,8 +1,8 @@
 //! ARP and NDP requests that bypass the kernel's neighbour cache. Pure logic: time is an argument,
 //! and the module `probe_io` has the sockets.
 //!
-//! Conflict detection, the LAN watch, the duplicate MAC check and the takeover check all describe
-//! what they send as a [`NeighbourRequest`], and all receive the same [`NeighbourReply`].
+//! All modules that ask the network who has an address, such as conflict detection, describe what
+//! they send as a [`NeighbourRequest`], and all receive the same [`NeighbourReply`].
 //!
 //! [`AddressProber`] resolves addresses on behalf of other servers: a server that has taken an
 //! address cannot see who answers for it, so it asks this server to find out. The prober
@@ -66,8 +66,8 @@ impl NeighbourRequest {
         }
     }
 
-    /// Returns whether the request is charged to the pacer's ARP budget. All are, except IPv6
-    /// conflict probes.
+    /// Returns whether the request counts against the daemon's limit of ARP packets a second (the
+    /// module `pace`). All do, except IPv6 conflict probes.
     pub(crate) fn uses_arp_budget(&self) -> bool {
         self.source_ip != Ipv6Addr::UNSPECIFIED
     }

@@ -68,7 +68,8 @@ const TABLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The families of the two tables.
 const FAMILIES: [NftFamily; 2] = [NftFamily::Inet, NftFamily::Arp];
 
-/// Returns the name of the table of the daemon with this mark.
+/// Returns the name of the table of the daemon with this *mark*, the number that tells the daemons
+/// of one host apart. The marks count up from `PROTOCOL`.
 fn table_name(mark: u8) -> String {
     match mark - PROTOCOL {
         0 => "flip".to_owned(),
@@ -103,10 +104,12 @@ pub(crate) struct Fence {
     items_by_expiry: BTreeSet<(Time, usize)>,
     /// When the token expires; `None` if this run of the daemon has no table.
     token_expiry: Option<Time>,
-    /// True if nftables has the `fib` expression, which matches local addresses.
+    /// True until the kernel refuses the `fib` expression, with which the module `ruleset` limits
+    /// the rules for incoming packets to local addresses.
     has_fib_expression: bool,
     /// Set while the table is missing because the kernel refuses it.
     last_failure: Option<TableFailure>,
+    /// True once the task `watch` was started.
     is_watched: bool,
     /// Deletes the addresses at their expiry if there is no table. If this daemon dies, it deletes
     /// the addresses and the table.
@@ -132,8 +135,8 @@ impl Fence {
         }
     }
 
-    /// Blocks the leftover addresses of items that need a lease, until they are removed.
-    /// `is_needed` is true if such items may be taken later.
+    /// Blocks the `leftovers` until they are removed: the addresses that the previous run left of
+    /// items that need a lease. `is_needed` is true if such items may be taken later.
     pub(crate) fn start(&mut self, leftovers: Vec<(usize, Vec<LinkAddress>)>, is_needed: bool, mark: u8) {
         if !leftovers.is_empty() {
             // This run has no lease for the leftovers, so they get an expiry in the past.
@@ -301,6 +304,7 @@ impl Fence {
             return;
         }
 
+        // The guard gets the ready-made requests that delete the table if this daemon dies.
         let fence = if has_fence { self.own_table_deletions() } else { Vec::new() };
         self.guard = match GuardProcess::start(&fence) {
             Ok(guard) => Some(guard),
@@ -390,6 +394,7 @@ impl Fence {
 
     /// Restores the table after another program deleted a part of it.
     fn rebuild_table(&mut self) {
+        // Without a `token_expiry`, `sync_table` builds the table anew.
         if self.token_expiry.take().is_some() {
             self.sync_table(&[]);
         }

@@ -38,6 +38,8 @@ impl Ctx {
         }
 
         let mask = self.channel.paths.build_report(addr, self.now);
+        // `Ways` is the name of a path report on the wire. It is padded to the shortest length that
+        // a receiver accepts.
         let mut body = encode(&Message::Ways(mask));
         message::pad(&mut body);
         let data = self.seal(server, &body);
@@ -51,7 +53,10 @@ impl Ctx {
 
 impl PathTable {
     /// Returns the path report for a server: a bit for each path on which it was recently received.
-    /// After a recent suspicion, only datagrams since its start count.
+    ///
+    /// If the server is or was recently *suspected*, because it left a ping unanswered, only
+    /// datagrams since the start of the suspicion count. Otherwise a path that has just failed
+    /// would still be listed until its idle timeout.
     pub(crate) fn build_report(&self, server: SocketAddr, now: Time) -> u8 {
         let Some(peer) = self.servers.get(&server) else { return 0 };
         let recent_suspicion =
@@ -94,7 +99,8 @@ impl PathTable {
     /// Returns the paths that carry nothing, to servers that another path reaches.
     pub(crate) fn dead_paths(&self, now: Time) -> Vec<DeadPath> {
         let mut dead = Vec::new();
-        // Where UDP is blocked, another hint reports that.
+        // A server with a TCP path is left out: UDP to it is blocked, and the status has a separate
+        // hint for that.
         for (server, peer) in self.servers.iter().filter(|(_, peer)| peer.tcp_path_index().is_none()) {
             if !peer.paths.iter().any(|path| path.is_alive(now) && path.is_stable(now)) {
                 continue;

@@ -9,10 +9,15 @@
 //! 3. If the two catalogs together name both servers, the fetched one is merged. Otherwise one of
 //!    the two servers was removed, and the address is ignored for a minute.
 //!
-//! Members greet about every two seconds, so this ends while a voter that has just started still
-//! grants no leases (rule R4). The datagram may be a replay from any address. To rule out
-//! amplification, this server never sends more bytes of requests for a challenge than it has
-//! received from unknown senders (`received_bytes`).
+//! Members send a *greeting* datagram about every two seconds, so these steps end while a voter
+//! that has just started still grants no leases (rule R4). The datagram may be a replay from any
+//! address. To rule out amplification, this server never sends more bytes of requests for a
+//! challenge than it has received from unknown senders (`received_bytes`).
+//!
+//! Each record of a catalog has a counter, which grows with the edits. The records of removals are
+//! purged up to a counter, the *floor*. A catalog is *complete* if it is known to have everything
+//! that the other members had at the last contact. So if a complete catalog lacks an entry from
+//! below its floor, that entry was removed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -49,8 +54,8 @@ pub(super) struct Recovery {
     /// Bytes that unknown senders have sent since the last request, up to the length of a request.
     /// A greeting of an older release is shorter than that, so a request takes two of those.
     received_bytes: usize,
-    /// The highest floor of the catalogs that were merged. A floor is the stamp counter up to which
-    /// a catalog has purged its records of removals.
+    /// The highest floor of the fetched catalogs that left this server's catalog incomplete.
+    /// `verify_recovery` fetches again if a member reports a higher one.
     floor: Option<u64>,
 }
 
@@ -58,8 +63,11 @@ struct CatalogFetch {
     sender: ShortId,
     /// The client of the join protocol; none once the fetch has ended.
     joiner: Option<Joiner>,
-    /// True once the address has answered, which no replay can do.
+    /// True once the address has answered, which no replay can do. It is cleared if the address
+    /// turns out to be of no use, so that `may_still_find_cluster` does not wait for it.
     has_answered: bool,
+    /// Until this time the entry stays, even if the fetch has ended, and keeps the address from
+    /// being asked again.
     expires: Time,
 }
 
@@ -73,8 +81,8 @@ struct FetchedCatalog {
 impl ReplicaManager {
     /// Handles a datagram with a valid header MAC whose sender is not in the config.
     pub(crate) fn on_unknown_sender(&mut self, base: &mut LowerLayers, from: SocketAddr, data: &[u8]) {
-        // The sender has most likely just joined, and the pulls from the other members bring its
-        // entry.
+        // In a large cluster with a quorum, the sender has most likely just joined, and the regular
+        // exchange of catalogs with the other members brings its entry.
         if base.cx.is_large_cluster() && base.members.has_quorum {
             return;
         }
@@ -101,9 +109,10 @@ impl ReplicaManager {
             return None;
         }
 
-        // An empty catalog is normal for seeds that have just bootstrapped a cluster. If they meet
-        // another cluster, one of the two yields as a whole (rule V18), and their catalogs are not
-        // merged.
+        // A catalog that was empty at the start suggests a lost disk, unless this server has a
+        // config for joining and has just bootstrapped a cluster. If such a new cluster meets
+        // another one, one of the two *yields*: its members join the other cluster (rule V18), and
+        // the catalogs are not merged here.
         let has_bootstrapped = replica.local.joins && base.cx.voting.set().is_some();
         let may_be_lost =
             (replica.count_at_start == 0 && !has_bootstrapped) || !replica.catalog.is_complete();
@@ -131,17 +140,20 @@ impl ReplicaManager {
         } else if let Some(sender) = sender.filter(|sender| replica.shares_cluster_with(sender, &theirs)) {
             self.merge_recovered(base, &sender, &theirs);
         } else if let Some(fetch) = self.joins.recovery.fetches.get_mut(&from) {
+            // One of the two servers was removed (step 3).
             fetch.has_answered = false;
             fetch.expires = cx.now + REMOVED_SENDER_TTL;
         }
     }
 
-    /// Stores what a member's catalog has. The usual comparison with the voters makes it complete.
+    /// Stores the records of a member's catalog that this server lacks. If this server's catalog is
+    /// marked as incomplete here, the regular comparison with the voters makes it complete later.
     fn merge_recovered(&mut self, base: &mut LowerLayers, sender: &str, theirs: &Catalog) {
         let Some(replica) = &mut self.replica else { return };
 
-        // The catalog becomes incomplete if it is blank, or too old to have seen all removals.
-        // Otherwise this server has only missed a join, and a complete catalog stays complete.
+        // The catalog becomes incomplete if it is blank, or if the sender has purged removals that
+        // this server may never have seen (its floor is above `gapless_count`). Otherwise this
+        // server has only missed a join, and a complete catalog stays complete.
         let is_blank = replica.count_at_start == 0 && !replica.has_caught_up;
         if is_blank || !replica.catalog.is_complete() || theirs.floor() > replica.gapless_count() {
             replica.set_complete(false);
@@ -155,6 +167,7 @@ impl ReplicaManager {
             }
         }
 
+        // A catalog also contains the config file on which its edits build. The newer file wins.
         if theirs.file().rank() > replica.catalog.file().rank() {
             replica.queued.file = Some((theirs.file().localized(&replica.local), ServerHash::of(sender)));
         }
@@ -167,6 +180,7 @@ impl ReplicaManager {
     /// a server now, its list of voters would replace that of the cluster.
     pub(super) fn may_still_find_cluster(&self, base: &LowerLayers) -> bool {
         let is_alone = self.adoption.wanted.servers.len() == 1;
+        // A server that has caught up with another server's complete catalog has found its cluster.
         if !is_alone || self.replica_if_recovering(base).is_none_or(|replica| replica.has_caught_up) {
             return false;
         }

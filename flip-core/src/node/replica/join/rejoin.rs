@@ -1,6 +1,7 @@
 //! Takes a running server into a cluster that does not know it. There are two causes: the cluster
-//! has removed this server by `forget_after`, or two clusters have met, and this server's cluster
-//! has *yielded* to the other one (rule V18 in `rules::voters`).
+//! has removed this server for being away longer than the setting `forget_after`, or two clusters
+//! have met, and this server's cluster has *yielded* to the other one (rule V18 in
+//! `rules::voters`).
 //!
 //! 1. `rejoin` asks a member to admit this server.
 //! 2. `on_rejoin_response` fetches that member's catalog, the cluster's replicated config.
@@ -9,8 +10,11 @@
 //! 4. `switch_catalog` continues with a new replica of that catalog.
 //!
 //! The node does not stop for that. It holds no lease meanwhile, because it hears none of its
-//! voters. A *founding* is the sequence of voter sets that began with one bootstrap, and identifies
-//! a cluster here.
+//! voters.
+//!
+//! The two catalogs have a *shared* history if this server's is only behind, and a *separate* one
+//! if it may have edits that the cluster has never seen. The submodule `standing` tracks which is
+//! the case, in the first three fields of `Rejoin`.
 
 mod standing;
 
@@ -35,10 +39,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(in crate::node::replica) struct Rejoin {
-    /// True from the moment that this server's cluster has yielded until this server has the other
-    /// cluster's catalog.
+    /// True from the moment that this server's cluster has yielded, or that this server asks to
+    /// join with a separate history, until it has the other cluster's catalog. Meanwhile it
+    /// exchanges catalog entries with nobody.
     has_yielded: bool,
-    /// The founding to which the catalog belongs, if that has yielded.
+    /// The id of the bootstrap (the *founding*) of this server's cluster, if that has yielded. The
+    /// rejoin is called off if this server finds itself in that cluster again.
     yielded_founding: Option<u64>,
     /// True from the moment that other members may have recovered a lost quorum without this
     /// server, until this server is known to have the same catalog as they have.
@@ -46,6 +52,7 @@ pub(in crate::node::replica) struct Rejoin {
     attempt: Option<Attempt>,
     /// The member's catalog, while it waits for the disk.
     fetched: Option<Box<Catalog>>,
+    /// The reason of the last refusal, so that a repeated one is reported only once.
     last_refusal: Option<String>,
 }
 
@@ -70,7 +77,8 @@ impl Attempt {
 }
 
 impl ReplicaManager {
-    /// Asks the member at an address to admit this server, unless another one is being asked.
+    /// Asks the member at an address to admit this server, unless a rejoin is under way. Discovery
+    /// calls this whenever a member's reply shows the need, and so repeats an attempt that failed.
     pub(crate) fn rejoin(&mut self, cx: &mut Ctx, member: SocketAddr) {
         let Rejoin { attempt, fetched, .. } = &self.joins.rejoin;
         let is_storing = self.replica.as_ref().is_some_and(Replica::is_storing_fetched_catalog);
@@ -79,6 +87,7 @@ impl ReplicaManager {
             return;
         }
 
+        // The request carries this server's entry for the cluster's list of servers.
         let Some(mut entry) = self.own_entry(cx) else { return };
         if self.history() == History::Separate {
             // This server's catalog has edits that the other cluster has never seen, so that
@@ -141,9 +150,12 @@ impl ReplicaManager {
         let Some(mut catalog) = self.joins.rejoin.fetched.take() else { return };
 
         catalog.set_file(catalog.file().localized(&replica.local));
+        // This adds this server's own systems and items (step 3), except for the systems that would
+        // make the config invalid (`left_out`).
         let left_out = catalog.carry_over(&replica.catalog, history, &replica.local);
 
-        // This server may have been removed again while it fetched the catalog.
+        // This server may have been removed again while it fetched the catalog. The catalog is then
+        // dropped, and a later call of `rejoin` starts over.
         let config = catalog::config(&catalog, &replica.local);
         if !config.is_ok_and(|config| config.me < config.servers.len()) {
             return;
@@ -165,6 +177,9 @@ impl ReplicaManager {
         catalog: Catalog,
     ) -> Option<WrittenBatch> {
         let former = self.replica.take()?;
+        // The new replica forgets how far the former catalog was exchanged with others. It keeps
+        // what does not depend on the catalog: the counter of ids, the means to check edits, the
+        // requests and reloads that still wait, and the state of the agreement on the voters.
         let mut replica = Replica::new(catalog, former.local, former.generation);
         replica.next_id = former.next_id;
         replica.retained_privileges = former.retained_privileges;
@@ -172,7 +187,10 @@ impl ReplicaManager {
         replica.queued.requests = former.queued.requests;
         replica.file_merges.keep_reloads_of(former.file_merges);
         replica.agreement = former.agreement;
+        // Entries that were fetched from other servers went into the former catalog, so those
+        // fetches no longer count.
         replica.agreement.finished_pull_start.clear();
+        // The new catalog becomes the running config at once, and its digest goes to the members.
         replica.apply_pending = true;
         replica.urgency = ApplyUrgency::Immediate;
         replica.digest_due = Some(base.cx.now);
@@ -182,6 +200,8 @@ impl ReplicaManager {
         self.joins.rejoin = Rejoin::default();
         base.members.forget_removal(&mut base.cx);
 
+        // These edits were sent out from the former catalog, and still wait for acknowledgements.
+        // The new replica does not track them, so their requesters get an answer now.
         for waiter in former.pushes.into_values().flat_map(|push| push.waiters) {
             let progress = format!(
                 "{}, but this server had to rejoin its cluster; check the config, and repeat the edit \

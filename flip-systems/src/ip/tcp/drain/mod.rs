@@ -22,6 +22,9 @@
 //! The new holder forwards every connection that did not begin on the new holder. The alternative,
 //! a list of connections from the former holder, would have to be sent before the address moves,
 //! and would miss the connections that begin meanwhile.
+//!
+//! A *mark* is the protocol number on a daemon's addresses, routes and rules. The daemons of one
+//! host count their marks up from `PROTOCOL`.
 
 mod driver;
 mod forwarder;
@@ -61,6 +64,7 @@ pub(crate) type ConnectionsByAddress = Vec<(IpAddr, Vec<TcpConnection>)>;
 pub(crate) struct ConnectionDrain {
     /// Lock order: the [`AddressState`] first, then this.
     driver: Mutex<DrainDriver>,
+    /// Wakes the steps of a move that wait for an answer of another server.
     message_received: Notify,
 }
 
@@ -71,7 +75,8 @@ struct DrainDriver {
     forwarder: Forwarder,
     /// The protocol number on this daemon's addresses, routes and rules.
     mark: u8,
-    /// Until when this server listens for path probes, for IPv4 and for IPv6.
+    /// Until when this server listens for path probes, for IPv4 and for IPv6. A path probe is a
+    /// test segment by which the new holder checks that forwarded packets arrive here.
     listen_until: [Option<Time>; 2],
     /// The task that counts the draining connections, while there is work for it.
     poll_task: Option<BackgroundTask>,
@@ -113,8 +118,9 @@ impl DrainDriver {
         false
     }
 
-    /// Puts back routes and rules that other programs deleted, and deletes the local routes that
-    /// the kernel added.
+    /// Puts back the routes and rules of hidden addresses that other programs deleted. Also deletes
+    /// the local routes that the kernel added, with which programs of this host would connect to
+    /// the hidden address instead of the new holder.
     fn restore_routing(&self) {
         let Ok(mut netlink) = Netlink::open() else { return };
         for (address, draining) in &self.protocol.draining {
@@ -133,6 +139,7 @@ impl DrainDriver {
         let mut netlink = Netlink::open()?;
         for (address, lifetime) in hidden_address::list_installed(&mut netlink, self.mark)? {
             let address_index = state.conflicts.address_indexes_of(address).next();
+            // An address that is no longer configured, or cannot be drained any more, is removed.
             let Some(hidden) =
                 address_index.and_then(|address_index| state.hidden_address(address_index, &[]))
             else {
@@ -141,6 +148,8 @@ impl DrainDriver {
             };
 
             tracing::info!(%address, "still draining connections from before the restart");
+            // The kernel's lifetime exceeds the deadline of the connections by this margin, so that
+            // the daemon can still reset them.
             let until = now + lifetime.saturating_sub(KERNEL_EXPIRY_MARGIN);
             // The real number is unknown until the next count. Zero would tell the other servers
             // that draining has finished.
@@ -176,6 +185,8 @@ impl AddressState {
             .collect()
     }
 
+    /// Describes the hidden form of an address whose connections are `open`; `None` if it cannot be
+    /// drained.
     fn hidden_address(&self, address_index: usize, open: &[TcpConnection]) -> Option<HiddenAddress> {
         let address = self.addresses[address_index].net.addr();
         let same_network =

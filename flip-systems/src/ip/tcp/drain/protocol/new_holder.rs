@@ -10,9 +10,13 @@
 //!               (if that server was forwarding too, its target becomes ours instead)
 //! ```
 //!
-//! A *path probe* is a test segment that shows whether forwarded packets reach the former holder.
-//! `Report(n)` says that the former holder still has n connections. After two moves in a row, the
-//! former holder itself forwards to an earlier holder, its *next hop*.
+//! The former holder sends `ForwardRequest` to ask for the forwarding. A *path probe* is a test
+//! segment that shows whether forwarded packets reach the former holder, which answers it with
+//! `ProbeAck`. `Report(n)` says that the former holder still has n connections. After two moves in
+//! a row, the former holder itself forwards to an earlier holder, its *next hop*.
+//!
+//! The kernel does the forwarding, by an nftables *table* that outlives a restart of the daemon.
+//! Each forwarded address has a *session* in `forwardings`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,7 +37,8 @@ use crate::linux::mac::Mac;
 const MAX_UNANSWERED_PROBES: u32 = 4;
 
 impl DrainProtocol {
-    /// Begins a planned move to this server. `peers` are the other servers that are up.
+    /// Begins a planned move to this server, and forgets the requests and answers of earlier moves.
+    /// Returns the query that asks `peers`, the other servers that are up, who holds the addresses.
     pub(in crate::ip::tcp::drain) fn query_holder(
         &mut self,
         addresses: Vec<IpAddr>,
@@ -80,7 +85,9 @@ impl DrainProtocol {
         Some(ForwardingSession::new(request, device?, now))
     }
 
-    /// Returns the reply, if there is one yet.
+    /// Handles a request to forward, and probes its path unless that was verified recently. Returns
+    /// the reply, if there is one yet. The former holder repeats its request, so a failed probe is
+    /// noticed on a later call.
     pub(super) fn on_forward_request(
         &mut self,
         request: ForwardRequest,
@@ -170,7 +177,10 @@ impl DrainProtocol {
         }
     }
 
-    /// Returns the reply, if one is needed.
+    /// Handles the report of a server that drains `address`. Returns the reply, if one is needed.
+    ///
+    /// Reports of all servers are stored, because `bypass_former_holder` may later need that of the
+    /// next hop.
     pub(super) fn on_report(
         &mut self,
         address: IpAddr,
@@ -278,6 +288,7 @@ impl DrainProtocol {
     }
 
     /// Stops forwarding to former holders whose report is overdue, and returns these addresses.
+    /// Also deletes the table once it is unused.
     pub(in crate::ip::tcp::drain) fn expire_silent_holders(&mut self, now: Time) -> Vec<IpAddr> {
         self.reports.retain(|_, report| report.report_deadline > now);
         let silent = self.forwardings.iter().filter(|(_, session)| session.report_deadline <= now);

@@ -1,4 +1,4 @@
-//! Generates `scripts/flip.d.luau` for Luau's language server, and the table of functions in
+//! Generates `scripts/flip.d.luau` for Luau's language server, and the tables of functions in
 //! `docs/lua.md`, from one list. `FLIP_WRITE_DOCS=1` writes both.
 
 use std::fmt::Write as _;
@@ -42,33 +42,29 @@ const API: &[(&str, &str, &str)] = &[
     (
         "reason",
         "string",
-        "Why the hook runs, such as `drain` or `health_check`. The values are the [reasons of events](events.md#reasons), except that `start` stands for `home`, `member_down` for `failover`, and `member_left` for `leave`. The hook `observe` gets `adopted` when the daemon starts, and `drift` later.",
+        "Why the hook runs. For example, it is `start` if the item simply belongs on this server, `member_down` if another server has died, and `member_left` if one has shut down. [Events](events.md#reasons) lists all values, but calls these three `home`, `failover` and `leave`. In `observe`, it is `adopted` when the daemon starts, and `drift` in the periodic calls.",
     ),
     ("timeout", "number", "How long the hook may take, in milliseconds."),
     (
         "token",
         "string?",
-        "The item's [fencing token](run.md#fencing-tokens), a number that grows from one holder of the item to the next. Only items with `\"isolated\": \"drop\"` have one.",
+        "The item's [fencing token](run.md#fencing-tokens), a number that grows each time another server gets the item. Send it with a write, so that the receiver can refuse a former holder. It is nil unless the item has `\"isolated\": \"drop\"`, which lets a server hold it only while a majority agrees.",
     ),
     (
         "later",
         "(ms: number, reason: string?) -> never",
-        "Ends the hook. flip calls it again after `ms`, unless the item has left this server. Such waiting counts as a failure only when the system's `timeout` is over.",
+        "Ends this call of the hook, and asks flip to call the hook again from its beginning after `ms`. Use it while a service is busy, with a `reason` that says so. If the hook still asks for more time when the system's `timeout` (10 s) has passed since its first call, it has failed. `alive` is not called again if the item has left this server meanwhile.",
     ),
-    (
-        "cached",
-        "<T>(name: string, seconds: number, make: (() -> T)?) -> T",
-        "Returns the value that this daemon has cached under `name`, if it is younger than `seconds`. Otherwise calls `make`, once for all callers, and caches and returns its result. Nil is not cached. Above 32 MiB, the oldest value is evicted.",
-    ),
+    ("sleep", "(ms: number) -> ()", "Waits for `ms`, and then continues the script."),
     (
         "http",
         "(request: Request) -> Response",
-        "Sends one request, and follows no redirect. Raises an error if there is no response, but not for a status such as 500. With `lines` in the request, it returns after that many lines of the body. Header names are in lower case.",
+        "Sends one request, and follows no redirect. Raises an error if there is no response, but not for a status such as 500. Header names in the response are in lower case.",
     ),
     (
         "try_http",
         "(request: Request) -> (Response?, string?, HttpErrorKind?)",
-        "Like `http`, but instead of raising an error, it returns nil, the message and the kind of the error. Only errors of the kinds `connection` and `timeout` are worth a retry.",
+        "Like `http`, but instead of raising an error, it returns nil, the message and the kind of the error. The kinds are listed under [Types](#types).",
     ),
     (
         "http_any",
@@ -86,40 +82,44 @@ const API: &[(&str, &str, &str)] = &[
         "Returns the content of a file. A relative path begins at the directory of the config file, as in `exec` and `http`.",
     ),
     ("env", "(name: string) -> string?", "Returns a variable of the daemon's environment."),
-    ("sleep", "(ms: number) -> ()", "Waits."),
     ("sha256", "(text: string) -> string", "Returns the digest in hexadecimal digits."),
     ("hmac_sha256", "(key: string, text: string) -> string", "Returns the 32 bytes of the HMAC."),
     ("hex", "(bytes: string) -> string", "Returns bytes as hexadecimal digits."),
-    ("members", "() -> { Member }", "Returns all servers, as of at most 50 ms ago."),
+    ("members", "() -> { Member }", "Returns all servers of the cluster. The list may be up to 50 ms old."),
     (
         "items",
         "(system: string?) -> { Item }",
-        "Returns the items of a system, by default the hook's own, with their states by server.",
+        "Returns the items of a system, and which servers have them. The default is the system for which the hook runs. Raises an error if the system has no items.",
     ),
     (
         "set_fact",
         "(name: string, value: any) -> ()",
-        "Publishes a *fact*: a named value that all servers get, and that all their users can read. Nil withdraws it. A server may have up to 32 facts, with 900 bytes in total.",
+        "Publishes a *fact*: a named value about this server, such as its zone, which scripts on all servers can read with `get_facts`. Nil withdraws it. Facts are visible even to users with read-only access to flip, so publish no secrets. A server may have up to 32 facts, with 900 bytes in total.",
     ),
     (
         "get_facts",
         "(server: string?) -> { [string]: any }",
-        "Returns the facts of one server. Without `server`, returns a table with the facts of each server.",
+        "Returns the facts of one server. Without `server`, returns a table that maps the id of each server to its facts.",
     ),
     (
         "active",
         "(active: boolean, reason: string) -> ()",
-        "Says whether this server is fit for items. After a call with false, it is kept free of items, as by `flip drain`, until a call with true and the same `reason`.",
+        "Says whether this server is fit for items. After a call with false, flip moves its items to other servers and keeps it free of items, until a call with true and the same `reason`.",
     ),
     (
         "every",
         "(ms: number, callback: () -> ()) -> ()",
-        "In a plugin: calls a function again and again, at least 10 ms apart.",
+        "In a plugin: calls `callback` every `ms`, which must be at least 10.",
     ),
     (
         "on",
         "(event: \"up\" | \"down\" | \"view\" | \"stop\", callback: (any) -> ()) -> ()",
-        "In a plugin: calls a function at each [event](scripts.md#plugins) of this kind.",
+        "In a plugin: calls `callback` with the [details](scripts.md#plugins) of each such event. The events are that an item comes `up` or goes `down`, that a server comes or goes (`view`), and that the plugin ends (`stop`).",
+    ),
+    (
+        "cached",
+        "<T>(name: string, seconds: number, make: (() -> T)?) -> T",
+        "Returns the value that this daemon has cached under `name`, if it is younger than `seconds`. Otherwise calls `make`, and caches and returns its result. Other callers wait for that result instead of calling `make` too. Nil is not cached. Above 32 MiB, the oldest value is evicted.",
     ),
     (
         "state.get",
@@ -144,7 +144,7 @@ const API: &[(&str, &str, &str)] = &[
     (
         "item_state.get",
         "(name: string) -> any",
-        "Like `state.get`, but each item has its own values, which are cleared after its `down` hook. In a script under [`via`](scripts.md#addresses-with-a-script-via), each address has its own.",
+        "Like `state.get`, but each item has its own values, which are cleared after its `down` hook. If an item consists of several addresses, each address has its own.",
     ),
     ("item_state.set", "(name: string, value: any, seconds: number?) -> ()", "Like `state.set`."),
     ("item_state.add", "(name: string, value: any, seconds: number?) -> boolean", "Like `state.add`."),
@@ -168,9 +168,9 @@ const API: &[(&str, &str, &str)] = &[
     (
         "ip.add",
         "(address: string, interface: string) -> ()",
-        "Adds an address. Nothing removes it if the daemon dies, so rather let flip add the address, and name your script under [`via`](scripts.md#addresses-with-a-script-via).",
+        "Adds an IP address to an interface. Nothing removes it if the daemon dies. So it is better to list the address in the config, and name your script under the system's key [`via`](scripts.md#addresses-with-a-script-via): flip then adds the address itself, and calls the script afterwards.",
     ),
-    ("ip.del", "(address: string, interface: string) -> ()", "Removes an address."),
+    ("ip.del", "(address: string, interface: string) -> ()", "Removes an IP address from an interface."),
     (
         "ip.announce",
         "(address: string, interface: string) -> ()",
@@ -199,17 +199,20 @@ fn definitions() -> String {
     format!("{text}}}\n\n{MODULES}")
 }
 
-/// The page up to the first row of its table.
+/// The page up to its first table of functions.
 const INTRODUCTION: &str = r#"<!-- generated by flip-systems/tests/lua/definitions.rs -->
 # Lua API
 
-This page lists the values and functions that a Lua script finds in the global table `flip`.
-[Scripts](scripts.md) shows how to write and test one.
+This is the reference for flip's scripts: the functions that a script provides, those that it finds in the
+global table `flip`, and the built-in modules. [Scripts](scripts.md) shows how to write and test one.
 
-A script starts and stops *items*: services, DNS names or anything else that flip keeps on one server. A
-*system* is a list of such items in the config. flip calls the script's functions, its *hooks*: `alive` when an
-item comes to this server, and `down` when it leaves. A [*plugin*](scripts.md#plugins) is a script that instead
-runs as long as the daemon. This script treats each item as a systemd unit:
+The language is [Luau](https://luau.org), a dialect of Lua with type annotations. This page writes types as
+Luau does: `T?` may be nil, `{ T }` is a list, `{ [string]: T }` is a map, and `<T>` stands for any one type.
+A function with `-> ()` returns nothing, and one with `-> never` does not return.
+
+A script starts and stops *items*: services, DNS names or anything else that flip keeps on one server, the
+item's *holder*. A *system* is a list of such items in the config. flip calls the script's functions, its
+*hooks*, when an item comes or goes. This script treats each item as a systemd unit:
 
 ~~~lua
 local function systemctl(verb)
@@ -223,46 +226,193 @@ return {
 }
 ~~~
 
+A [*plugin*](scripts.md#plugins) is another kind of script. It has no items or hooks, and runs as long as the
+daemon.
+
+## Hooks
+
+A script returns a table of its hooks. Each hook must be safe to repeat, and is called as `hook(item, config)`.
+`item` is the item's name, or a table if the item has settings of its own. `config` has the
+[settings](scripts.md#settings) that the config file gives to the script.
+
+| hook | is called | has to |
+| --- | --- | --- |
+| `alive` | when the item comes to this server | start it |
+| `down` | when the item leaves this server | stop it |
+| `observe` (optional) | when the daemon starts, and then [at intervals](scripts.md#observe) on the holder | return whether the item is on this server |
+| `preflight` (optional) | when the daemon starts or reloads, and every 10 minutes | test whether this server could take the item, without changing anything |
+| `announce` (optional) | when others should be told again where the item is, as after a split network has healed | tell them |
+| `check` | when a [health check](checks.md) that names this script is due | return whether the item is healthy |
+| `post` | after items have come or gone here, if the system's key `post` names this script | tell other services of the moves, which are in `item.changes` |
+
+A hook returns `true` for success or "yes", and `false` and a reason for a failure or "no". An error is a
+failure too. Returning nothing is a success, except that from `observe` and `check` it means "no" if the config
+has `"edition": 2028`. [Scripts](scripts.md#failures-and-waiting) says how flip retries a hook that has failed.
+
+The script's table may also have these entries:
+
+| entry | meaning |
+| --- | --- |
+| `settings` | The names of the script's settings, so that `flip check` can find typos in the config. |
+| `observe_interval`, `preflight_interval` | The milliseconds between two calls of `observe`, or of `preflight`. |
+| `validate_config(config, items)` | Refuses a wrong config, by raising an error or by returning `false` and a reason. |
+| `items(config, version)` | Returns a system's list of addresses, if that comes [from the script](scripts.md#pools) instead of the config. |
+
+## The table `flip`
+
 - Times are in milliseconds, unless the parameter is called `seconds`.
-- `flip.exec` and `flip.http` have a `timeout` of 10 s by default.
 - A file, a program's output, an HTTP body or a JSON text may have up to 1 MiB.
 - Functions that wait, such as `flip.sleep`, cannot run in a coroutine of your own.
-- Types are written as in [Luau](https://luau.org): `T?` may be nil, `{ T }` is a list, and `-> ()` returns nothing.
-
-| name | type | meaning |
-| --- | --- | --- |
+- Types such as `Request` are explained [below](#types).
 "#;
+
+/// The headings that divide `API` on the page, each with the name of the first entry below it.
+const HEADINGS: &[(&str, &str)] = &[
+    ("item", "The current call"),
+    ("later", "Waiting"),
+    ("http", "HTTP, programs and files"),
+    ("sha256", "Hashes"),
+    ("members", "The cluster"),
+    ("every", "Plugins"),
+    ("cached", "Values that outlast a call"),
+    ("log.debug", "Logging"),
+    ("json.encode", "JSON"),
+    ("ip.add", "IP addresses"),
+];
 
 /// The text above the types.
 const ABOUT_TYPES: &str = "
-The table above uses these types. `Script` is the table of hooks that a script returns. In an `Item`, `wanted`
-lists the servers that should hold the item, and `holders` maps the id of each server that has it to its
-[state](events.md#states-of-an-item) there. In a `Member`, `arbiter` is true if the server only votes,
-`inactive` has the reasons given to `flip.active`, and `generation` grows with each start of its daemon.
+## Types
+
+These fields of the types below need an explanation:
+
+| type | field | meaning |
+| --- | --- | --- |
+| `Request`, `ExecOptions` | `timeout` | How long the request or the program may take. The default is 10 s. |
+| `Request` | `method` | The default is `GET`. |
+| | `ca_file` | The certificates with which the server is verified. |
+| | `cert_file`, `key_file` | A client certificate and its key. |
+| | `lines` | Ends the request after this many lines of the body, for responses that are streams. |
+| | `proxy` | The URL of an HTTP proxy. |
+| `Member` (a server) | `arbiter` | The server holds no items, and only votes on which servers are down. |
+| | `drained` | The server was emptied by the command `flip drain`. |
+| | `inactive` | The reasons for which it is unfit for items, as given to `flip.active`. |
+| | `generation` | A number that grows with each start of its daemon. |
+| `Item` | `wanted` | The servers that should hold the item. |
+| | `holders` | Maps the id of each server that has the item to the item's [state](events.md#states-of-an-item) there. |
+
+`HttpErrorKind` says why a request got no response. Only `connection` and `timeout` are worth a retry.
+
+| kind | cause |
+| --- | --- |
+| `local` | This host cannot send the request: a setting is wrong, a file is missing, or there is no route. |
+| `tls` | The two ends do not accept each other's certificate or protocol. |
+| `too_large` | The response exceeds the limit. |
+| `connection` | The name was not resolved, or the connection was refused or lost. |
+| `timeout` | No whole response came in time. |
+
+`Settings` is the type of a hook's `config`, and `Script` that of the table that a script returns.
 ";
 
 /// The text above the types of the modules.
 const ABOUT_MODULES: &str = r#"
 ## Modules
 
-A script loads a built-in module by its name, as in `local api = require("api")`.
-[Scripts](scripts.md#modules) explains how `api` handles failures.
+A script loads a built-in module by its name, as in `local api = require("api")`. A file `api.lua` among your
+scripts would replace that module, but `require("@flip/api")` always loads the built-in one. The parameter
+`config` is always the hook's own `config`. The [types of all functions](#signatures) are at the end.
 
-| module | is for |
+### `api`
+
+This module sends requests to a web service, and reads settings. Its requests treat a lost connection, a
+timeout, and the statuses 429 and 5xx as temporary: they end the hook by `flip.later`, so that it is called
+again. With `retry` set to false, they raise an error instead. [Scripts](scripts.md#modules) has the details.
+
+| function | meaning |
 | --- | --- |
-| `api` | requests to a web service, with retries; required settings and secrets |
-| `encode` | Base64, percent-encoding and form bodies |
-| `ip_range` | IP addresses, and ranges of them such as `10.0.0.10-10.0.0.20` or `10.0.0.0/24` |
-| `xml` | finding an element in XML, and escaping text |
-| `aws_api` | signed requests to AWS, and the metadata of the instance |
-| `kube_api` | requests to the Kubernetes API, with lists and watches |
+| `json(method, url, body, options)` | Sends `body` as JSON, and returns the decoded response and its status. A status from 300 on raises an error, unless it is temporary or listed in `options.accept`. |
+| `request(name, request, accept, retry)` | Like `flip.http`, but with the retries described above. `name` stands for the service in messages. `accept` lists the temporary statuses that you want to get as a response. |
+| `back_off(url, why, retry_after)` | Ends the hook by `flip.later`, with a pause that grows while the host of `url` keeps failing. `retry_after` is the shortest pause in seconds, as in the HTTP header. |
+| `spend(budget, limit, seconds)` | Counts one request against the budget of this name, which all scripts of the daemon share. Returns false if more than `limit` were counted in the current period of `seconds`. |
+| `need(config, name)` | Returns a setting, and raises an error if it is missing or empty. |
+| `secret(config, name, variable)` | Returns the content of the file that the setting `NAME_file` names, or else the setting `NAME`, or else the environment variable `variable`. Raises an error if there is none of them. |
+| `validate_urls(config, names)` | Raises an error if one of these settings is set, but is not an HTTP or HTTPS URL. |
 
-These are their signatures:
+The `options` of `json` are `name` and `retry` as in `request`, a bearer `token`, `accept`, and the fields of a
+`Request` such as `headers`. Here `accept` may also list an `HttpErrorKind`. After such an error, `json` returns
+nil and that kind.
+
+### `encode`
+
+| function | returns |
+| --- | --- |
+| `base64(text)` | the text in Base64 |
+| `url(text)` | the text in percent-encoding |
+| `form(fields)` | a query or the body of a form, such as `a=1&b=2`, sorted by name |
+
+### `ip_range`
+
+A range is one address, `10.0.0.10-10.0.0.20` or `10.0.0.0/24`. `ranges` is one range or a list of them.
+
+| function | returns |
+| --- | --- |
+| `canonical(address)` | the usual spelling of an address, or nil if it is not an address |
+| `family(address)` | `"IPv4"` or `"IPv6"` |
+| `prefix_length(netmask)` | the length of a netmask, such as 24 for `255.255.255.0` |
+| `contains(ranges, address)` | whether the address is in one of the ranges |
+| `each(ranges, family)` | an iterator over the addresses of this family in the ranges |
+
+### `xml`
+
+| function | returns |
+| --- | --- |
+| `escape(text)` | the text with XML's special characters replaced by entities |
+| `find(text, name)` | the raw text between the first `<name>` and its `</name>`, or nil; it finds no element that has attributes |
+
+### `aws_api`
+
+This module sends requests to AWS. [Clouds](clouds.md#aws) says where it finds its access keys.
+
+| function | meaning |
+| --- | --- |
+| `request(config, name, service, region, request, accept)` | Signs a request for this service and region, sends it as `api.request` does, and returns the body and the status. An error that is not temporary is raised, unless `accept` lists its status. Build the URL's query with `encode.form`. |
+| `ec2(config, action, fields, accept)` | Like `request`, for an action of EC2 with the parameters `fields`. Returns the XML of the response. The region is `config.region`, or else that of the instance. |
+| `metadata(config, path, retry)` | Returns an entry of the instance's metadata, such as `placement/region`, or nil if there is none. |
+| `fact(config, path)` | Like `metadata`, but caches the entry, so use it for those that never change. It is unrelated to `flip.set_fact`. |
+| `source(config)` | Returns where the access keys come from: `keys` (the config or the environment), `profile`, `web identity`, `container` or `instance`. |
+| `partition(region)` | Returns the AWS partition of a region: its `domain`, the `region` for which global services are signed, and the host of `route53` if that is a special one. |
+
+### `kube_api`
+
+This module sends requests to the Kubernetes API. It uses the service account of its pod, unless `config` has
+[other credentials](kubernetes.md#outside-a-pod). `path` is a path of the API such as `/api/v1/services`,
+`query` has the parameters of the URL, and `version` is a `resourceVersion`.
+
+| function | meaning |
+| --- | --- |
+| `request(config, method, path, body, options)` | Like `api.json`, for the API server. A `PATCH` is sent as a merge patch. |
+| `list(config, path, query, options)` | Returns all objects at `path`, and the version of that list. |
+| `wait_for_change(config, path, query, version)` | Returns true as soon as the list differs from this version, or false after a minute. |
+| `next_event(config, watches, seconds)` | Watches several lists. Returns the position of the first one that changes and its event, or nil after `seconds`. If the event's `type` is `ERROR`, read the list again. |
+| `set_status(config, resource, object, status, retry)` | Merges `status` into the status of an object. `resource` is its plural, such as `services`. Returns false if the object has changed or was deleted since it was read. |
+| `warn(config, kind, object, reason, message)` | Logs a warning, and adds it to the object's events, which `kubectl describe` shows. `kind` is that of the object, such as `Service`. The same message is written once in ten minutes at most. |
+
+`list` has these options:
+
+- `summarize` is a function that gets each object, and returns the value to keep in its place.
+- `summarize_row` does the same for an object that is too large to read. It gets the cells that `kubectl get`
+  would print. Without this function, such an object is left out.
+- With `is_optional`, `list` returns nil instead of raising an error if the request is forbidden (403).
+
+### Signatures
 "#;
 
 fn page() -> String {
     let mut text = INTRODUCTION.to_owned();
     for (name, kind, meaning) in API {
+        if let Some((_, heading)) = HEADINGS.iter().find(|(first, _)| first == name) {
+            writeln!(text, "\n### {heading}\n\n| name | type | meaning |\n| --- | --- | --- |").unwrap();
+        }
         writeln!(text, "| `flip.{name}` | `{}` | {meaning} |", kind.replace('|', "\\|")).unwrap();
     }
     format!("{text}{ABOUT_TYPES}\n~~~lua\n{TYPES}~~~\n{ABOUT_MODULES}\n~~~lua\n{MODULES}~~~\n")

@@ -33,6 +33,7 @@ pub(super) fn interface_warnings(source: &ConfigSource, config: &Config) -> Vec<
     let Ok(present) = interfaces::interfaces() else { return Vec::new() };
     let names: Vec<_> = present.iter().map(|interface| interface.name.as_str()).collect();
     let host = flip_systems::internal::host::read().unwrap_or_default();
+    // `host.nic` also finds an interface by one of its alternative names.
     let exists = |name: &str| names.contains(&name) || host.nic(name).is_some();
 
     let mut problems = Vec::new();

@@ -64,7 +64,8 @@ impl HandlerTask {
         &self.grant
     }
 
-    /// Sets the expiry, and drops a revoked handler whose lease has run out.
+    /// Sets the lease's own expiry, and drops a revoked handler whose lease has run out. With
+    /// `is_shared`, the expiry that many leases of this process have in common counts too.
     pub(crate) fn renew(&self, until: Time, is_shared: bool) {
         self.grant.renew(until, is_shared);
         if self.grant.is_revoked() && !self.grant.is_held() {
@@ -116,6 +117,7 @@ async fn run_until_revoked(handler: Handler, item: String, grant: Arc<Grant>) ->
             return result;
         }
 
+        // A handler with a warm-up must report again that it is ready before it gets requests.
         grant.restart_warm_up();
         let has_returned = result.is_ok();
         match result {

@@ -198,6 +198,8 @@ impl Lister<'_> {
     }
 
     fn value(&self, key: &CatalogKey, value: &str) -> ListedValue {
+        // `active` returns the edit of this entry that is in effect. An edit without a value is a
+        // removal, so it cannot be the origin of a listed value.
         let from = match self.catalog.active(key) {
             Some(record) if record.value.is_some() => EntryOrigin::Edit {
                 count: record.stamp.count,

@@ -1,13 +1,14 @@
-//! The fact by which a member of the library announces itself. A *fact* is a named value that a
-//! server publishes to all others.
+//! The fact by which a *member*, a program that embeds flip as a library, announces itself. A
+//! *fact* is a named value that a server publishes to all others.
 //!
 //! The value is the member's longest *warm-up*: the time that its handlers may take to prepare an
 //! item before they serve it. `node::replica::balancer` reads it to pace its moves.
 
 use std::time::Duration;
 
-/// The fact that every member publishes with its tags. Until it has arrived, the tags are unknown.
-/// A daemon that only watches the cluster never has it. Its value is that of [`format_warm_up`].
+/// The name of the fact, whose value is that of [`format_warm_up`]. A member publishes it together
+/// with its tags, so its arrival tells the others that they know those tags, even if there are
+/// none. A daemon that only watches the cluster never publishes it.
 pub const MEMBER_FACT: &str = "flip/member";
 
 /// Returns how a member announces the longest warm-up of its handlers: in whole seconds, or empty.

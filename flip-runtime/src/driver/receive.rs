@@ -37,8 +37,11 @@ impl Driver {
         true
     }
 
-    /// Handles the frames that wait, within [`MAX_RECEIVE_TIME`]. With one frame in each turn, a
-    /// busy node would answer joins and pulls too late, and they would be repeated.
+    /// Handles the frames that wait, within [`MAX_RECEIVE_TIME`]. `received` is a frame that the
+    /// event loop has already taken from the queue.
+    ///
+    /// With only one frame in each turn, a busy node would answer requests too late, such as those
+    /// to join, and their senders would repeat them.
     pub(super) fn receive_frames(&mut self, app: &mut impl EffectHandler, received: Option<StreamEvent>) {
         let Some(first) = received.or_else(|| self.frames.try_recv().ok()) else { return };
         let deadline = self.env.now() + MAX_RECEIVE_TIME;
@@ -55,6 +58,7 @@ impl Driver {
         match frame {
             StreamEvent::Request { data, reply } => {
                 self.last_id += 1;
+                // If the node outputs a `StreamReply` during `deliver`, the driver sends it here.
                 self.stream_reply = Some(reply);
                 self.deliver(app, NodeInput::StreamRequest { conn: self.last_id, data: &data });
                 // The node answers at once or never. Without an answer the connection is closed.

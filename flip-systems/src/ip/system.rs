@@ -11,6 +11,11 @@
 //! - `observe` returns the items that are on this host.
 //! - `heard` delivers a message from the ip system of another server. The channel for such messages
 //!   is the *bus*.
+//! - `configure` applies a new config, and `forget` drops an item that is no longer served.
+//!
+//! An item with a virtual MAC address has a macvlan link of its own while it is here. In a planned
+//! move, TCP connections may be *drained*: the former holder serves them until they close, and the
+//! new holder *forwards* their packets to it.
 //!
 //! The node names an item by its position in its system, whereas the manager numbers the items of
 //! all systems together. `IpSystem::items` translates from the first to the second.
@@ -63,6 +68,8 @@ impl Handler for Ip {
         bus: &Arc<Bus>,
     ) -> Result<OpenedSystems, OpenError> {
         let mut assigned_items = AssignedItems::default();
+        // The mark (`IFA_PROTO`) identifies this daemon's addresses in the kernel. It differs from
+        // the marks of the *siblings*, the other flip daemons on this host.
         let mark = address::mark(systems.first().map_or(0, |assigned| assigned.siblings));
         for assigned in systems {
             assigned_items.push_system(assigned, mark)?;
@@ -99,8 +106,9 @@ fn open_manager(
     drift: &Arc<Drift>,
     bus: &Arc<Bus>,
 ) -> Result<(Arc<IpManager>, Vec<Leftover>), OpenError> {
-    // Leftovers that are not in the config belong to no system, so they are removed if any system
-    // has `remove_on_start`.
+    // Leftovers are addresses that an earlier run of the daemon left in the kernel. Those that are
+    // not in the config belong to no system, so they are removed if any system has
+    // `remove_on_start`.
     let remove = systems.iter().any(|assigned| assigned.system.hooks.remove_on_start);
     let peers = systems.first().map_or_else(Vec::new, |assigned| peers(assigned.config, bus));
     let settings = systems.iter().map(|assigned| NotifySettings::read(&assigned.system.config));
@@ -109,13 +117,14 @@ fn open_manager(
 
     let (manager, leftovers) =
         IpManager::open(assigned_items, mark, announcer, remove, Arc::clone(drift), bus, peers)?;
+    // Later calls of `open` find the manager here, through `on_bus`.
     *lock(&bus.ip_state) = Some(Arc::<IpManager>::downgrade(&manager));
     Ok((manager, leftovers))
 }
 
-/// Returns the other servers that share an ip system with this one: the number and the addresses of
-/// each. The list starts after this server's own position, so that requests are spread over all
-/// servers.
+/// Returns the other servers that share an ip system with this one: each server's number on the
+/// bus, and its addresses. The list starts after this server's own position, so that requests are
+/// spread over all servers.
 pub(super) fn peers(config: &Config, bus: &Bus) -> Vec<(usize, Vec<IpAddr>)> {
     let later = config.me + 1..config.servers.len();
     let earlier = 0..config.me.min(config.servers.len());
@@ -285,6 +294,7 @@ impl IpManager {
         // the packets of the former holder's connections with resets.
         self.start_item_forwarding(item, reason).await;
         let result = match self.bring_up(item, lifetime, reason) {
+            // The addresses are added, but the kernel does not accept packets for them yet.
             Ok(Some(deferred)) => {
                 self.announce_when_ready(deferred, LOCAL_ROUTE_TIMEOUT.min(timeout / 2)).await
             }
@@ -297,6 +307,7 @@ impl IpManager {
             self.wait_for_macvlan_deletion(item).await;
         } else {
             self.confirm_forwarding(item);
+            // A failover has no time for the probe above, so it looks for a conflict only now.
             self.probe_after_failover(item, reason);
         }
         result
@@ -311,8 +322,9 @@ impl IpManager {
         addresses_to_kill: Option<(ConnectionResetter, Vec<IpAddr>)>,
         kill_timeout: Duration,
     ) -> Result<(), String> {
-        // The config has changed, and may give the item back to another failover tool.
-        // `hand_back` does nothing unless the item is shared with such a tool.
+        // The config has changed, and may give the item back to another failover tool. If the item
+        // is shared with such a tool, `hand_back` waits a while for that tool to bring the item up
+        // here.
         if reason == Reason::Redefined {
             self.hand_back(item).await;
         }

@@ -106,6 +106,8 @@ impl OutageRecorder {
             ("member_down", Some(server)) => {
                 let since = self.estimate_failure_time(at);
                 self.open_span(SpanKind::Lost, server, since);
+                // If the host still answers, only its daemon has failed, and clients may have
+                // noticed nothing.
                 tokio::spawn(self.clone().probe_host(server.clone(), since));
             }
             ("member_left", Some(server)) => {
@@ -143,7 +145,8 @@ impl OutageRecorder {
     }
 
     /// Records until the daemon stops, and starts over after each change of the config.
-    /// `item_names` has the items of the previous run.
+    /// `item_names` has the items of the daemon's previous run, so that items which were added or
+    /// removed in between are recorded as such.
     pub async fn run(self, mut item_names: BTreeSet<String>) {
         let mut recorded_members = recorded_member_ids(&self.node.config());
         loop {
@@ -215,6 +218,7 @@ impl OutageRecorder {
             }
         }
 
+        // The spans that are still open end with this run, just after those that were closed above.
         log.set_end_time(at + 1);
         log.flush();
     }

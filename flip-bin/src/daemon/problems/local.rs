@@ -83,6 +83,8 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
 fn failure_reason(item: &ItemStatus, me: &str, config: &Config) -> Option<String> {
     let is_failing =
         item.holders.iter().any(|holder| holder.server == me && holder.state == ItemState::Failing);
+    // A script's `preflight` hook tests whether this server could take the item over. It is listed
+    // among the checks only while it fails.
     let has_preflight = item.checks.iter().any(|check| check.check == PREFLIGHT_CHECK);
     if !is_failing && !has_preflight {
         return None;

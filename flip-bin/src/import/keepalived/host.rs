@@ -170,6 +170,7 @@ impl KeepalivedHost {
                 // The guard stores the setting if it is one for gratuitous ARP.
                 _ if read_garp_setting(unprefixed, value, &mut self.announce_keys) => {}
                 word => match unsupported::reason(word) {
+                    // A setting that most files have is reported without its value.
                     reason if unsupported::is_common(reason) => {
                         ignored.push(IgnoredSetting { text: word.to_owned(), reason })
                     }

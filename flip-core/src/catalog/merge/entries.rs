@@ -82,7 +82,7 @@ impl Entries {
         entries
     }
 
-    /// Returns the entries that are in effect.
+    /// Returns all entries of the running config: the config file with the edits made since.
     pub(super) fn running_changes(catalog: &Catalog) -> Self {
         let effective = catalog.effective();
         let mut entries = Self::default();

@@ -9,7 +9,9 @@
 //! 2. No daemon with that id is up at the known address.
 //! 3. The session (process) that answered has become the server's *live* one, whose messages count.
 //!
-//! An address that the config lacks is taken from the first accepted datagram (`record_source`).
+//! The config may have no address for a server, such as one whose host name is not resolved. The
+//! address is then unspecified (`0.0.0.0`) until `record_source` takes it from the first accepted
+//! datagram.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -44,12 +46,16 @@ struct ObservedAddress {
     moved: bool,
     /// True once [`Ctx::take_address_change`] has returned it.
     reported: bool,
-    /// True if the config has got another address for the server since.
+    /// True if the config has got another address for the server since. A datagram from that
+    /// configured address then shows that the server has moved there.
     predates_config: bool,
 }
 
 impl PeerAddresses {
-    /// Switches to another config. A server that `is_heard` keeps its current address.
+    /// Switches to another config, in which `to` gives each server's new position. A server that
+    /// `is_heard` evidently listens at its current address, so that address stays in use even if
+    /// the new config has another one. All other servers are looked for at their configured
+    /// address.
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
@@ -151,7 +157,8 @@ impl Ctx {
         }
     }
 
-    /// Returns the new address of a server that has moved, once.
+    /// Returns the new address of a server that has moved, once, so that the caller can write it
+    /// into the config.
     pub(crate) fn take_address_change(&mut self, server: usize) -> Option<SocketAddr> {
         let observed = self.channel.addresses.observed.get_mut(&server)?;
         if !observed.moved || observed.reported {
@@ -165,6 +172,7 @@ impl Ctx {
     /// Sends a hello to the other addresses at which the `missing` servers may be.
     pub(crate) fn greet_other_addresses(&mut self, missing: &[usize]) {
         let PeerAddresses { observed, seed_addresses, current_seeds } = &self.channel.addresses;
+        // A server that was found elsewhere may have returned to its configured address.
         let found_elsewhere = missing.iter().filter(|server| observed.contains_key(*server));
         let mut candidates: Vec<_> =
             found_elsewhere.map(|server| self.config.servers[*server].addr).collect();
@@ -204,6 +212,9 @@ impl Ctx {
         let force = false;
         let correction = Command::from_edits(vec![Edit::set_server_address(id, at)], force);
 
+        // Either the config or the daemon may be wrong, so the hint offers both remedies. Another
+        // IP address suggests that the host has moved, so the edit of the config comes first. If
+        // only the port differs, a restart of the daemon comes first.
         let has_moved = at.ip() != addr.ip();
         if has_moved {
             hint.run(StepPrecondition::Moved(id.clone(), at), correction)

@@ -30,7 +30,8 @@ pub(crate) struct OpenedPacket {
 }
 
 impl Ctx {
-    /// Checks and opens a datagram, or the frame of a stream if `from` is none.
+    /// Checks and opens a datagram, or the frame of a stream if `from` is none. `longest` is the
+    /// limit for the length of `data`.
     pub(crate) fn admit(
         &mut self,
         from: Option<SocketAddr>,
@@ -63,7 +64,8 @@ impl Ctx {
             }
         }
 
-        // If the first candidate was only a guess too, the sender is simply unknown.
+        // If the first candidate does not have that short id in this config either, it was only a
+        // guess too, and the sender is simply unknown.
         let is_named = self.short_of(header.server) == sender_of(head);
         Err(if is_named { first_refusal } else { Refusal::Sender })
     }

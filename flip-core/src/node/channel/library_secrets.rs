@@ -17,6 +17,7 @@ impl Ctx {
     /// secret. Until then, the timer repeats the check.
     pub(crate) fn drop_former_secret(&mut self, has_quorum: bool) {
         let ring = self.channel.seals.ring();
+        // Only a ring of version 0 with several keys has a former secret.
         if ring.stamp().version > 0 || ring.keys().len() == 1 {
             return;
         }

@@ -20,6 +20,8 @@ impl Observer<'_> {
     /// does not know them.
     pub(crate) fn status(&self, now: Time) -> Status {
         let LowerLayers { cx, members, .. } = self.base;
+        // The id of the view leaves out retired servers, which are still up but no longer in the
+        // config file.
         let named = &cx.config.servers[..cx.config.named_servers()];
         let ids: Vec<ShortId> = named.iter().map(|server| server.short).collect();
         let servers = 0..cx.config.servers.len();
@@ -58,8 +60,8 @@ impl Observer<'_> {
         status
     }
 
-    /// Returns the time until this voter grants leases; none if it does, or if no other server
-    /// needs them.
+    /// Returns the time until this voter grants leases, which it does not do for a while after its
+    /// start. Returns none if that wait is over, or if no other server needs its grants.
     fn time_until_grants_ms(&self, now: Time) -> Option<u64> {
         let LowerLayers { cx, leases, .. } = self.base;
         let has_claimants = cx.is_voter() && cx.config.voters.len() > 1;

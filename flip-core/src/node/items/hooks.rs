@@ -1,10 +1,10 @@
-//! Starts the hooks of an item and handles their results. A hook is an action that the driver runs:
-//! `alive` brings the item up, `down` releases it, and `announce` repeats its ARP or NDP
-//! announcement. A failed hook is retried with backoff; after `fall` (a setting) failures of
-//! `alive` in a row, the item is given up.
+//! Starts the hooks of an item (a resource such as an address) and handles their results. The
+//! driver, which does the I/O for this node, runs the hooks: `alive` brings the item up, `down`
+//! releases it, and `announce` repeats its ARP or NDP announcement. A failed hook is retried with
+//! backoff; after `fall` (a setting) failures of `alive` in a row, the item is given up.
 //!
-//! An item's step starts a hook through `Items::start_transition`, and the driver reports the
-//! result to `Items::on_hook_done`:
+//! A *step* (`steps.rs`) looks at one item and decides what to do next. It starts a hook through
+//! `Items::start_transition`, and the driver reports the result to `Items::on_hook_done`:
 //!
 //! ```text
 //!  hook       succeeds                             fails
@@ -117,8 +117,8 @@ impl Items {
         let finished = FinishedHook { at, action, giving_up, requested_delay };
 
         let Err(error) = result else { return self.on_hook_succeeded(base, finished) };
-        // An error with a delay means "not finished, call again" (`flip.later`). It counts as a
-        // failure only when the hook's timeout is over.
+        // A script that calls `flip.later` returns an error with a delay, which means "not
+        // finished, call again". That counts as a failure only when the hook's timeout is over.
         if let Some(delay) = requested_delay
             && self.defer_alive(base, at, delay, deferred_since)
         {
@@ -144,14 +144,18 @@ impl Items {
         match action {
             HookAction::Alive => {
                 if base.cx.config.systems[at.system].is_embedded() {
-                    // The handler of a program that embeds flip has only just started, which proves
-                    // nothing yet, so `give_up_count` stays. The handler may even have resigned
-                    // already.
+                    // `give_up_count` lengthens the time for which the item stays `Failing`. In a
+                    // program that embeds flip, `alive` only starts the program's handler, which
+                    // may still fail, so the count stays. The handler may even have asked to give
+                    // the item up already.
                     item.hooks.giving_up = giving_up;
                 } else {
                     item.hooks.give_up_count = 0;
                 }
+                // After a success, the requested delay is the interval at which the script wants to
+                // check that the item is still there.
                 item.monitor.script_interval = requested_delay;
+                // The item is here now, so no probe has to look for it on other hosts any more.
                 self.clear_probe_requirement(base, at);
                 self.set_state(base, at, ItemState::Active, Reason::HookDone);
             }
@@ -176,6 +180,7 @@ impl Items {
             self.apply_pending_changes(base);
         }
 
+        // Both flags are reasons for an active item to leave, and this item has left.
         let holding = &mut self.table.item_mut(at).holding;
         holding.missing = false;
         holding.had_external_copy = false;
@@ -236,8 +241,10 @@ impl Items {
         }
     }
 
-    /// Returns whether a failed `down` hook leaves an item behind that no server may take: the
-    /// lease promised that there is no other holder, and only the hook could release the item.
+    /// Returns whether a failed `down` hook makes the item `Unclean`. That concerns only an item
+    /// that must never have two holders (it needs a lease), and that keeps running until its hook
+    /// succeeds. Such an item is unclean after `fall` failures, or as soon as this node may no
+    /// longer hold it.
     pub(crate) fn leaves_item_unclean(
         &self,
         base: &LowerLayers,
@@ -296,9 +303,13 @@ impl LocalItem {
             HookAction::Down => self.acquisition.holder_probe = None,
             HookAction::Announce => {}
         }
+        // The node acts on the item now, so it no longer waits for another holder to release the
+        // item, and no longer has to react to finding it here unexpectedly (`stray`).
         self.acquisition.wanted_since = None;
         self.drift.stray = false;
 
+        // Announcing starts afresh: earlier pauses end, and the reports about who answers for the
+        // address describe the time before this hook.
         self.announcement.not_before = None;
         self.announcement.stopped = false;
         self.announcement.last_report = None;

@@ -5,8 +5,9 @@
 //! - A host without a *fence* (a packet filter rule that cuts an address off when its lease ends)
 //!   asks for 4 s if the config's lease is below 3 s.
 //!
-//! Neither exception exceeds [`max_requested_lease`], for which each voter waits after its start
-//! before it grants anything.
+//! Neither exception exceeds [`max_requested_lease`], which is the config's lease or 4 s, whichever
+//! is longer. So a lease of 4 s or more never grows. The limit exists because a voter that restarts
+//! has forgotten the leases that it granted, and waits that long before it grants again.
 
 use std::time::Duration;
 
@@ -25,13 +26,14 @@ pub(super) struct LeaseConditions {
 
 impl LeaseConditions {
     pub(super) fn lease(self, config: &Config) -> Duration {
-        // Each lease that ends moves an item, which adds to the load. Chubby lengthens its leases
-        // too.
+        // An overloaded node may renew too late, and each lease that ends moves an item, which adds
+        // to the load. Google's lock service Chubby lengthens its leases under load too.
         if self.is_overloaded && config.systems.iter().all(System::is_embedded) {
             return (2 * config.lease).min(max_requested_lease(config));
         }
 
-        // The kernel alone cannot expire an address in so short a time.
+        // Without a fence, only the address's lifetime in the kernel enforces the lease. That
+        // lifetime is at least a second and may expire late, so it does not fit a shorter lease.
         let is_too_short = !self.is_fenced
             && config.lease < MIN_UNFENCED_LEASE_TTL
             && config
@@ -45,7 +47,8 @@ impl LeaseConditions {
 
 impl NodeLeases {
     /// Sets whether a fence cuts off this host's addresses exactly when their lease expires, even
-    /// if this program is not running. Without one, this node asks for leases of at least 4 s.
+    /// if this program is not running. Without one, this node asks for 4 s instead of a lease below
+    /// 3 s.
     pub(crate) fn set_fenced(&mut self, cx: &mut Ctx, is_fenced: bool) {
         self.set_conditions(cx, LeaseConditions { is_fenced, ..self.conditions });
     }
@@ -63,6 +66,8 @@ impl NodeLeases {
         self.conditions = conditions;
 
         let lease = conditions.lease(&cx.config);
+        // Steady leases share one deadline (`shared.rs`). Each must get its own deadline back
+        // before anything about it changes.
         self.detach_all();
         self.holder.set_lease(lease, cx.now);
         self.set_length(lease);
@@ -71,7 +76,8 @@ impl NodeLeases {
 
     pub(super) fn set_length(&mut self, lease: Duration) {
         if lease > self.lease {
-            // A longer lease begins with the next renewal, so all are due at once.
+            // A longer lease begins only with the next renewal. Forgetting when each voter was last
+            // asked makes all renewals due at once.
             self.renewals.clear();
         }
         self.lease = lease;

@@ -2,11 +2,16 @@
 //! it, the kernel removes the address even if this daemon has died:
 //!
 //! - An address with a lease (`"isolated": "drop"`) goes before its lease expires.
-//! - Any other address goes some time after the last refresh, if the setting `orphan` says so.
+//! - Any other address goes some time after the last refresh, if the setting `on_daemon_death`
+//!   (`System::orphan`) says so.
 //!
-//! `node::items::address_refresh` decides when to refresh. A *fence* is a packet filter rule that
-//! cuts an address off at an exact time. A lifetime with `seconds: 0` means that the fence does so
-//! at `latest`.
+//! A *refresh* sets the lifetime of an active address again, and `node::items::address_refresh`
+//! decides when. A `Lifetime` has `seconds`, which count from the system call. With a lease it also
+//! has `latest`, the last moment at which that call may be made without outliving the lease.
+//!
+//! A lease below 3 s is too short for such a lifetime. It is enforced by a *fence*, a packet filter
+//! rule that cuts an address off at an exact time. The `Lifetime` then has `seconds: 0`, and
+//! `latest` is that time.
 
 use std::time::Duration;
 
@@ -49,17 +54,21 @@ impl NodeLeases {
         })
     }
 
-    /// Returns the lifetime for the refresh of an active address. An address with its own MAC
-    /// address must expire soon after the daemon dies: both hosts would answer with the same MAC
-    /// address, so the next holder could not override it. Nothing refreshes an address while its
-    /// hook runs, so [`Self::hook_lifetime`] does not shorten the lifetime.
+    /// Returns the lifetime for the refresh of an active address: that of [`Self::hook_lifetime`],
+    /// but shortened for an address that has its own MAC address and no lease.
+    ///
+    /// Such an address must expire soon after the daemon dies. Until then, the old and the new
+    /// holder both answer with the same MAC address, so the new one cannot override the old one.
+    /// Only a refresh may give the short lifetime, because nothing refreshes an address while its
+    /// hook runs.
     pub(crate) fn refresh_lifetime(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<Lifetime> {
         let mut lifetime = self.hook_lifetime(cx, members, at, cx.now)?;
         let expires_with_daemon = lifetime.latest.is_none() && lifetime.seconds != Lifetime::FOREVER;
         if expires_with_daemon && cx.config.item_at(at).has_own_mac() {
-            // The lifetime must outlast a silence of the daemon that the peers tolerate
-            // (`ping_timeout`), even if a third of the lifetime has already passed. It is also at
-            // least one lease, because the pace of the refreshes depends on the lease.
+            // The peers tolerate a silence of this daemon for `ping_timeout`, so the address must
+            // survive that too. The silence may begin just before a refresh, when a third of the
+            // lifetime has passed, hence the factor 2. The limit is also at least one lease,
+            // because the pace of the refreshes depends on the lease.
             let min_lifetime = cx.config.lease.max(2 * cx.config.timing.ping_timeout);
             let seconds = u32::try_from(min_lifetime.as_millis().div_ceil(1000));
             lifetime.seconds = lifetime.seconds.min(seconds.unwrap_or(Lifetime::FOREVER));
@@ -82,9 +91,11 @@ impl NodeLeases {
             .then(|| u32::try_from(orphan.as_secs()).unwrap_or(Lifetime::FOREVER - 1))
     }
 
-    /// Schedules the lease timer if the quorum or the view has changed, on which
-    /// [`Self::seconds_after_daemon_death`] and the pace of renewals depend.
+    /// Schedules the lease timer if this node has gained or lost its quorum, or its view of which
+    /// servers are up has changed. [`Self::seconds_after_daemon_death`] and the pace of renewals
+    /// depend on both.
     pub(crate) fn wake_on_membership_change(&mut self, cx: &mut Ctx, members: &Membership) {
+        // `in_use` is false if no item needs a lease or has an address with a lifetime.
         if !self.in_use {
             return;
         }

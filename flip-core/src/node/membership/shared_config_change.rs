@@ -8,7 +8,8 @@
 //! 2. The node switches to the new config.
 //! 3. `finish_shared_change` returns the few servers that get a digest.
 //!
-//! Later, `probe_config` asks a server for its digest when the answer matters.
+//! A move of an item may have to wait until this node knows which config another server runs.
+//! `probe_config` then asks that server, because its digest may not have been sent, or may be lost.
 
 use crate::base::limits::CONFIG_SKEW_DELAY;
 use crate::base::time::Time;
@@ -25,6 +26,8 @@ impl Membership {
             return false;
         }
 
+        // A server that has this node's old config will make the change too. Its old digest would
+        // look like a difference afterwards, so that digest is forgotten.
         for server in cx.others() {
             if !self.needs_digest_of_each_change(cx, server) && !self.has_other_config(server) {
                 self.records.get_mut(server).config.digest = None;
@@ -34,11 +37,11 @@ impl Membership {
     }
 
     /// Returns the servers that get a digest after a shared change. Besides those that always need
-    /// one, these are the servers that made the change earlier: they may be waiting for this node
-    /// to catch up.
+    /// one, these are the servers whose digest is still known. They made the change earlier, and
+    /// may be waiting for this node to catch up.
     pub(crate) fn finish_shared_change(&mut self, cx: &Ctx) -> Vec<usize> {
-        // The digests of these servers are from before the change, which they have probably made
-        // too.
+        // `skewed_servers` are those whose digest differs even from the new config. That digest is
+        // from before the change, which they have probably made too.
         for server in self.skewed_servers.clone() {
             if !self.needs_digest_of_each_change(cx, server) {
                 self.records.get_mut(server).config.digest = None;
@@ -63,6 +66,8 @@ impl Membership {
     pub(crate) fn probe_config(&mut self, cx: &mut Ctx, server: usize) {
         let is_recent = |at: Option<Time>| at.is_some_and(|at| cx.now.since(at) < CONFIG_SKEW_DELAY);
         let record = self.records.get_mut(server);
+        // The answer to a ping carries a hash of the config. `holder_pinged_at` is shared with the
+        // other pings that are sent because of items, whose answers serve as well.
         if !is_recent(record.last_proven_alive) && !is_recent(record.holder_pinged_at) {
             record.holder_pinged_at = Some(cx.now);
             self.ping(cx, server, PingPurpose::Probe);

@@ -1,5 +1,6 @@
 //! Accepts and spreads *verdicts*. A verdict is the list of ballots by which a quorum of voters
-//! declared one generation (incarnation) of a server down.
+//! declared one generation (incarnation) of a server down. It names servers by 16-bit *short ids*,
+//! which depend on the config, and has a hash of the voters that cast the ballots (`electorate`).
 //!
 //! 1. A verdict comes from this node's own count of ballots, or from another server.
 //! 2. `on_verdict` counts the ballots of a received verdict again, against the voters that this
@@ -33,6 +34,9 @@ impl Membership {
 
     /// Handles a verdict from another server.
     pub(crate) fn on_verdict(&mut self, cx: &mut Ctx, from: usize, verdict: Verdict) {
+        // The sender's config may give this node another short id. This node cannot wait for the
+        // configs to agree, because once it is declared down, it gets no config until it has
+        // accepted the verdict.
         if self.names_me_by_other_short_id(cx, from, verdict.about) {
             return self.accept_verdict(cx, cx.config.me, verdict);
         }
@@ -48,6 +52,7 @@ impl Membership {
         if verdict.ack {
             cx.send(from, &Message::VerdictAck(verdict.about));
         }
+        // `subject` is known here: a verdict on an unknown server is neither trusted nor valid.
         self.accept_verdict(cx, subject.unwrap_or(cx.config.me), verdict);
     }
 
@@ -61,17 +66,21 @@ impl Membership {
             return self.accept_verdict(cx, cx.config.me, verdict);
         }
 
-        // If the sender has the same voters, there is no config skew: this node started after a
-        // change of the voters and does not know the earlier ones.
+        // Unknown voters suggest that the sender runs another config (*skew*). That is not so if
+        // the sender has this node's voters now: the verdict is then from before a change of the
+        // voters, and this node started after that change.
         if !self.knows_voter_set(cx, verdict.electorate) && self.has_same_voter_set(cx, from) != Some(true) {
             self.report_config_skew(cx, from);
         }
     }
 
     /// Returns whether this node believes a verdict on `server` whose ballots it cannot check,
-    /// because it has never known those voters. A dead voter is replaced at once by a non-voter, so
-    /// most verdicts that a newcomer hears of are of that kind, and the present voters do not
-    /// repeat them.
+    /// because it has never known those voters. It does so if it knows nothing about `server` yet,
+    /// or if the sender has this node's voter set.
+    ///
+    /// A server that has just joined needs this exception. The death of a voter changes the voters
+    /// at once, because a non-voter replaces it. So most verdicts that the newcomer hears of come
+    /// from earlier voters, and the present voters do not vote on them again.
     pub(crate) fn accepts_unverifiable_verdict(
         &self,
         cx: &Ctx,
@@ -79,6 +88,8 @@ impl Membership {
         server: usize,
         verdict: &Verdict,
     ) -> bool {
+        // In legacy mode (a member runs an older release), the config alone says who votes.
+        // `on_invalid_verdict` handles an unverifiable verdict on this node.
         if cx.voting.is_legacy() || server == cx.config.me || self.knows_voter_set(cx, verdict.electorate) {
             return false;
         }
@@ -108,8 +119,9 @@ impl Membership {
     pub(crate) fn accept_verdict(&mut self, cx: &mut Ctx, server: usize, verdict: Verdict) {
         let generation = verdict.about.generation;
         if server == cx.config.me {
-            // A later generation was that of a second daemon with this id, or was forgotten with a
-            // lost disk.
+            // A verdict on an earlier generation is outdated. A verdict on a later one counts: that
+            // generation belonged to a second daemon with this id, or this server has forgotten it
+            // with a lost disk.
             if generation >= cx.generation {
                 reached!("verdict: at the node it is about");
                 self.note_flap(server, generation, cx.now);
@@ -123,11 +135,14 @@ impl Membership {
             return;
         }
 
+        // A *flap* is a recent verdict, which delays the return of items to that server. The
+        // *case* is the suspicion that this node had about the server, and ends with the verdict.
         self.note_flap(server, generation, cx.now);
         self.swim.declare_down(Peer { id: ShortId(verdict.about.id), generation }, cx.now);
         self.drop_case(cx, server);
         self.pings.gone(server);
-        // That TCP worked while it was up does not mean that only UDP is blocked now.
+        // Forget that TCP worked while the server was up. Otherwise its silence would now look as
+        // if only UDP were blocked.
         self.reset_transports(cx, server);
 
         let voters = verdict.ballots.iter().filter_map(|ballot| cx.server_of(*ballot)).collect();
@@ -137,8 +152,8 @@ impl Membership {
         self.settle_after_verdict(cx);
     }
 
-    /// Schedules the placement after a verdict: at once, or later if other cases are about to
-    /// become verdicts too.
+    /// Schedules the placement of items after a verdict: at once, or after `timing.settle` if other
+    /// suspected servers are about to be declared down too, so that no item is assigned to those.
     pub(crate) fn settle_after_verdict(&mut self, cx: &mut Ctx) {
         if self.others_near_verdict(cx, cx.now) {
             reached!("settle: placement waited for another case");
@@ -148,7 +163,8 @@ impl Membership {
         }
     }
 
-    /// Sends the newest verdict on `server` to every voter, and gossips it to a few other servers.
+    /// Gossips the newest verdict on `server` to a few non-voters. If this node is a voter, it also
+    /// sends the verdict to every other voter.
     pub(crate) fn broadcast_verdict(&mut self, cx: &mut Ctx, server: usize) {
         let (voters, mut rest): (Vec<_>, Vec<_>) =
             self.up_others(cx).into_iter().partition(|other| cx.config.voters.binary_search(other).is_ok());

@@ -81,7 +81,8 @@ impl AddressState {
     /// Returns the status of each item, in their order.
     fn link_status_of_items(&mut self) -> Vec<ItemLinkStatus> {
         self.watched_links.update(self.addresses.iter().map(|address| &address.interface), &self.links);
-        // If the list cannot be read, the previous one is used.
+        // The host's addresses are needed only to find the link of an address whose interface is
+        // `auto`. If they cannot be read, the previous list is used.
         let kernel_entries = if self.has_auto_interface() {
             self.load_addresses().unwrap_or_else(|_| self.kernel_addresses.clone())
         } else {
@@ -90,6 +91,7 @@ impl AddressState {
         let networks = self.lan_networks();
 
         let statuses = self.items.iter().map(|managed| {
+            // The slot of a removed item stays in the list until a new item reuses it.
             if managed.vacant {
                 return ItemLinkStatus::default();
             }

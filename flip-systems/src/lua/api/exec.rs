@@ -48,6 +48,8 @@ pub(super) async fn exec(
     (program, args, options): (Value, Value, Value),
 ) -> ApiResult<(i32, BString, BString)> {
     let request = parse_request(&context, &program, &args, &options)?;
+    // `flip hook run` can test a script with a recording, which either stores the output of each
+    // program or replays a stored output instead of running the program.
     let output = match context.shared.recording.get() {
         Some(recording) => recording.exec(request).await?,
         None => run(request).await?,

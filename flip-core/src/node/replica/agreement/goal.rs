@@ -3,6 +3,11 @@
 //!
 //! A goal has *fixed voters*, which always vote, and *spares*, which get a vote when one is needed.
 //! A *founding* is the sequence of voter sets that began with one bootstrap of the cluster.
+//!
+//! The catalog consists of a config file and the edits made since. So the list `voters` of the
+//! resulting config may be the operator's, from the file, or one that flip has filled in. Beside
+//! that list, the catalog has *notes* on single servers (`catalog::votes`): a note marks a spare,
+//! or *promises* a vote to a new server as soon as that server runs.
 
 use super::AgreedVoters;
 use crate::catalog::Catalog;
@@ -41,7 +46,8 @@ impl ReplicaManager {
                 Role::NonVoter => {}
             }
         }
-        // Concurrent edits may have taken all votes.
+        // Concurrent edits may together have taken the vote of every server, but a cluster needs
+        // voters.
         if goal == VoterGoal::default() {
             add_fallback_spares(&mut goal, config, replica.agreement.agreed_voters.as_ref());
         }
@@ -62,7 +68,7 @@ struct RoleRules<'a> {
     founding: u64,
     /// True if the config file has the key `voters`.
     file_lists_voters: bool,
-    /// True if the config has `forget_after`.
+    /// True if the config has `forget_after`, the time after which an absent server is removed.
     removes_absent_servers: bool,
 }
 
@@ -80,10 +86,12 @@ impl RoleRules<'_> {
             return if votes { Role::FixedVoter } else { Role::NonVoter };
         }
 
-        // The list `voters` is part of one entry, which concurrent edits overwrite. So being in the
-        // list makes a server a fixed voter only if the config file lists the voters, or names that
-        // server. With `forget_after`, naming the server is not enough either, because one of the
-        // first voters may have handed its vote over.
+        // The catalog stores the list `voters` as one value, so concurrent edits overwrite each
+        // other's lists. Being in the list therefore makes a fixed voter only with the backing of
+        // the config file: the file has the key `voters`, or names this server.
+        //
+        // With `forget_after`, naming the server is not enough. In such a cluster a voter that
+        // stops hands its vote to a spare, even if the file names that voter.
         let is_listed = config.voters.contains(&position);
         let is_voter_of_file =
             is_listed && (file_lists_voters || (!removes_absent_servers && catalog.file_lists_server(id)));

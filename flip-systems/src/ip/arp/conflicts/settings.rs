@@ -1,4 +1,6 @@
-//! Reads the settings of address conflict detection from the config: `conflict` and `probe`.
+//! Reads the settings for address conflicts, in which another host uses an address of an item.
+//! `conflict` says whether to defend or release the address then. `probe` says how long to wait for
+//! answers to the ARP or NDP probes that look for such a host before the address is taken.
 
 use std::time::Duration;
 
@@ -17,7 +19,9 @@ pub(crate) struct ConflictSettings {
     /// probes.
     pub(crate) probe_wait: Duration,
     /// True if the item must never be on two servers, and so needs a lease (`"isolated": "drop"`).
-    /// In a planned move nobody serves the item until it is here, so there is no time for probes.
+    /// Its former holder releases it first even in a planned move, so probes are skipped then: they
+    /// would lengthen the outage. `IpManager` also reads this flag to set up the *fence*, the
+    /// packet filter that blocks an address once its lease has expired.
     pub(crate) is_exclusive: bool,
 }
 
@@ -31,7 +35,8 @@ impl ConflictSettings {
         // - Another site of a federation may have the item for a moment (`global`).
         // - A cloud provider routes the item (`via`), and clouds answer ARP for every address.
         if system.trial || item.global || system.both || system.hooks.via.is_some() {
-            // In trial mode flip adds no address, so there is nothing to fence.
+            // In a `trial`, flip only observes the other tool and adds no address, so it needs no
+            // fence.
             let is_exclusive = is_exclusive && !system.trial;
             return Ok(Self { policy: ConflictPolicy::Ignore, probe_wait: Duration::ZERO, is_exclusive });
         }

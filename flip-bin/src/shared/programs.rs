@@ -43,6 +43,8 @@ pub fn check_executable(path: &Path) -> Result<(), String> {
         Err(error) => Err(format!("cannot be read: {error}")),
         Ok(metadata) if !metadata.is_file() => Err("is not a file".to_owned()),
         Ok(metadata) if metadata.permissions().mode() & 0o111 == 0 => Err("is not executable".to_owned()),
+        // A privileged process refuses a file that an untrusted user may change. `diagnose` finds
+        // mistakes in the shebang line of a script.
         Ok(_) => match (trust::refusal(path), spawn_error::diagnose(path)) {
             (Some(why), _) => Err(format!("is refused: {why}")),
             (None, Some(why)) => Err(format!("cannot be run: {why}")),

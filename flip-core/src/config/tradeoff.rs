@@ -1,6 +1,10 @@
 //! Estimates what a config's timings mean in practice, as a summary that `flip check` prints: how
 //! long a server may be silent, how long a failover takes, and how much traffic failure detection
-//! causes. The numbers are approximations for the operator.
+//! causes.
+//!
+//! Servers ping each other in rounds of `probe_interval`, and a server that is silent for
+//! `ping_timeout` is declared down. The numeric constants in the formulas are approximations: a
+//! test in `sim/tests.rs` checks that the estimates stay close to a simulated cluster.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,15 +19,16 @@ pub struct TimingTradeoff {
     pub forgives: Duration,
     /// Median time for which no server holds a dead server's items.
     pub outage: Duration,
-    /// The median outage for addresses with `"isolated": "drop"`, if there are any. It may be
-    /// longer than `outage`, because the dead server's lease has to expire first.
+    /// The median outage for addresses that are held under a lease (`"isolated": "drop"`), if there
+    /// are any. It may be longer than `outage`, because the dead server's lease has to expire
+    /// first.
     pub leased: Option<Duration>,
     /// Number of datagrams that each server sends per second while nothing happens.
     pub datagrams: f64,
 }
 
 impl Timing {
-    /// Returns the median time until a dead server is declared down, without loss.
+    /// Returns the median time until a dead server is declared down, if no packets are lost.
     #[must_use]
     pub fn detection(&self, servers: usize) -> Duration {
         // The time from the death until the first ping goes unanswered, as a fraction of
@@ -39,6 +44,9 @@ impl Timing {
     pub fn datagrams(&self, servers: usize) -> f64 {
         let others = servers.saturating_sub(1) as f64;
         let interval = self.probe_interval.as_secs_f64();
+        // Two servers that take turns exchange one ping and one pong per interval, so each sends
+        // one datagram to each other server. With random peers, the traffic does not depend on the
+        // size of the cluster.
         if self.probes_everybody(servers) { others / interval + 0.5 } else { 5.0 / interval }
     }
 

@@ -86,7 +86,7 @@ impl MemberSettings<'_> {
 /// The timings of a cluster of the library.
 #[derive(Clone, Copy, Debug)]
 pub struct MemberTiming {
-    /// The name of the profile.
+    /// The name of a preset of the timings for failure detection, such as `balanced`.
     pub profile: &'static str,
     pub lease: Duration,
     /// How long a member may be away before it is removed from the cluster.

@@ -55,6 +55,7 @@ pub(super) struct JoinRounds {
 }
 
 enum State {
+    /// Waits for the DNS lookup with this id.
     Resolving(u64),
     Attempting(Box<Attempt>),
     Pausing(Time),
@@ -159,6 +160,7 @@ impl JoinRounds {
                 self.pause_or_give_up(cx, why)
             }
             AttemptEnd::Unreachable { mut why, is_refused } => {
+                // The hints are worded for the daemon, not for a program that embeds flip.
                 if is_refused && !cx.is_library {
                     why.push_str(REFUSED_HINT);
                 }

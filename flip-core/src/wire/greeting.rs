@@ -1,9 +1,15 @@
 //! The greeting by which a member learns who runs at an address that is not one of its peers.
 //! `node::discovery` uses it to find a second cluster with the same name and key.
 //!
-//! It travels in the frames of [`super::join`], behind a prefix that is no join request and no
-//! response. So an older release closes the connection. A request may be a replay, and at most
-//! causes a greeting in return. Only a reply that repeats the nonce is acted on.
+//! A greeting travels by TCP, in the encrypted frames of [`super::join`]. It begins with a prefix
+//! that is invalid in a join request and in a join response, so an older release that knows no
+//! greetings closes the connection.
+//!
+//! A greeting may be a replay, so its receiver does no more than reply and greet the sender in
+//! return. A node acts only on a reply that repeats the nonce of its own greeting.
+//!
+//! A *voter set* is the numbered list of the servers that count for a cluster's quorum. The two
+//! sides compare their sets to find out whether they are in the same cluster.
 
 use std::net::SocketAddr;
 
@@ -40,15 +46,18 @@ pub(crate) struct GreetingReply {
 /// A member's own account of itself and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct MemberSummary {
+    /// The random number that the member drew when it last started without stored state.
     pub(crate) disk: DiskId,
     pub(crate) set: Option<VoterSet>,
     /// True if it hears a majority of that set, and can admit a server.
     pub(crate) has_majority: bool,
     /// True if its config names the sender of the greeting.
     pub(crate) knows_sender: bool,
-    /// The highest Lamport stamp in its catalog, which tells whose catalog is newer.
+    /// The highest Lamport stamp in its catalog (the cluster's replicated config), which tells
+    /// whose catalog is newer.
     pub(crate) catalog_count: u64,
-    /// True if it too has found that the missing voters are gone.
+    /// True if it has lost its quorum and takes the missing voters for gone, so that it agrees to
+    /// bootstrap the cluster anew without them (`node::discovery::recovery`).
     pub(crate) agrees_to_recover: bool,
 }
 

@@ -1,5 +1,6 @@
-//! Records whether commands of `flip run` have run since the machine booted. If the daemon crashes,
-//! they may outlive it for the rest of a lease.
+//! Records whether commands of `flip run` have run since the machine booted. Such a command runs
+//! only while this server holds the lease of its item. If the daemon crashes, the command may
+//! outlive it for the rest of that lease, so the next daemon must not release the lease early.
 
 use std::io;
 

@@ -1,7 +1,9 @@
 //! Turns the state of an earlier run, which a [`Program`](super::Program) has stored by itself,
 //! into the setup of a node. `Builder::start` uses this unless the node has a state dir.
 //!
-//! The stored parts decide which protocol the node follows:
+//! The *catalog* is the cluster's replicated config, and the *voter state* is what a server has
+//! stored about the set of servers that count for the quorum. These two parts decide which protocol
+//! the node follows:
 //!
 //! | catalog | voter state | protocol |
 //! | --- | --- | --- |
@@ -23,12 +25,14 @@ use crate::linux::clock;
 /// The values that the setters of the [`Builder`](super::Builder) have collected.
 #[derive(Default)]
 pub(super) struct ProgramState {
+    /// The incarnation number of this run, which is larger than those of all earlier runs.
     pub(super) generation: Option<u64>,
     pub(super) keys: Option<StoredKeys>,
     pub(super) flags: Option<StoredFlags>,
     pub(super) longest_lease: Option<Duration>,
     pub(super) catalog: Option<(Catalog, LocalSettings)>,
     pub(super) voter_state: Option<StoredVoterState>,
+    /// True if commands that an earlier run has started may still be running.
     pub(super) commands_left: bool,
 }
 
@@ -42,10 +46,14 @@ impl ProgramState {
         flip_runtime::os::entropy(&mut seed)
             .map_err(|source| Error::Kernel { doing: "get random bytes", source })?;
 
-        // A program that gives no generation stores nothing, so it gets an empty voter state. A
-        // program that stores its generation expects to be the same voter after a restart, which an
-        // empty state would deny. So it gets none, and the legacy protocol. So does the node of a
-        // federation, whose servers are whole sites.
+        // If the program has given no voter state, there are three cases:
+        //
+        // - It has given no generation either, so it stores nothing. It gets an empty voter state,
+        //   as a voter without a disk.
+        // - It stores its generation, so it expects to be the same voter after a restart. An empty
+        //   state would make it a new voter each time, so it gets none, and the legacy protocol.
+        // - The node belongs to a federation, whose servers are whole clusters. It gets none
+        //   either.
         let is_diskless = self.generation.is_none() && !is_federation;
         let voter_state = match self.voter_state {
             None if is_diskless => Some(StoredVoterState::Empty),

@@ -1,6 +1,7 @@
 //! Handles rtnetlink notifications about links, addresses, routes and rules: updates the cached
 //! state, and reports to the core when an item was lost or a link changed. The module `monitor`
-//! receives them.
+//! receives them. An *item* is a group of floating addresses with their routes and rules, and the
+//! *core* is the state machine that decides which server holds it.
 //!
 //! A datagram is handled in two passes. `apply_notification` looks at each message and notes in
 //! `PendingWork` what may have changed. `handle_notifications` then does that work once. An address
@@ -30,9 +31,10 @@ struct PendingWork {
     links_changed: bool,
     /// An address that flip did not add came or went.
     networks_changed: bool,
-    /// An address of the host was added on the link of an item.
+    /// An address of the host was added on the link of an item. It has to come before the floating
+    /// addresses, because programs take the first address of a link for the host's own.
     needs_reordering: bool,
-    /// The links whose neighbours may have missed announcements.
+    /// The links whose neighbours may have missed announcements by ARP or NDP.
     recovered_links: Vec<u32>,
     /// The items that have lost a route or a rule.
     lost_routes: BTreeSet<usize>,
@@ -52,10 +54,13 @@ impl IpManager {
         if work.needs_reordering {
             state.restore_address_order();
         }
+        // udev may overwrite the sysctls of a macvlan that flip has just created.
         if raw_messages(datagram).any(|message| message.kind == RTM_NEWNETCONF) {
             state.restore_sysctls();
         }
-        // The host's own networks decide where `auto` puts an address.
+        // The other servers learn of new MAC addresses, and the core learns which items have a
+        // working link. With the interface `auto`, the host's own networks decide which link that
+        // is.
         if work.links_changed || (work.networks_changed && state.has_auto_interface()) {
             self.report_macs_if_changed(&mut state);
             self.check_links(&mut state);
@@ -63,7 +68,8 @@ impl IpManager {
 
         let mut is_in_sync = true;
         if work.needs_address_check {
-            // This updates the prefix routes too.
+            // This also updates the *prefix routes*, which flip adds for the network of a floating
+            // address if the host has no address of its own there.
             is_in_sync = self.check_addresses(&mut state);
         } else if work.networks_changed {
             state.recheck_prefix_routes();
@@ -79,6 +85,7 @@ impl IpManager {
             return;
         }
 
+        // The probes of whether hosts on these links answer begin anew.
         state.announcer.lan_watches.restart(recovered_links);
         self.wake_announcer(state, crate::linux::clock::now());
 
@@ -147,6 +154,7 @@ impl IpManager {
             }
         };
         let found = state.match_addresses(&kernel_entries);
+        // The core is told of items that another tool, such as keepalived, has on this host.
         self.check_host_items(state, &found);
 
         for (address, entries) in state.addresses.iter_mut().zip(found) {
@@ -156,10 +164,13 @@ impl IpManager {
             }
         }
 
+        // The *fence* is an nftables table that blocks addresses once a lease has expired. An item
+        // that is gone has to leave it, or its expired lease would block the other items too.
         state.unfence_absent_items();
         state.sync_prefix_routes(0..state.addresses.len());
 
         for item in 0..state.items.len() {
+            // While another tool has the same address, flip keeps its own copy on `lo`.
             state.sync_loopback_copy(item);
             let present = state.has_all_addresses(item);
             if state.items[item].present != present {
@@ -202,6 +213,7 @@ impl AddressState {
                     kernel_entry.dad_failed || self.is_unexpected_change(&kernel_entry, AddressChange::Added);
                 work.networks_changed |= kernel_entry.owner == AddressOwner::Host;
                 work.needs_reordering |= self.shares_link_with_item(&kernel_entry);
+                // A *sibling* is another flip daemon on this host.
                 self.note_sibling_takeover(&kernel_entry);
             }
             RouteNetlinkMessage::DelAddress(message) => {
@@ -222,6 +234,7 @@ impl AddressState {
     /// switch in between, may have missed announcements because it was down or had another MAC
     /// address.
     fn on_link_change(&mut self, old: &KernelLink, link: &KernelLink, recovered_links: &mut Vec<u32>) {
+        // Items name their link, so flip would never find their addresses again on a renamed one.
         for name in old.altnames.iter().chain([&old.name]).filter(|name| !link.has_name(name)) {
             self.remove_from_renamed_link(link.index, name);
         }

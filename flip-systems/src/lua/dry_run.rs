@@ -23,7 +23,8 @@ use super::meter::Meter;
 use super::sandbox::Sandbox;
 use super::script::Script;
 
-/// The limits for a chunk that defines its functions.
+/// The limits for a chunk that defines its functions. A *step* is a loop iteration or a function
+/// call. A `Meter` counts the steps and the time, and stops the script at either limit.
 const MAX_STEPS: u64 = 100_000;
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -40,6 +41,7 @@ pub(super) struct ScriptDeclarations {
     pub(super) settings: Option<Vec<String>>,
     /// How often it wants `observe` to be called.
     pub(super) observe_interval: Option<Duration>,
+    /// How often it wants `preflight` to be called.
     pub(super) preflight_interval: Option<Duration>,
 }
 

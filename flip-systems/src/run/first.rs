@@ -85,7 +85,7 @@ pub enum UndoOutcome {
     All,
     /// This `stop` fails, for this reason.
     Fails(String),
-    /// This process was told to exit (SIGTERM), so some `stop` commands may be left.
+    /// This process got SIGTERM, so some `stop` commands may be left.
     Told,
 }
 
@@ -99,6 +99,8 @@ impl UndoLog {
         while let Some(command) = self.last() {
             if let Err(why) = runner.stop(command, limit) {
                 print_error(&why);
+                // If the `start` did not succeed, there may be nothing to stop, so the failure of
+                // its `stop` is ignored.
                 if self.has_last_start_succeeded() {
                     return Ok(if runner.got_sigterm { UndoOutcome::Told } else { UndoOutcome::Fails(why) });
                 }

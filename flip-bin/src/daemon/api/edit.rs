@@ -77,6 +77,7 @@ pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequ
         return Err(invalid(format!("timeout_ms: found {}, expected 1 to {max_ms}", timeout.as_millis())));
     }
 
+    // Some edits must wait while this cluster joins or leaves a federation of clusters.
     if let Some(federation) = &api.federation
         && let Some(why) = federation.refusal_reason(&edits).await
     {

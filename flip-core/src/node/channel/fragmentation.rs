@@ -75,6 +75,7 @@ impl Ctx {
         let body = encode(message);
         self.counters.sent.add(message.kind(), body.len());
 
+        // While streams to this server fail, they are only tried again after a backoff.
         let by_stream = self.begin_stream_attempt(server);
         if by_stream {
             let data = self.seal(server, &body);
@@ -140,6 +141,7 @@ impl Ctx {
                 && request.fallback_delay.is_some_and(|delay| request.sent_at + delay <= self.now)
             {
                 let body = std::mem::take(body);
+                // `in_reply_to` is zero, because this message answers no request.
                 let id = self.send_fragmented(server, 0, body);
                 if let Some(request) = self.channel.long_messages.requests.get_mut(&key) {
                     request.transport = LongTransport::Fragments(id);

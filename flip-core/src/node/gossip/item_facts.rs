@@ -68,6 +68,8 @@ impl Gossip {
         self.note_facts_received(server, cx.now);
         self.revision += 1;
 
+        // Each change has the state of an item before and after. A server gives up an item that is
+        // `Failing`, so a change to or from that state affects where the item belongs.
         for (id, before, after) in &changes {
             cx.changes.needs_placement |=
                 *before == Some(ItemState::Failing) || *after == Some(ItemState::Failing);
@@ -138,6 +140,8 @@ impl Gossip {
             if matches!(state, ItemState::Standby | ItemState::Failing) {
                 continue;
             }
+            // `was_drained` only serves to explain why an item came to a server, so it is not
+            // looked up for a loss.
             cx.history.record_move(PastMove {
                 item,
                 server: server_hash,

@@ -5,8 +5,9 @@
 //! - It sends a *beacon*, an empty datagram, to each seed that is not up. A seed that returns
 //!   without its state then joins, and does not bootstrap a second cluster (`lifecycle::listener`).
 //!
-//! While the cluster has its quorum, only a few members (the *greeters*) do this, so the cost does
-//! not grow with the cluster.
+//! Only the *greeters* do this, so that the cost does not grow with the cluster. They are the first
+//! three servers of the config that are up. Any other member sends no beacons, and resolves the
+//! names only while it has no quorum or `is_needed_for_recovery` is set.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -30,10 +31,11 @@ const MAX_BEACONS: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct SeedDiscovery {
     seeds: Vec<SeedAddress>,
-    /// True if the seeds may bootstrap a cluster.
+    /// True if the seeds may bootstrap a cluster. Only then do they need beacons.
     may_bootstrap: bool,
     lookups: BTreeMap<String, SeedLookup>,
-    /// True while this node watches DNS for voters that are missing.
+    /// True while too few voters answer, in a member that may go on without them once DNS no longer
+    /// lists them (`recover_after`). `node::discovery::recovery` sets it.
     pub(crate) is_needed_for_recovery: bool,
 }
 
@@ -106,6 +108,7 @@ impl SeedDiscovery {
 
         if let Ok(addresses) = result {
             lookup.addresses.clone_from(addresses);
+            // The channel looks for missing servers at these addresses too.
             cx.channel.addresses.current_seeds = self.addresses();
         }
     }

@@ -1,5 +1,5 @@
 //! Receives datagrams: checks them, runs the session handshake, and takes their messages out.
-//! [`super::dispatch`] hands those to the parts.
+//! [`super::dispatch`] hands those to the parts of the node, such as membership and gossip.
 //!
 //! A datagram passes these stages:
 //!
@@ -25,10 +25,11 @@ use crate::wire::message::{self, Hello, Message, decode_all};
 use crate::wire::voters::{VOTER_MESSAGE_KIND, VOTER_MESSAGE_PART_KIND};
 
 impl NodeParts {
-    /// Handles a datagram. Returns false if it was refused: then nothing has changed.
+    /// Handles a datagram. Returns false if it was refused or ignored. The caller may then skip the
+    /// work that follows other inputs, which keeps a flood of such datagrams cheap.
     pub(super) fn on_datagram(&mut self, from: SocketAddr, data: &[u8]) -> bool {
-        // An empty datagram is a beacon, which a member sends to a seed address until it has heard
-        // the node there. It needs no answer.
+        // An empty datagram is a *beacon*, by which a member shows a server that is still starting
+        // that the cluster exists. A running node has no use for it.
         if data.is_empty() {
             return false;
         }
@@ -67,11 +68,15 @@ impl NodeParts {
     fn on_refused_datagram(&mut self, from: SocketAddr, data: &[u8], why: Refusal) {
         let cx = &mut self.base.cx;
         cx.refuse(from, why);
+        // If datagrams from one address keep failing, they may be sealed for another address than
+        // this server's. The operator then gets a hint.
         if why == Refusal::Cluster && cx.channel.refused.exceeds_hint_threshold(&cx.config, from) {
             cx.diagnose_seal_mismatch(from, data);
         }
 
-        // An unknown server may have the short id of a known one.
+        // The sender may be a server that is not in the config yet. A header names its sender only
+        // by a short hash of the id. If that collides with the hash of a known server, the refusal
+        // is `Seal` instead of `Sender`.
         if matches!(why, Refusal::Sender | Refusal::Seal) {
             self.replica.on_unknown_sender(&mut self.base, from, data);
             self.with_discovery(|discovery, parts| discovery.on_unknown_sender(parts, from, data.len()));
@@ -126,6 +131,7 @@ impl NodeParts {
 
     /// Checks the answer to a challenge in a datagram. Returns whether it proves a new session.
     fn accept_proof(&mut self, from: SocketAddr, packet: &OpenedPacket, hello: &Hello) -> bool {
+        // If two daemons run under one id, the second one must not take the place of the first.
         if packet.status == SessionStatus::Duplicate {
             return false;
         }
@@ -145,6 +151,8 @@ impl NodeParts {
             voters.forget_status(&cx.config.servers[server].id);
         }
 
+        // The former session has proven itself again after another one had replaced it. So two
+        // daemons run under this id, and both are told.
         if let ProofOutcome::DuplicateDaemon { second, from: second_from } = proof {
             let at = second_from.unwrap_or(cx.addr_of(server));
             cx.report_duplicate(server, at);
@@ -160,7 +168,7 @@ impl NodeParts {
         let may_have_moved = members.may_have_moved(cx, server, from);
         let follow_up = cx.challenge_sender(from, &packet.header, packet.status, hello, may_have_moved);
         if follow_up == FollowUp::Ping {
-            // Nothing else follows from a refused datagram, so the ping has to be sent from here.
+            // The outbox is not flushed after a refused datagram, so that is done here.
             members.ping(cx, server, PingPurpose::Probe);
             self.base.flush();
         }
@@ -190,7 +198,8 @@ impl NodeParts {
 
         if is_newly_proven || challenge.is_some() {
             gossip.retry_state_request(cx, members, server);
-            // The server may have refused these so far, and digests take long to repair that.
+            // The server may have refused the facts that this node's scripts have published. The
+            // periodic comparison of state hashes would take long to repair that loss.
             gossip.send_script_facts(cx, server, cx.config.me);
         }
     }

@@ -2,7 +2,8 @@
 //! node holds. It is what a session is in Chubby, ZooKeeper and etcd. `node::leases` uses it.
 //!
 //! A *claim* is this node's request for the lease of one item, and `at` is that item's position.
-//! Each claim is in one of two states:
+//! The *voters* are the servers that grant and renew leases, and the `LeaseHolder` keeps their
+//! answers, from which each claim's own deadline follows. Each claim is in one of two states:
 //!
 //! - *Detached*: the lease timer checks the claim's own deadline. A new claim begins here.
 //! - *Attached*: the shared deadline stands in for its own, so the timer skips the claim.
@@ -60,7 +61,9 @@ impl SharedDeadline {
         self.detached = holder.claimed().collect();
     }
 
-    /// Attaches a claim whose lease has no gap, if the renewals cover it for at least half a lease.
+    /// Attaches a claim if every voter has renewed it, and the renewals last for at least another
+    /// half of a lease. They must also reach the shared deadline, which would otherwise extend this
+    /// lease. The caller must have checked that the lease is valid now.
     pub(crate) fn try_attach(&mut self, holder: &LeaseHolder, at: usize, now: Time) {
         if !holder.is_renewed_by_all(at) {
             return;
@@ -83,8 +86,8 @@ impl SharedDeadline {
         self.detached.insert(at)
     }
 
-    /// Moves the shared deadline to the end of the newest renewals. Returns when all claims have to
-    /// be detached; none if none is attached.
+    /// Moves the shared deadline to the end of the newest renewals. Returns the time at which the
+    /// caller has to detach all claims, or `None` if no claim is attached.
     pub(crate) fn extend(&mut self, holder: &LeaseHolder, now: Time) -> Option<Time> {
         if self.attached.is_empty() {
             return None;

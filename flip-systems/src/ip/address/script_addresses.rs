@@ -31,11 +31,13 @@ pub(crate) struct ScriptAddresses {
 }
 
 impl ScriptAddresses {
-    /// Opens the sockets. `siblings` is the same as in `system::SystemAssignment`.
+    /// Opens the sockets. `siblings` is the number of servers before this one in the config that
+    /// share its host, which gives each daemon on a host a mark of its own.
     pub(crate) fn open(siblings: usize) -> Result<Self, String> {
         let packet_socket = open_packet_socket().map_err(|error| error.to_string())?;
         let netlink = Netlink::open().map_err(|error| format!("cannot open a netlink socket: {error}"))?;
 
+        // With `known`, each known neighbour would also get an announcement by unicast.
         let broadcast_only = NotifySettings { known: false, ..NotifySettings::default() };
         let announcer = AnnouncerState::new(broadcast_only.clone());
         let mark = address::mark(siblings);

@@ -113,8 +113,9 @@ impl IpManager {
             work.questions.iter().filter_map(|probe| state.lan_request(lan.ifindex, probe)).collect();
         self.send_requests(state, &requests, now);
 
-        // The watch wants other servers to resolve the hosts in `look_for`, and the item's
-        // address in `confirm`. The takeover check does the second of these.
+        // The watch wants other servers to resolve the hosts in `look_for`, and the item's address
+        // in `confirm`. The latter is left to the *takeover check*, which asks another server which
+        // MAC address answers for an address that this server has announced.
         if !work.look_for.is_empty() {
             lans.ask_witnesses(&work.look_for, &state.witnesses(), bus);
         }
@@ -234,6 +235,7 @@ impl AddressState {
     fn lans_of_items(&mut self) -> BTreeMap<LinkNetwork, Vec<IpAddr>> {
         let networks = self.lan_networks();
         let mut lans: BTreeMap<LinkNetwork, Vec<IpAddr>> = BTreeMap::new();
+        // A `vacant` entry is an unused slot, and an item in a `trial` is held by another tool.
         for managed in self.items.iter().filter(|managed| !managed.vacant && !managed.trial) {
             for address_index in managed.addresses.clone() {
                 let Some(lan) = self.lan_of(&self.addresses[address_index], &networks) else { continue };

@@ -83,6 +83,7 @@ impl IpManager {
     fn handle_reply_frame(&self, ifindex: u32, frame: &[u8]) {
         let Some(reply) = parse_reply(frame) else { return };
         let mac = reply.mac;
+        // The reply may show that a server which is draining connections is still alive.
         self.on_former_holder_reply(mac);
 
         let mut state = self.lock();
@@ -91,6 +92,8 @@ impl IpManager {
         state.announcer.lan_watches.handle_reply(&reply, now);
         self.handle_duplicate_mac_reply(&mut state, &reply);
 
+        // A host that seems to use an item's address is asked for test addresses. If it answers for
+        // all of them, it is an ARP proxy.
         if state.conflicts.member_macs.record_proxy_test_reply(mac, reply.ip, now) {
             let interface = state.link_name(ifindex);
             tracing::info!("{mac} on {interface} answers for every address (proxy ARP): not a conflict");

@@ -36,6 +36,7 @@ impl From<ApiError> for LinkApiError {
 
 impl IntoResponse for LinkApiError {
     fn into_response(self) -> Response {
+        // `AuditResult` passes the error to the guard of the API, for the audit event.
         match self {
             Self::Flip(error) => error.into_response(),
             Self::Msg(status, msg) => {

@@ -4,10 +4,12 @@
 //! - A healthy check stays healthy.
 //! - A check that an edit has added may have a typo, so its failures count as inconclusive until it
 //!   has passed on some server.
-//! - A check that was never conclusive keeps its item away. If no other server can hold the item,
-//!   the check is *waived*: it counts as `Fit`.
+//! - A check that was never conclusive keeps its item off this server. If no other server can hold
+//!   the item, the check is *waived*: it counts as `Fit`.
 //!
-//! `index` is the position of a check in `HealthChecks::trackers`.
+//! A check is `Young`, and later `Unproven`, while it has too few results since the daemon started.
+//! Then it is `Fit` or `Unhealthy`. Its setting `fall` is the number of failures in a row that make
+//! it `Unhealthy`. `index` is the position of a check in `HealthChecks::trackers`.
 
 use crate::base::event::{Event, ItemState};
 use crate::base::fitness::Fitness;
@@ -18,8 +20,9 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 
 impl Items {
-    /// Returns whether an inconclusive check keeps its state: if it was healthy, or if an item was
-    /// here before the daemon started.
+    /// Returns whether an inconclusive run leaves the state of its check alone. Otherwise the
+    /// caller counts the run as a failure. The state stays if the check was healthy, or if the
+    /// check has too few results yet and its item is active here, as after a restart of the daemon.
     pub(super) fn keeps_state_if_inconclusive(&self, base: &LowerLayers, index: usize) -> bool {
         // The check tests for a role, such as primary, and another server reports that it has the
         // role, which is evidence against this server.
@@ -43,7 +46,8 @@ impl Items {
             base.cx.event(Event::CheckFailed { check: tracker.at, error, failures: 0, fall });
         }
         if tracker.inconclusive_runs == fall {
-            // An item without a holder may have waited for this.
+            // After `fall` such runs and no conclusive one, the check may be waived. An item
+            // without a holder may have waited for that, so all items are looked at again.
             self.table.schedule_all();
         }
     }
@@ -57,10 +61,12 @@ impl Items {
         result: Result<(), CheckFault>,
     ) -> Result<(), CheckFault> {
         let tracker = &self.health.trackers[index];
+        // `added_at` is set only while the check is new and has passed nowhere.
         let Some(added_at) = tracker.added_at else { return result };
 
-        // A fit peer proves that the check can pass only if the peer really runs it. A peer also
-        // counts as fit before it has the new config, and if only the holder runs the check.
+        // A fit peer proves that the check can pass only if the peer really runs the check. That is
+        // not so if only the item's holder runs it, if the peer lacks the new config, or if the
+        // peer has had no time to run it yet.
         let peers_run_it = tracker.runs_on_standby()
             && base.members.all_have_this_config()
             && base.cx.now.since(added_at) >= limits::CHECK_WARM_UP_PERIOD;
@@ -75,9 +81,9 @@ impl Items {
         Err(CheckFault::NotAsked(format!("{error} (ignored until this new check passes on some server)")))
     }
 
-    /// If placement finds no server for an item, stops waiting for things that are no evidence
-    /// against this server: checks that were never conclusive, which then count as `Fit`, and a
-    /// running `notify` program.
+    /// If placement finds no server for an item, stops waiting for two things that are no evidence
+    /// against this server. Checks that were never conclusive count as `Fit` from now on, and the
+    /// item no longer waits for its `notify` program to finish.
     pub(crate) fn waive_inconclusive_checks(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let is_unassigned = self.placement_found_no_server(base, at);
         let may_waive = is_unassigned

@@ -1,6 +1,13 @@
 //! Applies one request to the catalog (the cluster's replicated config), and words its effect for
-//! the operator. The changes are made in a transaction, which the caller checks and may roll back.
-//! A config file is not part of that transaction, so it is *staged* beside it.
+//! the operator.
+//!
+//! The catalog is a config file with edits on top of it. Each edit has a *stamp*, a Lamport counter
+//! and the id of its writer, which decides between concurrent edits of one entry.
+//!
+//! All changes here are tentative: they are made in the catalog at once, but the caller checks the
+//! result and may roll them back. The transaction `changes` records the edits for that. A new
+//! config file, and the *local* settings in it that concern only this server, are not part of the
+//! transaction, so they are recorded in `staged`.
 
 use super::{MAX_WARNINGS, StagedFile};
 use crate::catalog::{
@@ -12,7 +19,7 @@ use crate::node::replica::requesters::FIRST_JOIN_REQUESTER;
 use crate::node::replica::{EditRequest, NamedStay, Replica, RequestedChange};
 
 impl Replica {
-    /// Applies one request to the tentative catalog, and describes it for the operator.
+    /// Applies one request, and describes it for the operator.
     pub(super) fn apply_request(
         &mut self,
         request: &EditRequest,
@@ -25,18 +32,24 @@ impl Replica {
                 Ok(describe_edits(edits, &self.catalog))
             }
             RequestedChange::Stays(stays) => {
+                // A *stay* keeps an item on another server than its usual one. Without a `server`,
+                // the stay ends.
                 for NamedStay { system, item, server } in stays {
                     let stamp = self.next_stamp(changes);
                     changes.stay(&mut self.catalog, (system, item), server.as_deref(), stamp);
                 }
                 Ok(String::new())
             }
+            // Older releases read the voters from the catalog, so the set on which the voters have
+            // agreed is copied there.
             RequestedChange::CopyVoters(voters) => {
                 let stamp = self.next_stamp(changes);
                 changes.copy_voters(&mut self.catalog, voters, stamp);
                 Ok(String::new())
             }
             RequestedChange::RemoveAbsent(ids, after) => {
+                // `AUTOMATIC_WRITER` is the lowest writer, so the removal loses against a
+                // concurrent edit with the same counter.
                 let stamp = LamportStamp { writer: catalog::AUTOMATIC_WRITER, ..self.next_stamp(changes) };
                 let removals: Vec<_> = ids.iter().map(|id| Edit::RemoveServer { id: id.clone() }).collect();
                 changes.apply_removals(&mut self.catalog, &removals, stamp)?;
@@ -64,12 +77,15 @@ impl Replica {
         for edit in edits {
             let mut stamp = self.next_stamp(changes);
             if is_join && has_forget_after && matches!(edit, Edit::RemoveServer { .. }) {
-                // The removed server has only lost its address to the joining one. This writer
-                // marks the removal as automatic, so that the server may join again at another
-                // address.
+                // With `forget_after`, the cluster removes absent servers by itself. This removal
+                // is marked as automatic like those, because the removed server has only lost its
+                // address to the joining one. It may then join again at another address.
                 stamp.writer = catalog::AUTOMATIC_WRITER;
             }
 
+            // Where the voters agree on their own set, an edit of a server's `votes` is only a
+            // wish. It is recorded for the current *founding* (bootstrap) of the cluster, and does
+            // not outlast that founding.
             let vote = self.catalog.vote_set_by(edit);
             changes.apply(&mut self.catalog, edit, stamp)?;
             if let Some(agreed) = &self.agreement.agreed_voters
@@ -81,8 +97,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Applies a config file with `"reload": "replace"`, and adapts the edits that outlast the
-    /// previous file to it.
+    /// Applies a config file with `"reload": "replace"`. Some edits outlast the previous file, so
+    /// they are adapted to the new one: a server without a vote still has none, and references to
+    /// entries that no longer exist are removed.
     fn replace_file(
         &mut self,
         text: &str,
@@ -118,18 +135,22 @@ impl Replica {
 
         let current = self.catalog.file();
         let (version, before) = (file.version, current.version);
+        // A file is *empty* if it has only local settings. Any other file must not have a lower
+        // version than the cluster's.
         if !file.is_empty() && file.rank() < current.rank() {
             let older = format!("the file has version {version}, but the cluster runs version {before}");
             if local.resolved_scripts() == self.local.resolved_scripts() {
                 return Err(format!("nothing was changed: {older}; increase `version` in the config file"));
             }
-            // The cluster may wait for a script that is here now, so the scripts are adopted
-            // without the file.
+            // The scripts on this server's disk have changed. The cluster's config may need one of
+            // them, so they are adopted although the file is not.
             staged.local = Some(local);
             return Ok(format!("the config file is ignored: {older}"));
         }
 
         let restart_note = new_local.restart_note();
+        // The settings with which a file would bootstrap a cluster do not apply to a running one.
+        // If they differ from the cluster's, the operator is told so.
         let mismatch = new_local.bootstrap().and_then(|settings| settings.mismatch(current));
         staged.local = Some(new_local);
         if let Some(mismatch) = mismatch {

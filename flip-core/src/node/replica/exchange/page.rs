@@ -14,8 +14,9 @@ use crate::node::replica::{Replica, ReplicaManager};
 use crate::wire::message::{CatalogExchange, EntriesPush, Message};
 
 impl ReplicaManager {
-    /// Answers a pull request with a page of records. The same message also carries a push that is
-    /// too long for a datagram, in which case `exchange.push` is not zero.
+    /// Answers a pull request with a page of records. The same message type also carries a *push*,
+    /// records that the sender wants stored here, if they are too long for a datagram. In that case
+    /// `exchange.push` is not zero.
     pub(crate) fn on_exchange_request(
         &mut self,
         base: &mut LowerLayers,
@@ -34,13 +35,15 @@ impl ReplicaManager {
         }
 
         let page = replica.build_page(&exchange);
-        // The limit that makes a batch too large to send to all members also serves here.
+        // The requester counts as far behind if the page has more records than a server would push
+        // to all members at once.
         let is_far_behind = is_spread_by_rumor(&base.cx, page.entries.len());
         base.cx.send_long_response(conn, server, &Message::Exchange(page));
 
-        // A request also carries the requester's digest. That digest is ignored if the requester is
-        // far behind, because a pull in return would bring most of its catalog. The requester sends
-        // a new digest once it has caught up.
+        // A request also carries the requester's digest (`brief`), a summary of its catalog, which
+        // may make this node pull in return. The digest is ignored if the requester is far behind,
+        // because that pull would bring most of its catalog. The requester sends a new digest once
+        // it has caught up.
         if !is_far_behind {
             self.on_catalog_digest(base, server, exchange.brief);
         }
@@ -54,8 +57,10 @@ impl Replica {
         let file = self.catalog.file();
         let theirs = &request.brief;
 
-        // A different file of the same version is sent too, so that the requester can show its
-        // operator how the two differ.
+        // Besides its records, a catalog has a config file. `theirs.file` is the hash of the
+        // requester's file, or zero if it has none. The first page carries the file from here if
+        // that is newer. A different file of the same version is sent too, so that the requester
+        // can show its operator how the two differ.
         let sends_file = file.rank() >= (theirs.version, theirs.file != 0) && file.hash != theirs.file;
         let mut page = CatalogExchange {
             brief: self.catalog.digest(),

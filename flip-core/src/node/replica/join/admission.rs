@@ -11,7 +11,9 @@
 //! | is known | is another one | the entry gets the new address, unless the server still runs |
 //! | any | is another server's | that server is replaced if it is gone, else the join fails |
 //!
-//! A *retired* server has been removed from the config, and does not count here.
+//! A *retired* server has been removed from the config, and does not count here. The *voters* are
+//! the servers that count for the quorum, and a *spare* is a server that gets a vote when too few
+//! others have one.
 
 use std::net::SocketAddr;
 
@@ -34,8 +36,9 @@ use crate::rules::loss::PingPurpose;
 use crate::wire::join::JoinResponse;
 
 impl ReplicaManager {
-    /// Lets a server into the cluster, or returns how far its attempt has come. In a refusal,
-    /// `again` is true if a new attempt may succeed later.
+    /// Lets a server into the cluster, or returns how far its attempt has come. `entry` is the JSON
+    /// that the server wants to have under `servers` in the config. In a refusal, `again` is true
+    /// if a new attempt may succeed later.
     pub(super) fn admit_server(
         &mut self,
         base: &mut LowerLayers,
@@ -54,10 +57,13 @@ impl ReplicaManager {
             return JoinResponse::Refused { why: "the request has no server address".into(), again: false };
         };
 
+        // A server that is alone, but may be about to find its own cluster, admits nobody yet. Its
+        // list of voters would otherwise replace that of the cluster.
         if self.may_still_find_cluster(base) || self.must_wait_for_rival(base, attempt, &id, addr) {
             return JoinResponse::Wait;
         }
 
+        // `wanted` is the newest config, which this node may not be running yet.
         let servers = &self.adoption.wanted.servers;
         let known = servers.iter().find(|server| server.id == id && !server.retired);
         if let Some(known) = known
@@ -70,6 +76,7 @@ impl ReplicaManager {
             return JoinResponse::Refused { why: "too many servers are joining at once".into(), again: true };
         }
 
+        // `on_join_done` finds the attempt by this number when the edit has its result.
         self.joins.last_id += 1;
         let requester = FIRST_JOIN_REQUESTER + self.joins.last_id;
         let mut progress = JoinAttempt {
@@ -135,6 +142,8 @@ impl ReplicaManager {
         });
         let Some(rival) = rival else { return false };
 
+        // `contested` has the time at which each attempt first met a rival. While that map is full,
+        // the join waits, and the server asks again.
         let contested = &mut self.joins.contested;
         contested.retain(|_, since| cx.now.since(*since) < CHALLENGE_PERIOD);
         if contested.len() >= MAX_REMEMBERED_REQUESTS {
@@ -150,9 +159,12 @@ impl ReplicaManager {
     }
 
     /// Returns the edits that add a joining server. Unless its entry sets `votes`, it gets a vote
-    /// if there are fewer than three voters and the config file does not list them. So servers that
-    /// come and go do not cost the others their quorum. If it replaces a voter, it
-    /// gets that vote, unless spare voters fill the gap anyway.
+    /// in two cases only, so that servers that come and go do not cost the others their quorum:
+    ///
+    /// - There are fewer than three voters, counting the servers that are about to get a vote, and
+    ///   the config file does not list the voters.
+    /// - It replaces a voter, and no spare would fill that gap. Spares only fill up to three
+    ///   voters, and only if the config file does not list the voters.
     fn join_edits(
         &self,
         base: &LowerLayers,
@@ -185,10 +197,10 @@ impl ReplicaManager {
             let votes = inherits_vote || (!file_lists_voters && has_room);
             settings.insert(VOTES.into(), votes.into());
 
-            // Mark the server as a spare, which gets a vote when one is needed. Other members may
-            // admit servers at the same time, and each may see room for a voter. So where the
-            // voters agree on their set, even a server that is to vote is only a spare, and they
-            // take as many spares as they need.
+            // A server without a vote is marked as a spare. So is a server that has found room for
+            // a vote, because other members may admit servers at the same time, and each may see
+            // the same room. The voters then agree to promote only as many spares as they need. In
+            // legacy mode there is no such agreement: the config alone says who votes.
             if !file_lists_voters && !inherits_vote && (!votes || !base.cx.voting.is_legacy()) {
                 edits.push(Edit::SetNote { name: catalog::spare_vote_note(id), text: Some("true".into()) });
             }
@@ -208,6 +220,8 @@ impl ReplicaManager {
         let Some(attempt) = attempts.find(|attempt| attempt.requester == requester) else { return };
 
         attempt.result = Some(result.clone().map(drop));
+        // A voter that is shutting down waits a moment to learn which other servers stop. That wait
+        // begins anew, to give the admitted server time to come up.
         if let Some(leaving) = &mut base.members.leaving
             && result.is_ok()
         {
@@ -249,8 +263,9 @@ fn answer_known_server(base: &LowerLayers, known: &Server, addr: SocketAddr) -> 
     // A member that rejoins may answer from a new address, which its entry does not have yet.
     let answers_there = position.is_some_and(|at| members.is_up_and_responsive(at) && cx.addr_of(at) == addr);
     if known.addr == addr || answers_there {
-        // Without a quorum, only a server that has really been a member is let in. Any other entry
-        // may be from an earlier attempt that no majority has stored.
+        // Without a quorum, only a server that has really been a member is let in: it is a voter,
+        // or it has been seen running (its `generation` is not zero). Any other entry may be from
+        // an earlier attempt that no majority has stored.
         let was_voter = cx.voting.set().is_some_and(|set| set.involves(id));
         let is_member = position.is_some_and(|at| {
             was_voter || cx.config.voters.contains(&at) || members.view.get(at).generation > 0

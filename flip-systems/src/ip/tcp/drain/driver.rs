@@ -103,6 +103,9 @@ impl IpManager {
                     driver.protocol.set_table_may_exist(false);
                 }
             }
+            // A former holder keeps a draining address *hidden*: its sockets work, but it answers
+            // no ARP or NDP. Some routing rules serve all hidden addresses, and go with the last
+            // one.
             DrainAction::RemoveHiddenAddress { address, is_last } => {
                 let shared_rules = if is_last { SharedRules::Remove } else { SharedRules::Keep };
                 let removed = Netlink::open().and_then(|mut netlink| {

@@ -21,7 +21,7 @@ use super::{ConnectionResetter, ResetOperation, ResetterState};
 use crate::linux::interfaces;
 use crate::linux::sockdiag::{self, SocketEnd};
 
-/// How often connections are listed again, to find those that were opened meanwhile.
+/// The most times that the connections are listed, to find those that were opened meanwhile.
 const KILL_ROUNDS: usize = 3;
 /// How long an address may be away before its connections are killed. After a change of its
 /// definition it is back at once, and they survive.
@@ -104,6 +104,7 @@ impl ResetterState {
     fn kill(&self, addresses: &[IpAddr], end: SocketEnd, deadline: Instant) -> usize {
         let mut killed = 0;
         let mut sock_diag = lock(&self.sock_diag);
+        // If the socket could not be opened, that was logged when the resetter was created.
         let Some(sock_diag) = sock_diag.as_mut() else { return 0 };
 
         for _ in 0..KILL_ROUNDS {

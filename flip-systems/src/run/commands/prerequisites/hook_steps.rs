@@ -7,7 +7,11 @@
 //! ```
 //!
 //! The commands are executed by the *runner*, a `flip run` process that is connected to the daemon.
-//! So a step only changes the shared table, and then waits for the runner's reports.
+//! So a step only changes the `CommandTable`, which it shares with the runner's connection, and
+//! then waits for the runner's reports.
+//!
+//! An item may be held under a *lease*, a permission from the other servers that expires unless it
+//! is renewed. Its address then gets a `Lifetime` that ends no later than the lease.
 
 use std::time::Duration;
 
@@ -42,9 +46,11 @@ impl CommandRegistry {
                 return Ok(call_lifetime);
             }
 
-            // The commands took time to start, so the lifetime is computed anew from their lease.
-            // It has to be of the same kind: with zero seconds, a rule of nftables (the *fence*)
-            // blocks the address when the lease expires, and the kernel does not remove it.
+            // The commands took time to start, so the lifetime is computed anew from the runner's
+            // lease. There are two kinds of lifetime, and the new one must be of the same kind as
+            // the hook's. Normally the kernel removes the address after `seconds`. If `seconds` is
+            // zero, a rule of nftables (the *fence*) blocks the address instead when the lease
+            // expires.
             let is_fenced = call_lifetime.seconds == 0;
             let lifetime = if is_fenced {
                 lease::fenced_lifetime(lease_end, clock::now())
@@ -163,7 +169,8 @@ impl CommandRegistry {
         }
     }
 
-    /// Waits until no failed `stop` is outstanding.
+    /// If a `stop` command has failed, waits until it has succeeded after all. The runner repeats a
+    /// failed `stop`, and so does the next `flip run` if this one is killed.
     ///
     /// # Errors
     /// If that takes longer than a service manager needs to start the next `flip run`.

@@ -25,6 +25,7 @@ pub fn freeze(args: &FreezeArgs) -> Outcome {
 }
 
 pub fn unfreeze(args: &EditArgs) -> Outcome {
+    // `since_ms: None` ends the current freeze, whenever it began.
     submit_edits(&ApiClient::from_args(&args.daemon)?, args, &[Edit::Unfreeze { since_ms: None }])
 }
 

@@ -96,6 +96,8 @@ impl RunningHandlers {
             return Some(self.next_renewal);
         }
 
+        // These are the items whose lease the node has requested or holds, and which its shared
+        // expiry does not cover. Some of them may have no handler.
         let claims: Vec<_> = node.unshared_claims().collect();
         self.unshared.extend(claims.iter().filter(|item| self.tasks.contains_key(item)));
 

@@ -109,7 +109,8 @@ fn redacted(item: &Value) -> Value {
     }
 }
 
-/// Returns an error unless the server `to` may be the home of an item.
+/// Returns an error unless the server `to` may be the home of an item: the server to which the item
+/// belongs while all are up.
 pub(super) fn check_move_target(catalog: &Catalog, system: &str, item: &str, to: &str) -> EditResult {
     let server = require_value(catalog, &CatalogKey::Server(to.to_owned()))?;
     let settings = catalog.value(&CatalogKey::System(system.to_owned())).map(|text| parse_value(&text));
@@ -150,7 +151,8 @@ pub(super) fn allowed_servers(catalog: &Catalog, system: &str, item: &str) -> Op
     }
 
     let of_item = servers_setting(catalog, &CatalogKey::Item(system.to_owned(), item.to_owned()));
-    // If a value is not the id of a server, the item's key is taken for such a setting too.
+    // The item's `servers` restricts the item only if every value is the id of a server. Otherwise
+    // it is taken for a setting of the scripts, and the system's list applies.
     match of_item {
         Some(ids) if ids.iter().all(|id| catalog.value(&CatalogKey::Server(id.clone())).is_some()) => {
             Some(ids)

@@ -162,6 +162,8 @@ pub(super) fn merge_catalogs(stored: &Catalog, fetched: &Catalog) -> Catalog {
 
     let mut merged = base.clone();
     merged.set_file(file.clone());
+    // A *complete* catalog is known to lack nothing that the others have. A fetch from one member
+    // does not change that flag: the running node settles it by comparing catalogs.
     merged.set_complete(stored.is_complete());
     for (key, record) in other.records() {
         merged.merge(key.clone(), record.clone());

@@ -15,10 +15,11 @@
 //! ```
 //!
 //! The cipher is XChaCha20-Poly1305 with nonce = bytes 8..32 and one key per sender. So a packet
-//! cannot pass for another member's, nor for one of a cluster with another id. It also opens only
-//! at the address that it was sealed for: counters run across all receivers, so no replay window
-//! would recognise a packet for another server, and one server could take a grant to another for
-//! its own.
+//! cannot pass for another member's, nor for one of a cluster with another id.
+//!
+//! A packet also opens only at the address that it was sealed for. Without that, an attacker could
+//! copy a packet that grants a lease to server A, and send it to server B. B has never seen that
+//! counter, so its check for replays would pass, and B would take the grant for its own.
 //!
 //! A datagram gets the cheapest checks first, so that a flood costs a comparison or a short hash
 //! each. [`PacketSealer::header`] checks length, version, header MAC and sender, and allocates
@@ -65,10 +66,14 @@ pub(super) const AAD_LEN: usize = HEADER_LEN + 18;
 /// Seals the packets of this process, and opens those of others.
 pub struct PacketSealer {
     config: Arc<Config>,
+    /// The cluster's keys: several during a key rotation. All of them open packets, and the
+    /// *active* one is the default for sealing.
     ring: KeyRing,
-    /// [`Config::accepted_key`] at the start. It is this process's own, so it is not in the ring.
+    /// One more key that opens packets: the setting `also_accept` at the start. It is a setting of
+    /// this process alone, so it is not in the ring, which all members share.
     accepted_key: Option<ClusterKey>,
-    /// One entry for each of these keys and each wire version in use.
+    /// One entry for each of these keys and each wire version in use. Keys that have left the ring
+    /// stay here until `retire`.
     keys: Vec<KeyMaterial>,
     /// The filter for headers. It is replaced when the keys or the config change.
     filter: Arc<HeaderFilter>,
@@ -371,6 +376,7 @@ impl HeaderMac {
     pub(super) fn compute(&self, aad: &[u8; AAD_LEN]) -> [u8; 4] {
         let mut rest = *aad;
         rest[HEADER_MAC_RANGE].fill(0);
+        // A simulation may replace the hash with a cheaper checksum.
         #[cfg(feature = "harness")]
         if let Some(mac) = crate::sim::cipher::mark(&self.0, &rest) {
             return mac;

@@ -76,6 +76,8 @@ impl IpManager {
         if let Some(connections) = self.connections.get() {
             connections.set_policy(policy);
         } else {
+            // Only the manager for the addresses of scripts has no bus (the channel to other
+            // servers). That manager resets no connections.
             let Some(bus) = self.bus.clone() else { return };
             let opened = ConnectionResetter::open(policy, bus);
             // The previous run may have lost addresses without killing their connections.
@@ -151,7 +153,8 @@ impl IpManager {
 
         let mut tasks = lock(&self.tasks);
         if let Some(monitor) = monitor {
-            // The new monitor is already listening.
+            // This replaces the monitor that ignored routes. The new one is already listening, so
+            // no change is missed.
             tasks.monitor = Some(BackgroundTask::spawn(monitor.run(Arc::downgrade(self))));
             tasks.monitors_routes = true;
         }
@@ -219,6 +222,8 @@ impl AddressState {
             self.addresses.splice(replaced, new_addresses.by_ref().take(len));
             self.conflicts.insert_addresses(range.clone(), &self.addresses);
 
+            // Another system may have served the item before, so the core's knowledge may be stale.
+            // It is therefore told afresh whether the host has the address outside of flip.
             let managed = ManagedItem { addresses: range, needs_host_copy_report: true, ..managed };
             if slot < self.items.len() {
                 self.items[slot] = managed;

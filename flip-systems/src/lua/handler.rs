@@ -108,7 +108,8 @@ impl LuaSystem {
         self.caller.calls(hook, item, reason(context.reason), context.timeout)
     }
 
-    /// Runs one of those calls by the rules of this system's edition.
+    /// Runs one of those calls. For `observe` and `check`, the config's `edition` decides whether
+    /// returning nothing means yes or no.
     #[doc(hidden)]
     pub fn run_call(&self, call: ScriptCall) -> impl Future<Output = CallReport> + Send + use<> {
         let entry = match call.hook {
@@ -151,8 +152,9 @@ impl LuaSystem {
         let observe_interval = if observes { script.declarations.observe_interval } else { None };
         Box::pin(async move {
             match hook {
-                // A node repeats `alive` after `flip.later`. Without a node, the last arm lets the
-                // engine repeat it.
+                // A script calls `flip.later` to have `alive` repeated after a delay.
+                // `is_collected` is true if a node's event loop has started this hook, and will do
+                // that. Without a node, the last arm lets the engine repeat it.
                 ScriptHook::Alive if delay::is_collected() => {
                     alive_in_node(&caller.engine, calls, &finished_addresses, item, observe_interval).await
                 }
@@ -204,6 +206,7 @@ impl System for LuaSystem {
         lock(&self.finished_addresses).remove(&item);
         self.caller.clear_item_state(item);
         if let Some(preflights) = &self.preflights {
+            // The item is ineligible now, so this ends its preflights.
             preflights.restart(item);
         }
     }

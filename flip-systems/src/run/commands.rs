@@ -167,8 +167,10 @@ impl CommandRegistry {
     }
 
     /// Sends each command the current lease status and fencing token of its item, which `status_of`
-    /// returns. The event loop calls this after every turn. Returns true if any command may now run
-    /// under a lease.
+    /// returns. The event loop calls this after every turn.
+    ///
+    /// Returns true if any command may now run under a lease. Such a command may outlive a crash of
+    /// the daemon, so the caller records that for the daemon's next run.
     pub(crate) fn update(&self, status_of: impl Fn(ItemId) -> (LeaseStatus, Option<u64>)) -> bool {
         let CommandTable { items, prerequisites, .. } = &mut *self.lock();
         let now = clock::now();

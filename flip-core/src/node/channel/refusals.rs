@@ -13,7 +13,7 @@ use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 use crate::node::channel::rate_limit::pass_rate_limit;
 
-/// Number of unopened datagrams after which the operator gets a hint.
+/// Number of undecryptable datagrams from one server at which the operator gets a hint.
 pub(crate) const UNDECRYPTABLE_HINT_THRESHOLD: u32 = 3;
 
 /// The refused datagrams: how many, and from which servers.
@@ -21,10 +21,11 @@ pub(crate) const UNDECRYPTABLE_HINT_THRESHOLD: u32 = 3;
 pub(crate) struct RefusedDatagrams {
     /// By position in `Refusal::ALL`.
     counts: [RefusalCount; Refusal::ALL.len()],
-    /// Datagrams from the address of a server that did not open, by server.
+    /// By server, the datagrams from its address that could not be decrypted.
     pub(crate) undecryptable: BTreeMap<usize, UndecryptableDatagrams>,
     /// Servers that sent from another address than the known one: the address, when, and whether
-    /// another daemon runs under the same id.
+    /// another daemon runs under the same id. `handshake` and `membership::duplicate` add the
+    /// entries.
     pub(crate) seen_at_other_address: BTreeMap<usize, (SocketAddr, Time, bool)>,
     /// When a second daemon was last reported.
     duplicate_reported_at: Option<Time>,
@@ -119,8 +120,8 @@ impl RefusedDatagrams {
         pass_rate_limit(reported_at, limits::MIN_REFUSAL_EVENT_INTERVAL, now)
     }
 
-    /// Records that a datagram from a server's own address did not open. Allocates memory once per
-    /// server.
+    /// Records that a datagram from a server's own address could not be decrypted. The count starts
+    /// again after a long pause, or if the reason changes. Allocates memory once per server.
     fn record_undecryptable(&mut self, config: &Config, from: SocketAddr, why: Refusal, now: Time) {
         let Some(server) = config.servers.position_of_sender(from) else { return };
 
@@ -134,8 +135,8 @@ impl RefusedDatagrams {
         entry.last_at = now;
     }
 
-    /// Returns whether so many datagrams from an address did not open that the operator gets a
-    /// hint.
+    /// Returns whether so many datagrams from an address could not be decrypted that the operator
+    /// gets a hint.
     pub(crate) fn exceeds_hint_threshold(&self, config: &Config, from: SocketAddr) -> bool {
         let entry =
             config.servers.position_of_sender(from).and_then(|server| self.undecryptable.get(&server));

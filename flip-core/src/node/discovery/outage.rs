@@ -45,7 +45,7 @@ pub(super) struct Outage {
     pub(super) founding: Option<u64>,
     /// The voters that the log has named.
     reported: Vec<String>,
-    /// Since when DNS has listed too few of the voters.
+    /// Since when DNS has listed too few of the voters for a quorum.
     unlisted_since: Option<Time>,
     closed_ports: BTreeMap<SocketAddr, Period>,
     replies: BTreeMap<SocketAddr, Reply>,
@@ -137,8 +137,8 @@ impl Outage {
         }
     }
 
-    /// Returns whether a voter may still run: its address is `listed`, and no other server is known
-    /// to have it.
+    /// Returns whether a silent voter may still run: its address is `listed`, and neither this
+    /// member nor another server is known to have that address now.
     fn may_run(&self, cx: &Ctx, listed: &[SocketAddr], voter: &Voter) -> bool {
         let addr = address_of(cx, voter);
         if addr == cx.local_addr() || !listed.contains(&addr) {
@@ -192,6 +192,8 @@ impl Outage {
     pub(super) fn count_agreements(&self, parts: &ClusterParts<'_>, cause: RecoveryCause) -> Agreement {
         let LowerLayers { cx, members, .. } = &*parts.base;
         let mut asked = members.seeds.other_addresses(cx);
+        // Besides the seeds, all members that respond are asked. An address with a closed port
+        // cannot reply, so it is not awaited.
         if cause == RecoveryCause::PortClosed {
             let peers = cx.others().filter(|server| members.is_up_and_responsive(*server));
             asked.extend(peers.map(|server| cx.addr_of(server)));
@@ -213,6 +215,7 @@ impl Outage {
             if !member.agrees {
                 awaited.push(addr);
             } else if (member.catalog_count, addr) > own_rank {
+                // That member outranks this one, so the bootstrap is left to it.
                 return Agreement::Awaited(vec![addr]);
             } else {
                 has_second_member = true;

@@ -32,6 +32,7 @@ impl Items {
     pub(crate) fn compute_placement(&mut self, base: &mut LowerLayers) {
         base.cx.timers.cancel(NodeTimer::DeferredPlacement);
         self.table.is_placement_pending = false;
+        // The factor is 1, except in a large cluster whose nodes are short of processor time.
         self.table.next_placement =
             base.cx.now + placement_interval(&base.cx) * base.members.overload_factor(&base.cx);
 
@@ -42,6 +43,10 @@ impl Items {
             self.record_reassignments(base, system, &before);
         }
 
+        // Update the state that depends on the same inputs. The first call marks the placement
+        // without a quorum as outdated, and makes every item reconsider its state. The second
+        // schedules the check for items that are to stay away from their home (`failback.rs`). The
+        // third records how many servers pass each item's health checks.
         self.on_reachability_changed();
         self.schedule_stay_check(base);
         self.update_pass_history(base);
@@ -49,7 +54,8 @@ impl Items {
         self.compare_with_plan(base);
     }
 
-    /// Places a system over the `usable` servers, by the rules for who may get items.
+    /// Returns the holders of each item of a system, chosen among the servers for which `usable` is
+    /// true. It does not store them, but sets a timer if a server becomes eligible later.
     pub(crate) fn place_over(
         &self,
         base: &mut LowerLayers,
@@ -61,6 +67,8 @@ impl Items {
         }
 
         let rules = self.eligibility_rules(base, system, usable, base.cx.now);
+        // *Steady* placement leaves items with their present holders. It is used only if the
+        // releases of all members that are up support it.
         let placed = rules.place(base.members.uses_steady_placement(&base.cx));
         debug_assert!(
             base.cx.config.systems[system].kind == SystemKind::Replicate
@@ -76,7 +84,8 @@ impl Items {
     }
 
     /// Compares the new placement of a system with the one `before`. For each item that is newly
-    /// assigned here, it records the previous server.
+    /// assigned here, it records the previous server, from which `move_reason.rs` derives why the
+    /// item has moved.
     fn record_reassignments(&mut self, base: &LowerLayers, system: usize, before: &[HolderList]) {
         let me = base.cx.config.me;
         for (item, previous_servers) in before.iter().enumerate() {

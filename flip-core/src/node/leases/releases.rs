@@ -84,6 +84,7 @@ impl NodeLeases {
             if *counter != NO_CLAIM {
                 let epoch = ClaimEpoch { session: release.session, counter: *counter };
                 self.voter.release((position, id), from, epoch);
+                // If this node is waiting for the same lease, it asks again at once.
                 self.expedite_claim(cx, id);
             }
             cx.changes.reannounce.push(id);

@@ -19,8 +19,9 @@ use crate::rules::view::{AliveOutcome, Liveness};
 use crate::wire::message::{MemberSnapshot, Message};
 
 impl Membership {
-    /// Records that a generation of a server is alive. If that generation is already down or has
-    /// left, the server is informed.
+    /// Records that a generation of a server is alive. If that generation has ended (`Over`), or a
+    /// later one is known (`Old`), the server is told so. It then chooses a higher generation,
+    /// without which it would stay ignored.
     pub(crate) fn record_alive(&mut self, cx: &mut Ctx, server: usize, generation: u64) -> AliveOutcome {
         let outcome = self.view.alive(server, generation, cx.now);
         match outcome {
@@ -43,6 +44,7 @@ impl Membership {
     /// Handles gossip that a member is up. Returns the server if that is new.
     pub(crate) fn on_gossiped_up(&mut self, cx: &Ctx, peer: Peer) -> Option<usize> {
         let Some(server) = cx.config.server_index(peer.id) else {
+            // The config has no such server, so the local SWIM layer marks it as down.
             self.swim.ignore(peer, cx.now);
             return None;
         };
@@ -55,6 +57,7 @@ impl Membership {
         }
 
         reached!("swim: a member was discovered through gossip");
+        // Earlier contacts were with a former generation, and say nothing about this one.
         self.clear_last_heard(server, cx.now);
         Some(server)
     }
@@ -68,14 +71,19 @@ impl Membership {
         self.on_contact_restored(cx, server);
 
         let generation = self.view.get(server).generation;
+        // `false` means "does not differ": it clears any record that the former generation's digest
+        // (the hash by which nodes compare their state) differed from this node's.
         cx.history.record_digest_comparison(cx.hash_of(server), false, cx.now);
         cx.event(Event::MemberUp { server, generation });
     }
 
-    /// Returns whether a server may be able to send, but not to receive. That is so if it was
-    /// declared down and now sends under a new generation, but has answered no challenge since the
-    /// verdict. The caller then waits for a pong. Otherwise the server would count as up, be
-    /// declared down, learn that by TCP and start a new generation, again and again.
+    /// Returns whether a server may be able to send datagrams, but not to receive them. That is so
+    /// if it was declared down and now sends under a new generation, but has answered no
+    /// *challenge* (the handshake that proves a session) since the verdict.
+    ///
+    /// The caller then waits for a pong before it counts the server as up. Otherwise this cycle
+    /// would repeat forever: the server counts as up, misses its pings, is declared down, learns
+    /// that by TCP, and starts a new generation.
     pub(crate) fn may_be_send_only(&self, cx: &Ctx, server: usize, generation: u64) -> bool {
         let record = self.view.get(server);
         record.life == Liveness::Down

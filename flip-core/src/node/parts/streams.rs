@@ -19,6 +19,9 @@ impl NodeParts {
     /// Handles the frame with which a peer, or a server that wants to join, opened a stream.
     pub(super) fn on_stream_request(&mut self, conn: u64, data: &[u8]) {
         if data.first() == Some(&JOIN_MAGIC) {
+            // The discovery, which looks for other clusters, answers only its own kind of frame. It
+            // returns `Some(false)` for any other, and the result is `None` if this node runs no
+            // discovery. The replica, which keeps the cluster's config, handles the rest.
             let handled = self.with_discovery(|discovery, parts| discovery.on_request(parts, conn, data));
             if handled != Some(true) {
                 self.replica.on_join(&mut self.base, &mut self.items, conn, data);
@@ -26,6 +29,7 @@ impl NodeParts {
             return;
         }
 
+        // `None` stands for a frame, as opposed to a datagram with its source address.
         let Ok(packet) = self.base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
         if !message::is_long(&packet.body) {
             self.on_tunnelled_datagram(data.len(), &packet);
@@ -38,11 +42,15 @@ impl NodeParts {
     /// Handles a datagram that came over TCP, because UDP is blocked.
     fn on_tunnelled_datagram(&mut self, len: usize, packet: &OpenedPacket) {
         let from = self.base.cx.addr_of(packet.header.server);
+        // A *path* is one way to reach a server. This adds TCP as a path, so that this node's own
+        // datagrams get through too.
         let path = self.base.cx.enable_tcp_path(packet.header.server);
         if self.on_decrypted(from, len, packet).is_err() {
             return;
         }
 
+        // Record the arrival on the TCP path, as a datagram that has not come by another path
+        // before. A path report tells the sender on which paths its datagrams arrive.
         let cx = &mut self.base.cx;
         let is_duplicate = false;
         let is_report_due = cx.channel.paths.on_datagram(from, path, is_duplicate, cx.now);
@@ -77,6 +85,8 @@ impl NodeParts {
         }
 
         let LowerLayers { cx, members, .. } = &mut self.base;
+        // Three more parts may have asked: one queries whether this server was removed, one fetches
+        // a member's config to catch up with it, and one joins the cluster again.
         if let Some((by, page)) = members.on_removal_response(cx, frame) {
             self.replica.on_removal_page(&mut self.base, by, &page);
         }

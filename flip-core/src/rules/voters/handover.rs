@@ -11,6 +11,10 @@
 //! All these seats change at once, so that a server that stops waits for one lease, however many
 //! stop with it. Leases are safe whatever the size of a change, because they need a majority of
 //! both the old and the new set (V4).
+//!
+//! The methods belong to `VoterGoal`, which says who should vote. Its field `voters` has the
+//! servers that the config requires to vote, whereas the parameter `current` has those that vote
+//! now.
 
 use super::goal::VoterGoal;
 use crate::base::limits::AUTO_VOTER_TARGET;
@@ -22,9 +26,10 @@ use crate::base::voter_set::{Voter, is_majority};
 pub(crate) enum Presence {
     /// Nothing is known against it.
     Staying,
-    /// It is stopping, or has stopped in order.
+    /// It is stopping, or has shut down cleanly.
     Leaving,
-    /// It stopped in order more than `forget_after` ago.
+    /// It shut down cleanly more than `forget_after` ago. That setting says how long a member may
+    /// stay away before it is removed.
     Left,
     /// It was declared down, and may be back soon.
     Down,
@@ -59,6 +64,8 @@ impl VoterGoal {
         }
         next.retain(|voter| presence(&voter.name) != Presence::Left);
 
+        // `is_majority` counts a voter only if the closure returns the disk (the id of the state
+        // dir) with which that voter got its seat.
         let is_viable =
             next != current && is_majority(&next, |name| if stays(name) { ready(name)?.disk } else { None });
         is_viable.then_some(next)
@@ -80,8 +87,9 @@ impl VoterGoal {
                 continue;
             }
 
-            // Only the voters that stay count for the spread, so the zone or subnet of a voter that
-            // is gone has room again.
+            // Spares are ranked so that the voters spread over zones or subnets. Only the voters
+            // that stay count for that, so the zone or subnet of a voter that is gone has room
+            // again.
             let staying: Vec<_> = next.iter().filter(|voter| stays(&voter.name)).cloned().collect();
             if let Some(spare) =
                 self.servers_without_seat(&staying).filter(|name| stays(name)).find_map(&ready)
@@ -94,8 +102,9 @@ impl VoterGoal {
 
     /// Returns whether the seat of `voter` is vacant. `next` is the new set so far.
     fn needs_replacement(&self, voter: &Voter, next: &[Voter], presence: impl Fn(&str) -> Presence) -> bool {
-        // A voter that the config asks for gets its vote back when it returns. Each replacement of
-        // such a voter would therefore add a seat.
+        // A voter that the config requires gets its vote back when it returns. Each replacement of
+        // such a voter would therefore add a seat. So it is not replaced while it is merely down,
+        // and when it stops, it is replaced only if fewer than three voters would stay.
         let is_required = self.voters.contains(&voter.name);
         match presence(&voter.name) {
             Presence::Staying => false,

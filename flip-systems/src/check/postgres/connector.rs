@@ -132,8 +132,8 @@ impl<'a> TlsConnect<PostgresStream<'a>> for PostgresTls {
 }
 
 impl TlsStream for PostgresStream<'_> {
-    /// Returns none: SCRAM proves passwords without channel binding, and libpq does the same when
-    /// the certificate is verified.
+    /// Offers no channel binding, so SCRAM authenticates without tying the login to the TLS
+    /// session.
     fn channel_binding(&self) -> ChannelBinding {
         ChannelBinding::none()
     }

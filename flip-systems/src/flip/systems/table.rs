@@ -34,7 +34,9 @@ pub(super) struct SystemTable {
     instances_by_number: BTreeMap<usize, InstanceLocation>,
     /// The number of the next instance. Those of the first config have their system's position.
     next_number: usize,
-    /// The numbers by which systems know the servers, for each id that was ever in the config.
+    /// A number for each server id that was ever in the config. Instances address servers by these
+    /// numbers on the *bus*, their channel to other servers. Unlike a position, a number never
+    /// changes.
     server_numbers: BTreeMap<String, usize>,
 }
 
@@ -83,6 +85,7 @@ impl System for UnopenedSystem {
     }
 
     fn refresh(&self, items: &[usize], _: Lifetime) -> Vec<usize> {
+        // The result lists the items that could not be extended, and none of them is here.
         items.to_vec()
     }
 
@@ -122,7 +125,8 @@ impl SystemTable {
         Some((Arc::clone(&served.instances[location.instance].system), location.index))
     }
 
-    /// Returns the place in the config of an item as its instance reports it.
+    /// Returns the place in the config of an item that an instance reports. In `reported`, `system`
+    /// is the instance's number, and `item` is the index in that instance.
     pub(crate) fn locate(&self, reported: ItemRef) -> Option<ItemRef> {
         let location = self.instances_by_number.get(&reported.system)?;
         let instance = self.systems.get(&location.system)?.instances.get(location.instance)?;

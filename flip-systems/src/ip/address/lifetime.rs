@@ -29,7 +29,7 @@ pub(crate) struct InstalledAddress {
     /// With its actual prefix.
     pub(crate) net: IpNet,
     pub(crate) ifindex: u32,
-    /// See [`InterfaceAddress::cstamp`].
+    /// When the kernel created it. An address that was removed and added again has another stamp.
     pub(crate) cstamp: u32,
     /// When its lifetime ends, if it does. The kernel removes it then, or a little later.
     pub(crate) expires_at: Option<Time>,
@@ -105,6 +105,8 @@ impl AddressState {
             let shares_route = net.addr().is_ipv6() && has_subnet(net) && !address.options.noprefixroute;
             let is_permanent =
                 address.present && address.installed.is_none_or(|installed| installed.expires_at.is_none());
+            // `effective_options` adds `noprefixroute` if the route would divert this host's
+            // traffic to other servers. The caller's own request then has the flag already.
             if shares_route && is_permanent && !self.effective_options(address_index).noprefixroute {
                 let options = AddressOptions { noprefixroute: true, ..address.options };
                 let seconds = lifetime.kernel_seconds();

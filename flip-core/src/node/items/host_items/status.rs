@@ -26,6 +26,8 @@ impl Items {
         if let Some(owner) = self.server_with_external_copy(base, at) {
             return Some(name(owner));
         }
+        // A copy can outlive the daemon that reported it. In that case, flip sends ARP or NDP
+        // probes before it acquires the item.
         if !self.may_have_unreported_copy(base, at) {
             return None;
         }

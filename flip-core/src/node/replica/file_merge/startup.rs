@@ -8,8 +8,12 @@
 //!            +-------------- RetryAt <---(refused)-------+
 //! ```
 //!
-//! The *base* is the cluster's first file, into which all later files are merged. An *old copy* is
-//! a file that the cluster has seen before and has since moved past.
+//! The server first pulls the latest edits from the voters. With a stale catalog, it would take a
+//! change that others have already made for a new one, and undo the commands that followed it.
+//!
+//! The *base file* is the cluster's first file, into which all later files are merged. (The
+//! parameter `base` is unrelated: it holds the node's lower layers.) An *old copy* is a file that
+//! the cluster has seen before and has since moved past.
 
 use std::time::Duration;
 
@@ -22,8 +26,8 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::requesters::STARTUP_REQUESTER;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, older_members};
 
-/// The pause after a start has failed to merge its file. The cause may pass, or a command may end
-/// it.
+/// The pause before a refused merge is tried again. The cause may be temporary, or an operator may
+/// remove it with a command.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl ReplicaManager {
@@ -39,6 +43,11 @@ impl ReplicaManager {
         }
     }
 
+    /// Takes the next step of the merge. `poll_file_merges` keeps calling this while a step is due,
+    /// so an early return only postpones the merge.
+    ///
+    /// The merge waits until the catalog is *complete*, which means that it is known to have
+    /// everything that the other servers had at the last contact.
     pub(super) fn poll_startup_merge(&mut self, base: &mut LowerLayers) {
         let now = base.cx.now;
         let Some(replica) = self.replica.as_mut().filter(|replica| replica.catalog.is_complete()) else {
@@ -46,8 +55,9 @@ impl ReplicaManager {
         };
         let Some(file) = replica.catalog.own_files.unmerged.clone() else { return };
 
-        // The file is the base itself. The base is either the latest file or an old copy, so it
-        // changes nothing whatever the voters have, and no pull is needed.
+        // No file has been loaded yet, and this one equals the base file. The base file is either
+        // the cluster's latest file or an old copy. In both cases it changes nothing, whatever the
+        // voters have, so no pull is needed.
         if replica.catalog.loaded_file().is_none() && replica.is_base(&file) {
             return replica.set_loaded(file);
         }
@@ -60,12 +70,15 @@ impl ReplicaManager {
         };
 
         replica.file_merges.startup = StartupMerge::Pulling(since);
+        // `has_latest_edits` also starts the pulls that are missing. A server that is shutting down
+        // queues no merge.
         if !self.has_latest_edits(base, since) || base.members.leaving.is_some() {
             return;
         }
 
         let merge = MergeRequest { file, local: None, scope: MergeScope::Changes };
         let change = RequestedChange::MergeFile(Box::new(merge));
+        // During a rolling upgrade, the file may have a key that some member cannot read yet.
         if let Some(why) = older_members::new_key_refusal(base, &change) {
             return self.on_startup_merge_done(&mut base.cx, Err(why.into()));
         }
@@ -91,6 +104,7 @@ impl ReplicaManager {
             Err(failure) => {
                 replica.file_merges.startup = StartupMerge::RetryAt(cx.now + RETRY_DELAY);
                 let why = failure.message;
+                // A retry that fails for the same reason is not logged again.
                 if replica.catalog.file_rejection.as_ref() != Some(&why) {
                     replica.catalog.file_rejection = Some(why.clone());
                     cx.event(Event::Reloaded { result: Err(why) });
@@ -109,6 +123,8 @@ impl ReplicaManager {
 }
 
 impl Replica {
+    /// Queues the merge as an edit, or marks the file as loaded at once if there is nothing to
+    /// write.
     fn queue_startup_merge(&mut self, cx: &mut Ctx, change: RequestedChange) {
         let RequestedChange::MergeFile(merge) = &change else { return };
         let file = merge.file.clone();
@@ -120,6 +136,8 @@ impl Replica {
                 cx.event(Event::Reloaded { result: Err(format!("nothing was changed: {refusal}")) });
                 self.set_loaded(file);
             }
+            // Any other refusal is queued too, and comes back to `on_startup_merge_done` as the
+            // result of the edit.
             Ok(false) | Err(_) => {
                 self.file_merges.startup = StartupMerge::Queued;
                 let request = EditRequest::internal(change, cx.now);

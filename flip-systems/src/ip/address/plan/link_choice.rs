@@ -57,8 +57,9 @@ impl WantedAddress<'_> {
         }
     }
 
-    /// Returns the link of an address with the interface `auto`: the known one, else the one that
-    /// would be chosen now, else the one on which the kernel has it with our mark.
+    /// Returns the link of an address with the interface `auto`: the one on which it was added or
+    /// found, else the one that would be chosen now, else the one on which the kernel lists it as
+    /// this daemon's.
     fn current_auto_ifindex(self, links: &LinkTable, kernel_entries: &[InterfaceAddress]) -> Option<u32> {
         if let Some(ifindex) = self.ifindex
             && links.contains_key(&ifindex)
@@ -120,7 +121,6 @@ pub(super) fn auto_link<'l>(
 }
 
 /// The reason why an item cannot be brought up: the interface of one of its addresses is unusable.
-/// In this case there are no steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum InterfaceError {
     /// No link has this name.

@@ -13,6 +13,10 @@ pub const FEDERATION_PREFIX: &str = "/v1/federation";
 /// The code of an edit that is in effect, but was not saved by a majority in time.
 pub const UNACKNOWLEDGED: &str = "unacknowledged";
 
+// `flip run` runs a command only while this server holds an item. It keeps one request open: the
+// response streams events such as `here` and `leaving`, and the request body carries the client's
+// reports. `daemon/api/run.rs` describes the protocol.
+
 /// The request body with which `flip run` reports that its command has exited.
 pub const RUN_EXITED_BODY: &str = "gone";
 /// The declared length of a body that also carries progress lines: more than they can add up to.

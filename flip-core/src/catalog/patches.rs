@@ -1,10 +1,11 @@
 //! Merges concurrent changes of different keys of one catalog entry.
 //!
-//! An entry (a server, a system, an item or the cluster's settings) is one record, and the last
-//! writer wins. If server A changes an item's `prefer` while server B changes its `failback`, one
-//! of the two changes would be lost. So a JSON merge patch also writes the entry's *patch log*,
-//! which lists the latest change of each key since the entry was last replaced. The log is a note
-//! (a record that is no part of the config) with the same stamp as the entry.
+//! The catalog is the cluster's replicated config. An entry (a server, a system, an item or the
+//! cluster's settings) is one record, and the record with the later *stamp* (a Lamport clock) wins.
+//! If server A changes an item's `prefer` while server B changes its `failback`, one of the two
+//! changes would be lost. So a JSON merge patch also writes the entry's *patch log*, which lists
+//! the latest change of each key since the entry was last replaced. The log is a *note* (a record
+//! that is no part of the config) with the same stamp as the entry.
 //!
 //! 1. The editing server writes the entry and its log (`set_patched`).
 //! 2. A server that receives a second log of the entry adds the changes of the losing log to the
@@ -16,8 +17,9 @@
 //! - A merged record gets the *successor* of the winner's stamp, the next value in the order of
 //!   stamps. Whatever beats the winner beats the merged record too. So a merge undoes no removal,
 //!   replacement or edit of an older release, whenever that arrives.
-//! - A log applies only to the record that was written with it, and expires with the same config
-//!   file as that record.
+//! - A log applies only to the record that was written with it, and expires together with that
+//!   record. A record that overrides an entry of the config file is *bound* to that version of the
+//!   file, and expires when a higher version takes effect.
 //! - Each merge adds a change to the winning log, so merging ends. Equal inputs give equal records
 //!   on all servers.
 
@@ -56,8 +58,8 @@ impl CatalogTransaction {
         patch: &Map<String, Value>,
         stamp: LamportStamp,
     ) {
-        // Unless files are merged, only the list of voters changes in the cluster's settings, and a
-        // log would be of no use.
+        // Unless config files are merged into the catalog (`"reload": "merge"`), the list of voters
+        // is the only key that changes in the cluster's settings, so a log would be of no use.
         if key == CatalogKey::Cluster && !catalog.merges_files() {
             return self.set(catalog, key, text.into(), stamp);
         }
@@ -127,7 +129,7 @@ impl CatalogTransaction {
             }
 
             // A new entry needs a look too, because its log may have come earlier, on another page
-            // of the same transfer.
+            // of the same transfer. The record of an item's home (its usual server) has no log.
             if self.merge(catalog, key, record) && !matches!(key, CatalogKey::Home(..)) {
                 candidates.push(MergeCandidate { key: key.clone(), other: None });
             }
@@ -147,13 +149,17 @@ impl CatalogTransaction {
             && tombstone.stamp > note.stamp
         {
             // The entry is removed, so its log goes too. The server that removed the entry did not
-            // know this log, or runs an older release.
+            // know this log, or runs an older release. A bound log expires with its file instead.
+            // And the log's tombstone must lie above the *floor*, up to which tombstones are
+            // purged.
             if note.bound.is_none() && tombstone.stamp.count > catalog.floor() {
                 self.remove(catalog, log_key, tombstone.stamp);
             }
             return;
         }
 
+        // The merged record gets the successor of the stored log's stamp, so it may take only
+        // changes up to that stamp, and only from a log for the same version of the file.
         let mut has_grown = false;
         if let Some(other) = other
             && other.bound == note.bound
@@ -203,14 +209,17 @@ impl Catalog {
         last.map_or(record.stamp.writer, |(_, writer)| writer)
     }
 
-    /// Returns whether a pushed record that has lost against the record here keeps its effect,
-    /// because its patch can be merged. `push` has all entries that came with the record, including
-    /// its patch log.
+    /// Returns whether an edit that another server has sent still takes effect, although its record
+    /// has lost against the record here. It does if the two logs can be merged, and no later change
+    /// here gives one of its keys another value. `push` has all entries that came with the record,
+    /// including its patch log.
     pub(crate) fn can_merge_patch(&self, (key, record): &CatalogEntry, push: &[CatalogEntry]) -> bool {
         let Some((own, _)) = self.current_log(key) else { return false };
         let log_key = key.patch_log();
         let note = push.iter().find(|(key, _)| Some(key) == log_key.as_ref());
         let Some(theirs) = note.and_then(|(key, note)| PatchLog::parse(key, note)) else { return false };
+        // `base` is the stamp at which the entry was last replaced as a whole. Logs with different
+        // bases describe changes to different values.
         if theirs.base != own.base || self.get(key).is_none_or(|known| known.bound != record.bound) {
             return false;
         }
@@ -234,7 +243,8 @@ impl Catalog {
             return None;
         }
 
-        // A log whose merge was rejected has changes that the entry lacks. It is not continued.
+        // The present log is continued only if applying it changes nothing. Otherwise `merge_all`
+        // has rejected its merge, so it has changes that the entry lacks, and a new log begins.
         let active = self.active(key).filter(|record| record.value.is_some());
         if active.is_some()
             && let Some((mut log, value)) = self.current_log(key)

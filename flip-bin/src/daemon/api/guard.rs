@@ -79,6 +79,8 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
         (ClientRole::Read, Some(cost), _) => run_reader_request(&api, cost, request, next).await,
         (_, _, ApiPeer::Local { .. }) => Ok(next.run(request).await),
         _ => {
+            // When all TCP slots are taken, the listener closes (evicts) older connections to make
+            // room. An admin's connection must stay open.
             ConnectionSlot::exempt_from_eviction(request.extensions());
             // This is an admin over TCP, and so on the API's thread. Move to the event loop's
             // runtime, because tasks that a change starts, such as plugins, must run there.
@@ -113,7 +115,8 @@ fn may_change_state(method: &Method, path: &str) -> bool {
 
 /// Counts an unauthorized request, and logs it unless there have been too many.
 fn log_refusal(api: &ApiState, peer: &ApiPeer, what: &str, error: &ApiError, headers: &HeaderMap) {
-    // The page asks without a token first, to see whether one is needed.
+    // The web page sends its token in `TOKEN_HEADER`. It first asks with an empty one, to see
+    // whether a token is needed.
     let is_page_probe = headers.get(TOKEN_HEADER).is_some_and(HeaderValue::is_empty);
     if is_page_probe {
         return;
@@ -156,8 +159,8 @@ fn add_auth_challenge(mut response: Response, request_headers: &HeaderMap) -> Re
         return response;
     }
     if request_headers.contains_key(TOKEN_HEADER) {
-        // After 401 a browser forgets the password that it sent, which is for the proxy in front of
-        // this daemon.
+        // The request comes from the web page, which gets 403 instead. After 401 a browser forgets
+        // the password that it sent, which is for the proxy in front of this daemon.
         *response.status_mut() = StatusCode::FORBIDDEN;
         response.headers_mut().remove(WWW_AUTHENTICATE);
     } else if !is_browser(request_headers) {

@@ -231,6 +231,7 @@ impl Preprocessor<'_> {
                 }
                 None => out.push('$'),
             }
+            // This bounds the memory for a line with many long values.
             if out.len() > MAX_LINE_BYTES {
                 break;
             }

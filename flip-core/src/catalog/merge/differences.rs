@@ -2,9 +2,12 @@
 //! what its author has edited, so differences may remain. `edit_to_equal` removes them for `flip
 //! reload --replace`, and `differences_from` tells the operator where each comes from.
 //!
-//! The origin follows from *applied*, the config that the files alone would give (see `history`).
-//! If *applied* agrees with this file, a command has made the difference. Otherwise another
-//! server's file has.
+//! Each server has its own config file, and commands edit the running config too. To tell these
+//! origins apart, this module uses *applied*: the config that the files of all servers would give
+//! without any command (see `history`). Where the running config differs from this file:
+//!
+//! - If *applied* agrees with this file, a command has made the difference.
+//! - Otherwise another server's file has made it.
 
 use super::entries::{self, Entries, EntryChange, FileEdit, GLOBAL_ITEMS, Settings, VOTERS};
 use crate::catalog::entry::CatalogKey;
@@ -15,14 +18,18 @@ const BY_FILE: &str = "by another server's file";
 const BY_COMMAND: &str = "by a command";
 
 impl Catalog {
-    /// Returns the edit that makes the running config equal to a file. It leaves alone what flip
-    /// keeps by itself: the items of pools and federations, and its copy of the voters.
+    /// Returns the edit that makes the running config equal to the file of the server `me`. It
+    /// leaves alone what flip maintains by itself: its copy of the voters, and the items that come
+    /// from a pool (an external list of addresses) or from a federation (a cluster of clusters).
     pub(super) fn edit_to_equal(&self, file: &Entries, me: &str) -> FileEdit {
+        // A server's interface is set only by that server's own file, so the interfaces of the
+        // others are not compared.
         let mut running = Entries::running_changes(self).without_other_interfaces(me);
         running.0.retain(|key, settings| file.0.contains_key(key) || !is_managed_item(key, settings));
 
         let mut edit = running.edit_to(file);
         if let Some(EntryChange::Change(paths)) = edit.get_mut(&CatalogKey::Cluster) {
+            // A changed key is given by its path in the entry's JSON. This path has one element.
             let voters = vec![VOTERS.to_owned()];
             let present = sorted_names(running.value(&CatalogKey::Cluster, &voters));
             let listed = sorted_names(file.value(&CatalogKey::Cluster, &voters));
@@ -32,6 +39,8 @@ impl Catalog {
                 paths.remove(&voters);
             }
 
+            // A federation's items are part of the file, but no entries of this catalog, so they
+            // would always show as a difference.
             paths.remove(&vec![GLOBAL_ITEMS.to_owned()]);
             if paths.is_empty() {
                 edit.remove(&CatalogKey::Cluster);

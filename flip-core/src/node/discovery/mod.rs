@@ -8,12 +8,14 @@
 //! - members that are silent
 //! - servers that have greeted this node with other voters, or sent datagrams under an unknown id
 //!
-//! The reply shows the other side's *voter set*, its numbered list of voters. `merge` compares that
-//! with this node's set. If no quorum is found anywhere, `recovery` may bootstrap the cluster anew.
+//! The reply shows the other side's *voter set*, its numbered list of voters. The module `merge`
+//! compares that with this node's set. If the other cluster wins, this node *yields*: it adopts
+//! that cluster's set, and must then *rejoin* to get its *catalog* (the replicated config). If the
+//! voters are gone for good, the module `recovery` may bootstrap the cluster anew without them.
 //!
 //! While the cluster has its quorum, only three members (the *greeters*) greet, so the cost does
-//! not grow with its size. The *catalog* is the replicated config, and numbers such as V17 are the
-//! rules in `rules::voters`.
+//! not grow with its size. Numbers such as V17 are the rules in `rules::voters`. A node is
+//! *listening* right after its start: it looks for an existing cluster, and grants no lease yet.
 
 mod merge;
 mod outage;
@@ -72,7 +74,8 @@ pub(crate) struct Discovery {
     /// The comparisons with other clusters that wait for their confirmation (see `merge`), by the
     /// other cluster's id and the outcome.
     encounters: BTreeMap<(u64, Encounter), Period>,
-    /// The bytes that unknown senders have sent since one of them was last greeted.
+    /// The bytes that unknown senders have sent since one of them was last greeted. They pay for
+    /// the next greeting (see `on_unknown_sender`).
     unknown_sender_credit: usize,
     unknown_sender_greeted_at: Option<Time>,
     /// When this node last heard a majority of its voters, or started.
@@ -109,8 +112,11 @@ impl Discovery {
         }
     }
 
-    /// Sends a round of greetings if one is due, and continues a rejoin or a forced recovery. A
-    /// cluster at rest sets no timer for this, because `NodeTimer::Greet` calls it anyway.
+    /// Sends a round of greetings if one is due, and continues a rejoin or a forced recovery.
+    ///
+    /// The node also calls this whenever it pings the servers that are not up (`NodeTimer::Greet`).
+    /// That is often enough for a cluster at rest, so only a node with unfinished work sets a
+    /// timer.
     pub(crate) fn advance(&mut self, parts: &mut ClusterParts<'_>) {
         let now = parts.base.cx.now;
         parts.replica.poll_rejoin(&mut parts.base.cx);
@@ -161,9 +167,10 @@ impl Discovery {
         if members.is_greeter(cx) {
             addresses.extend(members.absent_seeds(cx).into_iter().sample(&mut self.rng, MAX_GREETINGS));
 
-            // Servers that were removed by force may be a quorum among themselves. They must learn
-            // of their removal before they grant a lease. So right after its start, while it grants
-            // nothing yet, a node greets many silent servers at once.
+            // This node and some of its peers may have been removed by force while they were down,
+            // and may still be a quorum among themselves. They must learn of their removal before
+            // they grant a lease. So a node that is still listening greets many silent servers at
+            // once.
             let count = if parts.voters.is_listening(parts.base) { MAX_GREETINGS } else { 1 };
             let silent =
                 cx.others().filter(|server| !members.view.is_up(*server) && !members.has_left(*server));
@@ -172,13 +179,15 @@ impl Discovery {
             }
         }
 
+        // A voter's reply shows whether this node has to rejoin: because it has yielded, or because
+        // the others have removed it, which would explain why it hears no majority.
         let may_need_rejoin = parts.replica.has_yielded() || self.majority_heard_at + REJOIN_DELAY <= cx.now;
         if may_need_rejoin && let Some(voter) = cx.other_voters().choose(&mut self.rng) {
             addresses.push(cx.addr_of(voter));
         }
 
-        // A node that has yielded needs the winning cluster's catalog.
-        // All voters may lack that catalog too, so some other peer is asked as well.
+        // A node that has yielded needs the winning cluster's catalog. All voters may lack that
+        // catalog too, so some other peer is asked as well.
         if parts.replica.has_yielded()
             && let Some(peer) = members.up_others(cx).into_iter().choose(&mut self.rng)
         {
@@ -207,9 +216,10 @@ impl Discovery {
         cx.emit(NodeOutput::Stream { to, data });
     }
 
-    /// Handles a datagram with a valid header MAC whose sender is not in the config. It may be a
-    /// replay from any address, so a greeting is never longer than the datagrams that have caused
-    /// it. That prevents traffic amplification.
+    /// Handles a datagram with a valid header MAC whose sender is not in the config, by greeting
+    /// the sender. The datagram may be a replay with a forged source address. So to prevent traffic
+    /// amplification, a greeting is sent only after unknown senders have sent at least as many
+    /// bytes as it has.
     pub(crate) fn on_unknown_sender(&mut self, parts: &mut ClusterParts<'_>, from: SocketAddr, len: usize) {
         let LowerLayers { cx, members, .. } = &*parts.base;
         self.unknown_sender_credit = (self.unknown_sender_credit + len).min(MAX_GREETING_LEN);
@@ -240,6 +250,8 @@ impl Discovery {
 
         let summary = self.summary(parts, &greeting.id);
         let is_other_set = greeting.set.is_some() && greeting.set != summary.set.as_ref().map(VoterSet::id);
+        // A sender with a different set is greeted in return, unless only this node has a majority.
+        // That sender can compare the two clusters by this node's reply.
         let may_be_other_cluster = is_other_set && (greeting.has_majority || !summary.has_majority);
 
         let reply = GreetingReply { nonce: greeting.nonce, member: Some(summary) };
@@ -256,8 +268,11 @@ impl Discovery {
         true
     }
 
+    /// Returns this node's side of the comparison, for the reply to a greeting from `sender_id`.
     fn summary(&self, parts: &ClusterParts<'_>, sender_id: &str) -> MemberSummary {
         let ClusterParts { base, replica, voters } = parts;
+        // A reported majority invites the sender to rejoin through this node. A node that is
+        // leaving, or that lacks the catalog itself, cannot let anybody in, so it reports none.
         let can_admit = base.members.leaving.is_none() && !replica.has_yielded();
         let servers = &replica.adoption.wanted.servers;
 

@@ -54,7 +54,8 @@ impl Observer<'_> {
         last.iter().filter_map(|moved| self.summarize_move(moved, now)).collect()
     }
 
-    /// Returns the server that died holding an item, unless another one has had it since.
+    /// Returns the server that died holding an item, unless a third server has had the item since.
+    /// This node's own moves are skipped, so the answer stays the same after its takeover.
     pub(crate) fn last_dead_holder(&self, at: ItemRef) -> Option<usize> {
         let cx = &self.base.cx;
         let id = cx.item_id(at);

@@ -1,8 +1,11 @@
 //! The reasons against a server as the holder of an item, for `flip why`.
 //!
-//! They only describe: `placement::eligible` makes the decision. This node knows the details of its
-//! own checks and hooks. Of another server it knows only the published fitness, and the text of a
-//! problem if that server has reported one.
+//! An item is a resource that fails over, such as an address, and a system is a group of items. The
+//! reasons only describe: `placement::eligible` makes the decision.
+//!
+//! This node knows the details of its own health checks and hooks. Of another server it knows only
+//! the text of a problem, if that server has reported one, and the item's *fitness* there: `Fit`,
+//! `Unhealthy`, or not known yet (`Unproven`, or `Young` just after the server's start).
 
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
@@ -54,6 +57,9 @@ impl Observer<'_> {
         obstacles.extend(self.member_obstacles(at.system, server, scope, now));
         obstacles.extend(self.fitness_obstacles(at, server, now));
 
+        // The last two reasons count against every server, because the item may exist already.
+        // Either it may still be on a server that should have released it (it is *unclean*), or
+        // something other than flip has configured it on a host (an *external copy*).
         if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
             obstacles.push(PlacementObstacle::Unclean { on: cx.server_name(on) });
         }
@@ -103,7 +109,8 @@ impl Observer<'_> {
             obstacles.push(PlacementObstacle::Leaving);
         }
 
-        // A server gets no sharded items for a while after its start or recovery.
+        // For a while after its start or recovery (its *hold-down*), a server gets no items of a
+        // sharded system, in which each item has a single holder.
         let hold_down_end = members.hold_down_end(cx, server, now);
         if hold_down_end > now
             && record.life == Liveness::Up
@@ -118,17 +125,21 @@ impl Observer<'_> {
     fn fitness_obstacles(&self, at: ItemRef, server: usize, now: Time) -> Vec<PlacementObstacle> {
         let mut obstacles = Vec::new();
         let is_local = server == self.base.cx.config.me;
+        // An item is *unusable* here while its link has a fault or its `notify` program still runs.
+        // `returns_in_ms` is set if that ends by itself, for example once a repaired link has been
+        // up for long enough.
         let unusable = if is_local { self.items.unusable_status(self.base, at, now) } else { None };
         let returns_in_ms = unusable.as_ref().and_then(|unusable| unusable.returns_in_ms);
 
+        // The `preflight` hook tests whether a takeover would work. For another server, any problem
+        // that it reports for the item counts as a failed preflight.
         let fails_preflight = if is_local {
             self.items.preflights.fitness(at) != Fitness::Fit
         } else {
             self.reported_problem(at, server).is_some()
         };
         let fitness = match self.items.fitness_on(self.base, server, at) {
-            // A failed `preflight` hook (a test of whether a takeover would work) has an error to
-            // show, like a failed check.
+            // A failed preflight has an error to show, like a failed check.
             Fitness::Unproven if fails_preflight => Fitness::Unhealthy,
             fitness => fitness,
         };

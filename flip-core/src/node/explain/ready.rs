@@ -63,6 +63,8 @@ impl Observer<'_> {
         discovered && (is_settled || now >= discovery_deadline + STARTUP_HOOKS_TIMEOUT)
     }
 
+    /// Returns whether the first placement is complete for the plain addresses: the items that the
+    /// kernel releases by itself, and that have no commands to run before them (the key `first`).
     fn addresses_settled(&self) -> bool {
         self.items.table.is_settled(|at| {
             let system = &self.base.cx.config.systems[at.system];

@@ -2,8 +2,10 @@
 //!
 //! The *assigned* servers are those that should hold the item. For this node, the reasons come from
 //! the functions that the item's state machine uses itself (`acquire_blocker`, `release_blocker`).
-//! For other servers they are inferred from the published states. A *case* is an open suspicion
-//! that a server is down.
+//! For other servers they are inferred from the published states.
+//!
+//! A *case* is an open suspicion that a server is down, and a *ballot* is a voter's vote that it
+//! is. An *external copy* is the item's address, configured on a host by something other than flip.
 
 use std::collections::BTreeSet;
 
@@ -53,12 +55,15 @@ impl Observer<'_> {
             }
         }
 
+        // Without an assigned server there is no handover to explain. `cluster_wait_reasons` has
+        // said why there is none.
         if !assigned.is_empty() {
             for holder in still_holding {
                 waits.push(self.release_wait_reason(at, holder, assigned, now));
             }
         }
 
+        // A node that is releasing the item is no longer active, so `still_holding` lacks it.
         if self.items.local_state(at) == ItemState::Releasing && self.items.table.running_hook(at).is_some() {
             self.add_local_wait_reasons(at, now, &mut waits);
         }
@@ -77,6 +82,8 @@ impl Observer<'_> {
     fn cluster_wait_reasons(&self, at: ItemRef, assigned: &[usize], is_misplaced: bool) -> Vec<WaitReason> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let mut waits = Vec::new();
+        // No server may take an item that may still be on a former holder (it is *unclean*), or
+        // that has an external copy. Either is a more precise reason than `NobodyMay`.
         if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
             waits.push(WaitReason::Unclean { on: cx.server_name(on) });
         } else if let Some(on) = self.items.server_with_external_copy(self.base, at) {
@@ -96,6 +103,8 @@ impl Observer<'_> {
         // A blocked path is mentioned only if something is wrong with the item.
         if !waits.is_empty() || is_misplaced {
             for server in cx.others() {
+                // Without a quorum, the path to any server may be the cause. With a quorum, only
+                // the servers of the item's system matter.
                 let matters = !members.has_quorum || cx.config.takes_part(server, at.system);
                 if matters && let Some(what) = members.describe_blocked_transport(cx, server) {
                     waits.push(WaitReason::PathBlocked { what });
@@ -110,6 +119,9 @@ impl Observer<'_> {
         let cx = &self.base.cx;
         let from = cx.server_name(holder);
         let to = self.server_names(successors.iter().copied());
+        // An item that needs a lease, or has commands that prepare its server (the key `first`),
+        // must be released before its successor takes it. Any other item stays until a successor
+        // has it (`Handover`), and then until the move has been announced (`Lingers`).
         let releases_first = !cx.config.item_at(at).first.is_empty() || self.base.needs_lease(at);
 
         // Other servers do not report what they wait for.
@@ -190,6 +202,8 @@ impl Observer<'_> {
     /// has answered yet.
     fn probe_wait_reason(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
         let responder = self.items.table.responder(at)?;
+        // flip never takes an item from the owner of an external copy, so that wait has no
+        // deadline. Any other host that answers delays the takeover only for `timeout`.
         if let Some(on) = self.items.external_owner(self.base, at) {
             return Some(WaitReason::HostHas { on });
         }

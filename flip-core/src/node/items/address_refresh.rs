@@ -2,7 +2,11 @@
 //! if its lease ends or the daemon dies. The lease timer ([`super::leased`]) starts each round.
 //!
 //! A round finds the addresses whose refresh is due, defers some if there are many, and asks the
-//! driver to refresh the rest. The driver answers with `Items::on_refreshed`.
+//! *driver* (the code around the node that makes the system calls) to refresh the rest. The driver
+//! answers with `Items::on_refreshed`.
+//!
+//! The timer waits at least one *tick*, a 32nd of a lease, for a round that this module asks for.
+//! So `wake_at(now)` means "look again in a tick", and does not cause a busy loop.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,6 +61,8 @@ impl Items {
 
             let has_expired =
                 matches!(current, KernelLifetime::Until(until) if until + MAX_KERNEL_EXPIRY_DELAY <= now);
+            // An expired address with a lease may be refreshed, because the lease proves that no
+            // other server has it.
             if has_expired && !base.needs_lease(at) {
                 // This node was stopped for longer than the old lifetime. A new one would bring
                 // back an address that may be elsewhere.
@@ -65,6 +71,8 @@ impl Items {
                 continue;
             }
 
+            // There is no new lifetime if the lease is missing or ends too soon. A renewal may
+            // change that before the next round.
             let Some(wanted) = base.leases.refresh_lifetime(&base.cx, &base.members, at) else {
                 round.wake_at(now);
                 continue;
@@ -86,8 +94,8 @@ impl Items {
     fn is_on_interface(&self, base: &LowerLayers, at: ItemRef) -> bool {
         match self.local_state(at) {
             ItemState::Active => true,
-            // The address is on its interface while the script under `via` tells a cloud provider
-            // about it.
+            // `via` names a script that tells a cloud provider about the address. The address is on
+            // its interface already while that script runs.
             ItemState::Acquiring => base.cx.config.systems[at.system].hooks.via.is_some(),
             _ => false,
         }
@@ -132,6 +140,9 @@ enum LifetimeKind {
 
 impl LifetimeKind {
     const fn of(lifetime: Lifetime) -> Self {
+        // `seconds` is the `valid_lft` for the kernel, and is 0 if a fence has to do the job
+        // instead. `latest` is set only under a lease. It is the last moment at which the address
+        // may get this lifetime without outliving the lease.
         match lifetime {
             Lifetime { seconds: Lifetime::FOREVER, .. } => Self::Forever,
             Lifetime { seconds: 0, latest } => Self::Fenced { until: latest },
@@ -157,7 +168,8 @@ impl Refresh {
         }
     }
 
-    /// Returns whether the new lifetime differs enough from the current one for a system call.
+    /// Returns whether the new lifetime differs enough from the current one for a system call. The
+    /// *gain* of a refresh is the time by which it puts off the expiry.
     fn is_due(&self, leases: &NodeLeases, now: Time) -> bool {
         let Some(expires_at) = self.expires_at() else { return self.wanted.seconds != Lifetime::FOREVER };
         let length = Duration::from_secs(u64::from(self.wanted.seconds));
@@ -227,6 +239,8 @@ impl RefreshRound {
         let soon = now + 4 * tick;
         let urgent =
             self.due.partition_point(|refresh| refresh.expires_at().is_some_and(|until| until < soon));
+        // A round takes a sixth of the addresses, but at least two calls of the driver, and all
+        // addresses that expire within four ticks.
         let batch_size = (self.active_count / 6).max(2 * limits::REFRESH_BATCH_SIZE).max(urgent);
         if self.due.len() > batch_size {
             self.due.truncate(batch_size);

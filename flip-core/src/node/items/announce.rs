@@ -106,7 +106,8 @@ impl Items {
         let silent_until = self.silent_until(base, at);
         let has_neighbours = self.no_arp_link(base, at).is_none();
 
-        // An item that stays here after all is announced again.
+        // The item loop calls this only for an item that stays here. If its announcements were
+        // stopped, for example for a handover that did not happen, it is announced again.
         let item = self.table.item_mut(at);
         let was_stopped = std::mem::take(&mut item.announcement.stopped);
         item.announcement.due = has_neighbours && (item.announcement.due || was_stopped);
@@ -114,6 +115,9 @@ impl Items {
             return;
         }
 
+        // Three things delay an announcement: `silent_until`, the pause after a failed announcement
+        // (`not_before`), and a running hook. The first two end at a known time, so they get a
+        // timer.
         let not_before = item.announcement.not_before;
         if let Some(until) = silent_until.max(not_before)
             && until > now
@@ -126,6 +130,7 @@ impl Items {
         if !is_allowed {
             return;
         }
+        // Only a limited number of announcements of one system run at a time.
         if !self.table.queue.has_free_announcement_slot(at.system) {
             return self.table.queue.wait_for_announcement_slot(at);
         }
@@ -137,13 +142,15 @@ impl Items {
 
     /// Returns until when an item is not announced, because it may be on another server too.
     fn silent_until(&self, base: &LowerLayers, at: ItemRef) -> Option<Time> {
+        // Announcements are suppressed just after this daemon has stalled, because the others may
+        // have taken its items meanwhile.
         let suppressed_until = base.members.announcements_suppressed_until(&base.cx, base.cx.now);
         if suppressed_until.is_some() || self.table.item(at).has_transitioned {
             return suppressed_until;
         }
 
-        // An earlier run of this daemon left the item here, and another server may have taken it
-        // since.
+        // The item has not changed its state since the start, so an earlier run of this daemon left
+        // it here. Another server may have taken it since, and gets the time to report that.
         base.members.startup_until(&base.cx, base.cx.now)
     }
 
@@ -157,7 +164,7 @@ impl Items {
         }
     }
 
-    /// Records whether an item is on an interface without ARP or NDP.
+    /// Records the interface without ARP or NDP that an item is `on`; `None` clears the record.
     pub(crate) fn on_no_arp_link(&mut self, base: &LowerLayers, at: ItemRef, on: Option<String>) {
         if let Some(interface) = on
             && base.cx.config.has_item(at)
@@ -170,6 +177,7 @@ impl Items {
 
     /// Returns the interface of an item, if announcements reach nobody there.
     pub(crate) fn no_arp_link(&self, base: &LowerLayers, at: ItemRef) -> Option<&str> {
+        // An item has no neighbours if the config puts all its addresses on `lo`.
         if !base.cx.has_neighbours(at) {
             return Some("lo");
         }

@@ -1,13 +1,15 @@
-//! The *quarantine* of a voter. A voter does not store to whom it has promised each lease, so after
-//! a start it grants no lease until the longest one that it may have promised has ended.
+//! The *quarantine* of a voter. A voter that grants a lease *promises* to grant it to nobody else
+//! until it ends. It does not store these promises, so after a start it grants no lease until the
+//! longest one that an earlier *generation* (run of the daemon) may have promised has ended.
 //!
-//! The voter's disk names that length, but a lost or restored disk looks like any other. So the
-//! stored length and the config are only lower bounds. If a new config or a request for a lease
-//! later brings a longer lease, the quarantine is extended, or resumed if it has ended.
+//! The voter stores that length on its disk, but cannot tell whether the disk was lost or restored
+//! from a backup. So the stored length and the lease in the config are only lower bounds. If a new
+//! config or a request shows that the cluster uses a longer lease, the quarantine is extended, or
+//! resumed if it has ended.
 //!
-//! A *generation* is one run of the daemon. The extensions stop once the quarantine has ended and
-//! the other voters have been seen with this node's config. A lease that grows after that was never
-//! promised before the start, and a quarantine would only cost the holders their leases.
+//! The extensions stop once the quarantine has ended and the config is *confirmed*: the other
+//! voters have been seen to run it too. A longer lease that appears after that is new, so no
+//! earlier generation has promised it, and a quarantine would only cost the holders their leases.
 
 use std::time::Duration;
 
@@ -53,8 +55,9 @@ impl NodeLeases {
         }
     }
 
-    /// Restores the longest lease that an earlier generation may have promised: the last content of
-    /// `Output::StoreLease`. Without it, the lease of the config counts, or 4 s if that is longer.
+    /// Restores the longest lease that an earlier generation may have promised, as
+    /// `persist_promise_length` has stored it. If this is never called, the quarantine covers the
+    /// lease of the config, or 4 s if that is longer.
     pub(crate) fn set_longest_lease(&mut self, cx: &Ctx, lease: Duration) {
         let lease = lease.min(limits::MAX_LEASE_TTL);
         self.longest_promise = LongestPromise::new(lease, cx.now);
@@ -88,7 +91,9 @@ impl NodeLeases {
         self.voter.quarantine_end()
     }
 
-    /// Sets whether this voter grants during its quarantine, because its disk is new.
+    /// Sets whether this voter grants during its quarantine. The caller allows that for a new disk
+    /// that the voter set does not name yet. This server then counts only from a later set on, and
+    /// the change to that set outlasts the promises of its former disk.
     pub(crate) const fn skip_quarantine(&mut self, skips: bool) {
         self.voter.skip_quarantine(skips);
     }

@@ -10,8 +10,10 @@
 //!
 //! # Why this is safe
 //!
-//! Leases and verdicts rely on one thing: any two quorums share a voter. Let E0, E1 and E2 be lists
-//! of voters that follow each other. A quorum is a majority of one of them.
+//! Voters grant leases, and declare servers down. A server *claims* a lease, naming its list of
+//! voters, and each voter that grants the lease *promises* it to nobody else for a time. All this
+//! relies on one thing: any two quorums share a voter. Let E0, E1 and E2 be lists of voters that
+//! follow each other. A quorum is a majority of one of them.
 //!
 //! - E0 and E1 differ by one voter, so every majority of one shares a voter with every majority of
 //!   the other. The shared voter changes from E0 to E1 at one moment. Before, it answers only
@@ -23,20 +25,23 @@
 //!   only proposals for the list that it works with itself. This majority has adopted E1, so at
 //!   most half of E0 can still work with E0: of the n voters in E0, at least ⌊(n+1)/2⌋ have adopted
 //!   E1 if it has one more voter, and ⌊(n-1)/2⌋+1 if it has one fewer.
-//! - Two proposers at once could turn E0 into both E1 and E1', which differ by two votes. Within
+//! - Two proposers at once could turn E0 into both E1 and E1', which differ by two votes. So within
 //!   [`limits::PROPOSAL_TTL`], a voter accepts only one proposal for each list. Two majorities
-//!   share a voter, so one of the proposers has to wait. A proposer writes an accepted change at
-//!   once, or drops it. A voter that has adopted E1 may accept the next change at once, because it
-//!   accepts no other proposal for E0. This is true even if a later change restores E0, because an
-//!   accepted proposal counts for as long as its proposer may wait for the others. A voter that has
-//!   just started does not know what it accepted before, so it accepts nothing for the same time,
-//!   unless it was the only voter at its start, and the list has changed since.
+//!   share a voter, so one of the proposers has to wait. The other one writes its change at once,
+//!   or drops it.
+//! - A voter that has adopted E1 may accept the next change at once, because it still remembers the
+//!   proposal that it accepted for E0. So even if a later change restores E0, the voter accepts no
+//!   rival of that proposal for as long as its proposer may wait for answers.
+//! - A voter that has just started does not know what it accepted before, so it accepts nothing for
+//!   `PROPOSAL_TTL`. The exception is a server that was the only voter at its start: it cannot have
+//!   accepted a proposal for any other list.
 //!
-//! One case remains. A proposer may be cut off between its own disk and all other servers for
-//! longer than that time, while another change is made. When it is back, it brings a second change.
-//! The resulting list differs by one voter from the present one, but by two from that of a server
-//! that missed the other change. `--force`, a restart with an edited file, and a file of a higher
-//! version from another server skip all this. Hence assumption A6.
+//! One case remains. A proposer may store its change and then be cut off from all other servers for
+//! longer than `PROPOSAL_TTL`, while they make another change. When it is back, it brings a second
+//! change. The resulting list differs by one voter from the present one, but by two from that of a
+//! server that missed the other change. Also, `--force`, a restart with an edited file, and a file
+//! of a higher version from another server skip the proposal. So the operator must change the
+//! voters only while all servers see each other (assumption A6 in `docs/internals/guarantees.md`).
 
 mod promotions;
 
@@ -66,12 +71,14 @@ pub(crate) struct VoterChanges {
     /// Proposals that were accepted recently, at most one for each list of voters.
     accepted: Vec<AcceptedProposal>,
     last_id: u64,
-    /// When to propose the votes of servers that were promised one and have stored the catalog.
+    /// For each server that is to become a voter and has stored the catalog (the replicated
+    /// config), when to propose that. The module `promotions` fills this.
     scheduled_promotions: BTreeMap<ShortId, Time>,
 }
 
 /// A proposal that this node accepted.
 struct AcceptedProposal {
+    /// The hash of the list of voters that the proposal would change.
     voters_hash: u32,
     proposer: ShortId,
     id: u64,
@@ -173,6 +180,8 @@ impl ReplicaManager {
         let refusal = base.members.voter_change_refusal(&base.cx);
         let Some(replica) = &mut self.replica else { return };
 
+        // Without a quorum, a proposal that has not been sent yet fails at once. One that is under
+        // way gets its time.
         if let Some(why) = refusal
             && let Some(proposal) =
                 replica.voter_changes.proposal.take_if(|proposal| proposal.first_sent.is_none())
@@ -180,8 +189,8 @@ impl ReplicaManager {
             return self.answer_edit(base, proposal.request.requester, Err(why.into()));
         }
 
-        // With an agreed voter set, an edit only says who should vote, and the voters agree on the
-        // change later. So the edit needs no consent.
+        // A cluster without older releases has a *voter set*, which its voters change by Paxos
+        // (`node::voters`). An edit then only says who should vote, so it needs no consent.
         if base.cx.voting.set().is_some() {
             return self.commit_proposal(base);
         }
@@ -203,6 +212,8 @@ impl ReplicaManager {
         }
 
         proposal.retransmit_at = base.cx.now + PROPOSAL_RETRY_INTERVAL;
+        // This node has no voter set yet, but may be about to get one, so the config's list may not
+        // be the one that counts. The proposal waits for the next retry.
         if !base.cx.voting.may_consent() {
             proposal.refusal_codes.insert(JUST_STARTED);
             return;

@@ -1,5 +1,6 @@
-//! Decides which voter set this node proposes. `consensus` asks `next_set`, and has the result
-//! chosen by Paxos. The first of these that applies is proposed:
+//! Decides which *voter set* this node proposes. That is the numbered list of the servers whose
+//! majority grants leases. `consensus` asks `next_set`, and has the result chosen by Paxos. The
+//! first of these that applies is proposed:
 //!
 //! 1. Without a set, the first set of a new *founding* (bootstrap), with the config's voters (rules
 //!    V9 and V17 in `rules::voters`).
@@ -7,7 +8,8 @@
 //! 3. A *hand-over*, in which other servers get the seats of voters that stop or are down (V13).
 //! 4. One step towards the *goal*, the voters that the catalog (the replicated config) asks for
 //!    (V12).
-//! 5. The same voters under a higher number, if the set has used up its fencing tokens.
+//! 5. The same voters under a higher number, if the set has used up its fencing tokens. A token
+//!    grows with each new lease, and has the set's number in its high bits and a counter below.
 //!
 //! A *seat* is a voter's place in the set. A *status* is a server's report of its disk, its set and
 //! its goal. A new set is *settled* when the leases of the former set are over.
@@ -31,24 +33,28 @@ impl VoterAgreement {
             VoterSource::Member(set) => set,
             _ if !self.members_to_hear_before_founding(&base.cx, replica).is_empty() => return None,
             VoterSource::Unfounded => return Some(self.first_set(&mut base.cx, None)),
+            // The voters came from the config, because some member ran a release without sets.
             VoterSource::Legacy { abandoned } => return Some(self.first_set(&mut base.cx, *abandoned)),
         };
 
+        // `successor` has the next number, and the present voters as `former`.
         let next = set.successor(self.next_voters(base, replica, set)?);
 
-        // As a rule, leases need a majority of both sets until the new set is settled (V4). That is
-        // needless if a sole voter stays, or if the new set only adds the disks of initial voters
-        // that were absent.
+        // As a rule, the new set lists the old voters as `former`, and leases need a majority of
+        // both lists until it is settled (V4). That is needless if any two majorities share a voter
+        // anyway: if a sole voter stays, or if the new set only fills in the disks of voters that
+        // were absent at the founding.
         let is_sole_voter = set.voters.len() == 1 && set.voters == next.voters;
         let needs_joint_quorum = !is_sole_voter && !set.only_gains_disks_in(&next.voters);
         let former = if needs_joint_quorum { next.former } else { None };
 
+        // The new set's tokens must exceed all tokens that this node has seen.
         let mut number = next.number.max(base.leases.token_counter.next_set_number());
         if !self.sees_majority(base) {
-            // The set is being chosen without a majority of its disks, so most voters have new ones
-            // (V8). On the disks that they had in between, they may have been a cluster of their
-            // own (assumption A7), numbered from the wall clock. The new set's tokens must exceed
-            // that cluster's.
+            // This node sees no majority on the disks that the set names. A set can still be chosen
+            // if all voters answer, on whatever disks (V8). But voters that have lost their state
+            // may have founded a cluster of their own meanwhile, whose number came from the wall
+            // clock. The new set's tokens must exceed that cluster's.
             number = number.max(wall_clock_seconds(&base.cx));
         }
         Some(VoterSet { number, former, ..next })
@@ -99,7 +105,8 @@ impl VoterAgreement {
             return is_supported.then_some(next);
         }
 
-        // A server that does not stay may keep its seat, but gets no new one.
+        // A server that does not stay may keep its seat, but gets no new one. If no step is due,
+        // the set may still gain voters, or spread them better over zones or subnets.
         let step = goal
             .step(&set.voters, |name| if set.involves(name) { ready(name) } else { ready_and_staying(name) });
         let next =
@@ -132,9 +139,10 @@ impl VoterAgreement {
         supporters.count() >= majority(set.voters.len())
     }
 
-    /// Returns the members that must report that they have no set before this node founds one. All
-    /// must after an upgrade (V17), or if edits may have taken present voters off the config's list
-    /// (V9).
+    /// Returns the members that have yet to report that they have no set, before this node may
+    /// found one. Usually a majority of the config's voters decides, and the list is empty. But all
+    /// members must report after an upgrade from a release without sets (V17), or if edits may have
+    /// taken present voters off the config's list (V9).
     pub(super) fn members_to_hear_before_founding(&self, cx: &Ctx, replica: &ReplicaManager) -> Vec<usize> {
         let needs_all = self.is_legacy() || (self.set().is_none() && replica.has_vote_edits());
         if !needs_all {
@@ -233,6 +241,7 @@ impl VoterAgreement {
 
 /// Returns the seconds since 1970, as far as they can be the number of a set.
 pub(super) fn wall_clock_seconds(cx: &Ctx) -> u64 {
-    // A generation is at least the wall clock at the start, in milliseconds.
+    // The generation, which identifies this run of the daemon, is at least the wall clock at its
+    // start, in milliseconds. Adding the uptime gives the present time.
     (cx.generation / 1000 + cx.now.since(cx.started).as_secs()).min(MAX_FOUNDING_NUMBER)
 }

@@ -1,8 +1,12 @@
 //! Tells whether the voters that answer this node are a quorum, and which voters are missing.
 //!
 //! A voter is a server's name together with a *disk*, the random id of its state dir. A server that
-//! has lost its state answers under the same name, but from another disk, and does not count.
-//! Servers tell each other their disks in their *statuses*.
+//! has lost its state answers under the same name, but from another disk. Servers tell each other
+//! their disks in their *statuses*. Answers are counted in two ways:
+//!
+//! - A *majority* counts only the voters that answer from the disk that the voter set names.
+//! - A *quorum*, which is enough to agree on the next set, is a majority or else an answer from
+//!   every name, whatever the disks. So two voters can replace a lost disk.
 //!
 //! Before there is a voter set, the voters of the config (the *founders*) count by name. While a
 //! change of the set is under way, the `former` voters must have a quorum too.
@@ -25,7 +29,7 @@ impl VoterAgreement {
     }
 
     /// Returns whether the voters could agree if the silent ones for which `may_run` is true
-    /// answered too.
+    /// answered too. Before there is a set, one such founder is enough for the answer to be true.
     pub(crate) fn could_agree_if_running(
         &self,
         base: &LowerLayers,
@@ -69,6 +73,8 @@ impl VoterAgreement {
         Some(missing)
     }
 
+    /// Returns the silent founders, if the others are no majority. It is always none for a *legacy*
+    /// node, which takes its voters from the config because of an older release.
     fn missing_founders(&self, base: &LowerLayers) -> Option<Vec<Voter>> {
         let LowerLayers { cx, members, .. } = base;
         let silent = cx.other_voters().filter(|server| !members.is_up_and_responsive(*server));

@@ -161,6 +161,8 @@ impl EligibilitySource for HypotheticalCluster<'_> {
     }
 
     fn check_results(&self, server: usize, _: ItemRef, ids: &[ItemId]) -> Vec<bool> {
+        // A server publishes each failing check under an id of its own, as if it were an unfit
+        // item.
         let items = &self.state.present.items;
         ids.iter()
             .map(|id| items.get(id).is_none_or(|condition| !condition.unfit.contains_key(&server)))

@@ -76,7 +76,8 @@ pub(crate) enum PlanStep {
 }
 
 /// Returns the steps that bring up an item: for all its addresses, or an error if one has no usable
-/// link. An address that flip added with another prefix is removed.
+/// link. An address that flip added with another prefix is removed. The right prefix is that of
+/// `installed_form`, which is always /32 for IPv4.
 ///
 /// `kernel_entries` only has to be complete if an interface is `auto`, or if one of the addresses
 /// already exists.

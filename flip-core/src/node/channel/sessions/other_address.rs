@@ -1,12 +1,16 @@
 //! Tracks a daemon that uses a server's id, but sends from another address than the known one. The
 //! [handshake](crate::node::channel::handshake) calls this.
 //!
+//! A *session* is one process of a server, and the *live* session is the one whose messages this
+//! node accepts. The task is to tell a server that has moved from a second daemon with the same id:
+//!
 //! 1. The daemon gets a *challenge*, a random number, at its address (`challenge_address`).
-//! 2. Its echo proves that a daemon runs there (`verify_other_address`).
+//! 2. The daemon echoes the number in a `Hello`, which proves that it runs there
+//!    (`verify_other_address`).
 //! 3. If the known daemon still runs after that, the new one is a duplicate
 //!    (`is_duplicate_session`).
-//! 4. Otherwise the server has moved. Its new address counts once its *session* (its process) has
-//!    become the *live* one, whose messages are accepted (`begin_relocation`, `finish_relocation`).
+//! 4. Otherwise the server has moved. Its new address counts once the new session has become the
+//!    live one (`begin_relocation`, `finish_relocation`).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,7 +24,9 @@ use crate::wire::message::Hello;
 use crate::wire::seal::PacketHeader;
 
 impl Sessions {
-    /// Returns where to challenge a sender at another address. The two targets take turns.
+    /// Returns where to challenge a sender at another address. Either a daemon runs at the source
+    /// address, or NAT has rewritten the source of the known daemon. So the two addresses take
+    /// turns.
     pub(crate) fn alternate_challenge_target(&mut self, server: usize) -> ChallengeTarget {
         let peer = self.peer_mut(server);
         let target = peer.next_challenge_target;
@@ -42,7 +48,8 @@ impl Sessions {
     }
 
     /// Returns whether a hello proves that a daemon with a server's id runs at another address than
-    /// the config's. If the one at the config's address is heard after that, there are two.
+    /// the config's. If so, that daemon is recorded as `duplicate`, which is only a suspicion until
+    /// `is_duplicate_session` confirms it.
     pub(crate) fn verify_other_address(
         &mut self,
         header: &PacketHeader,
@@ -60,9 +67,10 @@ impl Sessions {
         let is_restart = previous_addr == Some(at)
             && peer.duplicate.is_some_and(|second| second.session != header.session);
 
-        // Several such daemons all count as known since the first of them came. One that was
-        // restarted counts as new, because the daemon at the config's address may have been stopped
-        // meanwhile.
+        // `is_duplicate_session` tests whether the live session still ran at `known_since`. That
+        // time is kept when the same daemon or a further one answers, so that repeated answers do
+        // not put off the test. It starts anew after a restart of the second daemon, because the
+        // daemon at the config's address may have been stopped meanwhile.
         let known_since = match peer.duplicate {
             Some(SecondDaemon { known_since, .. })
                 if !is_restart && now.since(known_since) <= limits::DUPLICATE_ID_WINDOW =>
@@ -96,7 +104,8 @@ impl Sessions {
         (recent && live.id != header.session).then(|| (live.id, now.since(live.since)))
     }
 
-    /// Applies the rate limit for duplicate notices. Returns true if one may be sent now.
+    /// Applies the rate limit for the notices that tell two daemons that they share an id. Returns
+    /// true if one may be sent now.
     pub(crate) fn pass_duplicate_notice_rate_limit(&mut self, server: usize, now: Time) -> bool {
         let last = &mut self.peer_mut(server).duplicate_notified_at;
         pass_rate_limit(last, limits::MIN_CHALLENGE_INTERVAL * 10, now)
@@ -108,8 +117,9 @@ impl Sessions {
         let relocation = Relocation { session: header.session, addr, was_live: peer.live.is_some() };
         let replaced = peer.relocation.replace(Box::new(relocation));
         if replaced.is_some_and(|replaced| replaced.session != header.session) {
-            // The replaced session may hold the open challenge. It must not become live with it,
-            // because its address is forgotten now.
+            // Only one new address is remembered for each server, so that of the replaced session
+            // is forgotten now. That session could still become live by answering the open
+            // challenge, so the challenge is discarded.
             peer.challenge = SessionChallenge::default();
         }
     }

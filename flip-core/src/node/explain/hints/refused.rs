@@ -46,6 +46,9 @@ impl Observer<'_> {
         let hint =
             OperatorHint::new(format!("datagrams from {} (server {}) {cause}", spec.addr.ip(), spec.id));
 
+        // `KeyAddOwn` makes the cluster accept the key in the config file of the server that runs
+        // it. With `FileKey`, the sender uses the key of this server's file, which the cluster has
+        // dropped. With an unknown key and no quorum, this server may be the outdated one.
         match cx.channel.nat.seal_mismatch(server) {
             Some(SealMismatch::FileKey) => {
                 let intent = StepPrecondition::Wish(format!("to let {} in", spec.id));
@@ -103,6 +106,7 @@ impl Observer<'_> {
         }
         let edit = Edit::ChangeServer { id: id.clone(), change };
 
+        // The `false` in `from_edits` means that the command has no `--force`.
         let problem = format!("refusing messages from server {id} at {at}: its configured address is {addr}");
         OperatorHint::new(problem)
             .run(StepPrecondition::Moved(id.clone(), at), Command::from_edits(vec![edit], false))

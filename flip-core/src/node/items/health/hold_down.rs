@@ -55,7 +55,8 @@ impl Items {
     }
 
     /// Returns whether a check that passes again may be kept in its hold-down, because the item is
-    /// no worse off on another server.
+    /// no worse off on another server. That server must be fit for the item, except after an
+    /// overload: then the item's clients would make the check time out here again.
     pub(super) fn is_hold_down_harmless(&self, base: &LowerLayers, index: usize, at: ItemRef) -> bool {
         let is_elsewhere =
             matches!(self.assigned_holders(base, at)[..], [holder] if holder != base.cx.config.me);
@@ -67,6 +68,7 @@ impl CheckTracker {
     /// Returns whether the check timed out under the load of its item's clients, and passed again
     /// as soon as the item had left.
     fn was_overloaded(&self) -> bool {
+        // `since` is when the check became unhealthy.
         let soon = self.since + self.spec.timeout + 2 * self.spec.interval;
         self.timed_out_as_holder && self.recovering_since.is_some_and(|since| since <= soon)
     }

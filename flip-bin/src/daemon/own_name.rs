@@ -50,6 +50,8 @@ pub fn resolve_listen_address(
     };
     let Some(address) = address else { return Ok(WaitOutcome::StoppedBySignal) };
 
+    // `answers` has the known addresses of the host names in the config. They are written into the
+    // config together with this server's own address.
     let resolved_hosts = local.answers().clone();
     resolved_hosts.at(address).apply(&mut startup.config);
     Ok(WaitOutcome::Ready)

@@ -117,6 +117,8 @@ impl Agent {
             if let Err(error) = result {
                 let name = full_name(&driver.node, item);
                 unfinished.add(&name, &error);
+                // The local summary is only logged. The agent's own summary collects the failures
+                // since this member began to leave.
                 if driver.node.is_leaving() {
                     self.unfinished.add(&name, &error);
                 }

@@ -61,7 +61,8 @@ pub(super) fn read_handler(node: &JsonNode, problems: &mut Problems) -> Option<P
     Some(ParsedHandler { name, args, at: node.at.clone() })
 }
 
-/// Returns the hooks of a system that are programs.
+/// Returns the hooks of a system if both are programs. A config in which only one of them is a
+/// program is refused by `handlers::check`.
 pub(super) fn for_system(system: &ParsedSystem) -> Option<HookPrograms> {
     let alive = system.alive.as_ref()?.to_program()?;
     let down = system.down.as_ref()?.to_program()?;

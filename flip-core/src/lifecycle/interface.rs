@@ -27,7 +27,8 @@ pub enum LifecycleInput {
     Response { id: u64, result: Result<Vec<u8>, ExchangeError> },
     /// Another server has sent a frame over TCP. The answer comes at once or never.
     Request { data: Vec<u8> },
-    /// A datagram has arrived.
+    /// A datagram has arrived. Only its sender matters, which may be a member of an existing
+    /// cluster.
     Datagram { from: SocketAddr },
 }
 

@@ -47,15 +47,17 @@ pub(crate) struct AddressState {
     pub(crate) items: Vec<ManagedItem>,
     /// The addresses of all items, grouped by item.
     pub(crate) addresses: Vec<ItemAddress>,
-    /// The addresses at which this server reaches the others.
+    /// The addresses at which this server reaches the others. The route to the network of an item's
+    /// address is left out if it would divert that traffic.
     pub(crate) peer_ips: Vec<IpAddr>,
-    /// The other servers that can resolve an address for this one, in order of preference: the
-    /// number of each, and its own addresses.
+    /// The other servers that can check by ARP or NDP, after a takeover, which host answers for an
+    /// address. They are in order of preference, each with its number and its own addresses.
     pub(crate) peers: Vec<(usize, Vec<IpAddr>)>,
     /// All addresses of this host, from the last reading.
     pub(crate) kernel_addresses: Vec<InterfaceAddress>,
     /// The addresses of this host that flip did not add.
     pub(crate) host_addresses: Vec<IpNet>,
+    /// The schedule of the gratuitous ARP and NDP messages that tell neighbours of an address.
     pub(crate) announcer: AnnouncerState,
     pub(crate) fence: Fence,
     /// When a failed refresh was last logged.

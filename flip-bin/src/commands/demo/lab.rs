@@ -35,6 +35,7 @@ pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
     }
 
     ensure!(available().is_ok(), "nftables is not installed");
+    // Three servers share two addresses.
     Cluster::prepare(ClusterSpec::new(3, 2, profile), binary).map_err(|error| {
         let causes: Vec<_> = error.chain().map(ToString::to_string).collect();
         // The last two are the operation and the kernel's error.

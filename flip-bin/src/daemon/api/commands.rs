@@ -183,6 +183,7 @@ pub async fn reload_preview(
 }
 
 fn reloader(api: &ApiState) -> Result<Arc<ConfigReloader>, ApiError> {
+    // The same routes also serve a site's node in a federation of clusters, which has no reloader.
     api.reload.clone().ok_or_else(|| ApiError::not_found("the federation has no config files to reload"))
 }
 

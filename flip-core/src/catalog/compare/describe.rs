@@ -7,6 +7,10 @@
 //! A file whose `version` is higher than the cluster's applies to all servers. With an equal
 //! version it applies to this server only, so other servers may run another file of the same
 //! version, and get other changes from the next one. A file with a lower version is rejected.
+//!
+//! In a `FileChange`, `here` has the changes on this server and on those with the same file
+//! (`servers`). `elsewhere` has them for each group of servers with another file, or `None` if this
+//! server does not have that group's file. `running` is the cluster's version.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;

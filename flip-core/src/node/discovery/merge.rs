@@ -10,8 +10,11 @@
 //! - `Yields`: the other cluster wins, so this node adopts its set.
 //! - `Prevails`: this cluster wins. Its holders draw fencing tokens above those of the other one.
 //!
-//! If this server then lacks the winner's *catalog* (its replicated config), or is not listed in
-//! it, `rejoin_if_needed` joins again.
+//! A *fencing token* is a number that grows with each new holder of an item, so that other systems
+//! can refuse an earlier holder. A side *has a majority* if it hears most of its voters.
+//!
+//! If this server has adopted a set, but lacks the winner's *catalog* (its replicated config) or is
+//! not listed in it, `rejoin_if_needed` joins again.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -37,6 +40,8 @@ impl Discovery {
         theirs: Side<'_>,
     ) {
         let ClusterParts { base, replica, voters } = parts;
+        // This node is in no cluster yet, and must not found a second one beside a cluster that
+        // works.
         if voters.set().is_none() && theirs.has_majority {
             voters.postpone_founding(base);
         }
@@ -75,7 +80,9 @@ impl Discovery {
         }
     }
 
-    /// Records an encounter. Returns whether it has had this outcome for long enough.
+    /// Records an encounter, and has `from` asked again in the next rounds of discovery
+    /// (`keep_greeting`). Returns whether the outcome has been the same for long enough. Another
+    /// outcome with the same founding starts the period anew.
     fn confirm_encounter(
         &mut self,
         cx: &mut Ctx,
@@ -107,14 +114,19 @@ impl Discovery {
             return;
         }
 
-        // The reported majority counts only if it is one of the same voters as this node's.
+        // A node that has just yielded hears none of its new voters yet, so the rest of its old
+        // cluster could win it back. It therefore relies on the member's majority for a while, but
+        // only if the member has the same voters.
         if member.has_majority && own.voters == theirs.voters {
             voters.note_reported_majority(base);
         }
 
-        // A member that knows this server is asked even without a majority, because it may get its
-        // majority only once this server has the catalog.
+        // After yielding, this server still has the loser's catalog. It asks a member that knows it
+        // (`knows_sender`) even if that member has no majority, because the member may get its
+        // majority only once this server has the winner's catalog.
         let needs_catalog = replica.has_yielded() && (member.has_majority || member.knows_sender);
+        // A server that has just joined is also unknown to some members. So this server believes in
+        // its removal only after it has heard no majority of its own voters for a while.
         let is_forgotten = member.has_majority
             && !member.knows_sender
             && self.majority_heard_at + REJOIN_DELAY <= base.cx.now;

@@ -51,7 +51,8 @@ impl Items {
         unfit
     }
 
-    /// Returns whether a server may be unfit for an item that has no health checks.
+    /// Returns whether any server may be unfit for any item, even for one without health checks. If
+    /// not, placement need not compare the servers item by item in a system that has no checks.
     pub(crate) fn is_any_unfit(&self, base: &LowerLayers) -> bool {
         self.links.affected_items().next().is_some()
             || !self.preflights.is_empty()
@@ -94,7 +95,9 @@ impl Items {
         })
     }
 
-    /// Returns whether another server that is fit has an item or gets it.
+    /// Returns whether placement assigns an item to a fit server instead of this one. That applies
+    /// only to a `Shard` system, where each item has one holder. A replicated item is on every
+    /// eligible server, so no peer stands in for this one.
     pub(crate) fn is_placed_on_fit_peer(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let me = base.cx.config.me;
         base.cx.config.systems[at.system].kind == SystemKind::Shard

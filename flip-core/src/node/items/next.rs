@@ -63,7 +63,8 @@ pub(crate) struct ItemSituation {
     pub(crate) may_be_taken: bool,
     /// Its `down` hook has failed as often as the config allows.
     pub(crate) retries_exhausted: bool,
-    /// It may be brought up again directly while it is being released.
+    /// While it is being released, `Alive` may bring it back without a successful `Down` first.
+    /// That is false if this server is giving it up, or if another server may have it.
     pub(crate) may_return: bool,
 }
 

@@ -25,6 +25,8 @@ impl Items {
         for item in pending.reannounce {
             self.reannounce(base, item);
         }
+        // Another server has released these items, so a request of this node for their leases can
+        // succeed now, and is repeated at once.
         for item in pending.released {
             self.reannounce(base, item);
             base.leases.expedite_claim(&mut base.cx, item);
@@ -34,6 +36,7 @@ impl Items {
         for (server, changes) in pending.fact_changes {
             is_placement_outdated |= self.apply_fact_changes(base, server, changes);
         }
+        // These servers have sent their whole list of items, which may have one that is here too.
         for server in pending.replaced_facts {
             self.note_duplicates_on(base, server);
         }
@@ -50,6 +53,7 @@ impl Items {
             self.on_reachability_changed();
         }
         if pending.peer_config_changed {
+            // This caches the placement among the servers that run the same config as this node.
             self.same_config_placement.clear();
         }
         for at in pending.step_items.into_iter().filter_map(|id| base.cx.find_item(id)) {
@@ -66,19 +70,24 @@ impl Items {
             self.member_joined(base);
         }
         if pending.fitness_changed {
+            // Another server may have gained or lost a role such as "is primary", so the health
+            // checks that test for a role run here at once.
             self.recheck_roles(base);
         }
         if pending.reannounce_all {
             self.reannounce_all(base);
         }
         if pending.quorum_gained {
+            // Items may have moved while there was no quorum. So each address that another failover
+            // tool once had on this host needs a probe for another holder, and this node checks
+            // again which items stay here instead of moving back to their home servers.
             self.require_probe_for_former_copies();
             self.schedule_stay_check(base);
         }
 
-        // If several servers fail together, placement waits (`is_placement_pending`) until all of
-        // them are declared down or cleared, or until the deadline below, so that their items move
-        // only once.
+        // A *case* is the voters' examination of a server that is suspected to be down. If several
+        // servers fail together, placement waits (`is_placement_pending`) until no case is near its
+        // verdict, or until the deadline below, so that their items move only once.
         let is_wait_over = pending.cases_settled && self.table.is_placement_pending;
         if pending.needs_placement || is_placement_outdated || is_wait_over {
             self.request_placement(base);
@@ -120,7 +129,8 @@ impl Items {
 
     /// Schedules a step of the items that a server has, and of those that are assigned to it.
     fn schedule_items_of(&mut self, base: &LowerLayers, server: usize) {
-        // Without a quorum, another placement counts.
+        // Without a quorum, items with `"isolated": "take"` follow a separate placement among the
+        // reachable servers, which `schedule_assigned_to` does not look at.
         if !base.members.has_quorum {
             return self.table.schedule_all();
         }
@@ -136,6 +146,7 @@ impl Items {
     /// them.
     fn start_generation(&mut self, base: &mut LowerLayers, generation: u64) {
         base.members.start_generation(&mut base.cx, generation);
+        // As after a start, the next server that is up counts as this node's first contact.
         base.gossip.sync.reset_first_contact();
         self.publish_facts(base);
         base.gossip.republish_script_facts(&mut base.cx, &base.members);

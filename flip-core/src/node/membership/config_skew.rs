@@ -38,12 +38,14 @@ impl Membership {
             self.skewed_servers.insert(server)
         };
         if changed {
+            // The items react to this later, and look again at those that this server has or gets.
             cx.changes.peer_config_changed = true;
             cx.changes.step_servers.push(server);
         }
     }
 
-    /// Returns the digest of this node's config in the format of that server's release.
+    /// Returns this node's `content_hash` as the release of that server computes it. A server with
+    /// the release a7e94e9 is recognized by the digest that it has sent.
     pub(crate) fn content_hash_for(&self, cx: &Ctx, server: usize) -> u64 {
         let of_a7e94e9 = fold_config_digest(cx.voters_hash, cx.content_hash_of_a7e94e9);
         if self.records.get(server).config.digest == Some(of_a7e94e9) {
@@ -75,9 +77,10 @@ impl Membership {
         self.records.get(server).config.digest.is_some()
     }
 
-    /// Forgets the config of a server, because another generation of it may work with another one.
+    /// Forgets the config of a server, because its next generation (run) may have another config.
     pub(crate) fn forget_config(&mut self, server: usize) {
         let config = &mut self.records.get_mut(server).config;
+        // `is_reported` stays, so that the operator is not warned again after each restart.
         *config = PeerConfigState { is_reported: config.is_reported, ..PeerConfigState::default() };
         self.skewed_servers.remove(&server);
     }

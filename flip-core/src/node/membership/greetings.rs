@@ -35,7 +35,8 @@ const LARGE_CLUSTER_GREETING_BACKOFF: Duration = Duration::from_millis(500);
 /// Number of servers at the start of the config that count as founders.
 const FOUNDERS: usize = 5;
 
-/// Number of members that greet seeds, and founders that have left.
+/// Number of members that greet the founders that have left. Other modules use the same members to
+/// contact the *seeds*, the addresses at which a server looks for its cluster.
 const GREETERS: usize = 3;
 
 /// In one of this many rounds, a node greets one of the other servers that have left.
@@ -52,7 +53,10 @@ impl Membership {
 
         let mut missing = if self.view.all_up() { Vec::new() } else { self.choose_servers_to_greet(cx) };
 
-        // Many missing servers are probably starting, and a flood of pings would slow them down.
+        // Many missing servers are probably starting, and a flood of pings would slow them down. So
+        // `backoff` is a lower bound for the pause until the next round, even if
+        // `schedule_discovery` resets the doubling interval. It is longer while a large cluster is
+        // overloaded.
         let backoff = mass_join_delay(missing.len()).min(limits::MAX_GREETING_BACKOFF);
         let backoff = backoff.max(self.min_greeting_backoff(cx)) * self.overload_factor(cx);
         self.discovery_interval = self.discovery_interval.max(backoff);
@@ -64,8 +68,10 @@ impl Membership {
             self.greet(cx, *server);
         }
 
-        // The other addresses are also tried for a server that is up but does not answer this node:
-        // it may be back at its configured address.
+        // A server may also be at another address than the one that was just pinged, such as its
+        // configured one. Those addresses are tried for the missing servers, and for each server
+        // that still counts as up, but is suspected to be down (it has a *case*) and does not
+        // answer.
         missing.extend(
             self.cases.keys().filter(|server| self.view.is_up(**server) && self.is_unreachable(**server)),
         );
@@ -80,7 +86,11 @@ impl Membership {
 
     /// Asks the voters whether they have removed this server, which would explain their silence.
     fn ask_whether_removed(&mut self, cx: &mut Ctx) {
-        // The round at the very start does not ask, because nobody could be heard yet.
+        // A node that is *isolated* (it sees no quorum, or no other server) asks all voters. It
+        // does not ask in the round at its very start, when nobody could be heard yet, nor if
+        // overload explains the silence. Otherwise, once its startup is over, it asks only the
+        // silent voters: servers that were removed together may be a quorum by their outdated
+        // config.
         if self.removal.is_isolated() && cx.now > cx.started && !self.is_quorum_lost_to_overload(cx) {
             self.query_removal(cx);
         } else if self.startup_until(cx, cx.now).is_none() && (!self.view.all_up() || self.is_removed()) {
@@ -120,9 +130,11 @@ impl Membership {
         if is_established && !self.view.all_up() { LARGE_CLUSTER_GREETING_BACKOFF } else { Duration::ZERO }
     }
 
-    /// Pings a server that is not up. A founder that has lost its state may answer only with as
-    /// many bytes as it got. So an empty hello pads the datagram to the length of the founder's
-    /// request for the catalog (the cluster's config).
+    /// Pings a server that is not up.
+    ///
+    /// A founder that has lost its state has to reply with a request for the catalog (the cluster's
+    /// config), but may send only as many bytes as it has received. So an empty `Hello` is added as
+    /// padding, which makes the datagram as long as that request.
     fn greet(&mut self, cx: &mut Ctx, server: usize) {
         self.ping(cx, server, PingPurpose::Probe);
         if server < FOUNDERS && cx.channel.sessions.is_live(server) {

@@ -44,8 +44,10 @@ pub(crate) struct ConfigAdoption {
     pub(crate) wanted: Arc<Config>,
     /// The retired servers, and since when they are retired.
     retired: BTreeMap<ServerHash, Time>,
-    /// True if this server began to leave because `forget_after` had removed it. A request to join
-    /// that was under way may have replaced the tombstone since.
+    /// True if this server began to leave because the cluster had removed it for a long absence
+    /// (the setting `forget_after`). The node reads this to report why it has stopped. It is stored
+    /// because a request to join that was under way may have overwritten the record of the removal
+    /// by then.
     pub(crate) was_forgotten: bool,
     /// Earliest time for the next search for leftovers.
     next_cleanup: Time,
@@ -75,6 +77,8 @@ impl ReplicaManager {
         let wanted = Arc::clone(&self.adoption.wanted);
         let mut merged = merge(&base.cx.config, &wanted, &LeftoverUsage { base, items, manager: self });
         base.cx.voting.apply_to(&mut merged.config);
+        // An *outdated* item is one that the wanted config defines in a new way. It keeps its old
+        // definition until this node has released it.
         items.table.outdated = std::mem::take(&mut merged.outdated);
         let is_self_removed = merged.is_self_removed;
 
@@ -82,6 +86,7 @@ impl ReplicaManager {
         let index_map = IndexMap::new(&old, &base.cx.config);
         let new_checks = self.reindex(base, items, &index_map, &old);
         base.cx.emit(Effect::Config(Arc::clone(&base.cx.config)));
+        // Items may have begun or ceased to need a lease (`"isolated": "drop"`).
         items.on_isolation_policy(base, &old, &index_map);
         self.start_additions(base, items, &old, &index_map, &new_checks);
 
@@ -103,18 +108,24 @@ impl ReplicaManager {
         new_checks: &[usize],
     ) {
         self.track_leftovers(base, items);
+        // Retired and outdated items have to go, so they do not sit out a pause after a failure.
         for at in items.obsolete_items(base) {
             items.table.cancel_waits(at);
         }
 
         items.check_missing_scripts(base);
+        // If a system exists in several versions, it may have to wait while another one is in use.
         items.choose_versions(base);
         items.schedule_first_checks(base, new_checks);
+        // If health checks are involved, the new config may change which items this node is fit to
+        // hold, so the node publishes that again.
         if !new_checks.is_empty() || old.systems.iter().any(|system| !system.checks.is_empty()) {
             items.table.mark_fitness_changed();
         }
 
         base.members.join_new_servers(&mut base.cx, old, index_map);
+        // A pending placement (which server holds each item) is left for later: either the first
+        // one is still to come, or more servers may be declared down in a moment.
         if items.table.is_placement_pending {
             items.table.schedule_all();
         } else {
@@ -131,9 +142,13 @@ impl ReplicaManager {
 
         let old_voters_hash = base.cx.voters_hash;
         let old_config = Arc::clone(&base.cx.config);
+        // All servers make this change. In a large cluster, each of them therefore tells only a few
+        // others of its new config.
         let announces_to_few = base.members.expect_shared_change(&base.cx);
 
         let previous = std::mem::replace(&mut base.cx.voting, voting).source;
+        // The leases that the previous voters have granted stay valid until their deadlines, unless
+        // the new voters are those of another cluster.
         base.leases.keep_deadlines(&base.cx, &previous);
         self.apply_config(base, items);
         base.leases.on_voters_changed(&mut base.cx, &previous);
@@ -145,8 +160,8 @@ impl ReplicaManager {
             base.gossip.announce_config(&mut base.cx, &mut base.members, announces_to_few);
         }
 
-        // With other voters, or without the former ones, an edit may need no further
-        // acknowledgement.
+        // A *push* is an edit of the config that this node has sent out, and that a majority of the
+        // voters must acknowledge. With the new voters, the acknowledgements so far may be enough.
         let pushes: Vec<_> = self.replica.iter().flat_map(|replica| replica.pushes.keys().copied()).collect();
         for push in pushes {
             self.answer_if_acknowledged(base, push);

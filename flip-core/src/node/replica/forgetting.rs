@@ -7,10 +7,14 @@
 //!   catalog that would have its entry. `on_removal_page` decides from that page whether the server
 //!   joins again by itself, or waits for an operator.
 //!
-//! The removal is an ordinary edit, except for the special writer in its stamp. So it loses against
-//! a concurrent edit, and a returning server that sees its *tombstone* (the record of the removal)
-//! can tell that no operator has removed it. Tombstones are purged after a while, up to a stamp
-//! counter called the *floor*.
+//! Each record of a catalog has a *stamp*: a counter and the writer that made it. A removal leaves
+//! a record without a value, the *tombstone*. Tombstones are purged after a while, up to a counter
+//! called the *floor*. A catalog is *complete* if it has caught up with the others, and only then
+//! does a missing entry prove anything.
+//!
+//! A removal by `forget_after` is an ordinary edit, except for a special writer in its stamp. That
+//! writer makes it lose against a concurrent edit, and shows the returning server that no operator
+//! has removed it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,13 +52,16 @@ impl ReplicaManager {
                     && !gossip.has_unclean_item(cx, *server)
             })
             .collect();
+        // The removal waits for a later call while another change of the catalog is under way or
+        // cannot be written, or while this catalog may lack edits.
         let is_idle = !replica.is_busy() && !replica.apply_pending && replica.write_error.is_none();
         if overdue.is_empty() || !is_idle || !replica.catalog.is_complete() {
             return;
         }
 
         // The items of these members have failed over already. Their present holders become their
-        // homes, so that the removal does not move them again.
+        // *homes* (the servers on which they normally run), so that the removal does not move them
+        // again.
         replica.queued.homes = homes_after_removal(
             &cx.config,
             |server| overdue.contains(&server),
@@ -77,6 +84,7 @@ impl ReplicaManager {
         let Some(replica) = &self.replica else { return false };
         match replica.catalog.get(&CatalogKey::Server(replica.local.id.clone())) {
             Some(record) => record.is_forgotten(),
+            // `joins` is true if this server's config file is one for joining a cluster.
             None => replica.local.joins && self.adoption.wanted.forget_after.is_some(),
         }
     }
@@ -96,6 +104,8 @@ impl ReplicaManager {
             && replica.was_join_lost(page)
             && let Some(entry) = self.own_entry(cx)
         {
+            // The cluster goes on without this server (`is_removed`), although no edit has removed
+            // it. So the server asks `by` to add its entry again.
             members.repeat_join(cx, by, Value::Object(entry).to_string());
         } else if members.is_removed() && replica.is_only_in_own_file(page) {
             members.repeat_join(cx, by, newcomer_entry(cx).to_string());
@@ -103,10 +113,14 @@ impl ReplicaManager {
     }
 
     /// Returns the entry with which this server joins again after the removal that a page of
-    /// another catalog has shown; none if it has to wait for an operator.
+    /// another catalog has shown; none if it does not ask to join again in this way.
     fn rejoin_entry(&self, cx: &Ctx, page: &CatalogExchange) -> Option<String> {
         let key = CatalogKey::Server(cx.config.my().id.clone());
         let is_forgotten = page.entries.iter().any(|(entry, record)| *entry == key && record.is_forgotten());
+        // `Separate` means that this catalog may have edits that the cluster has never seen. Such a
+        // server needs the full rejoin of `join::rejoin`, which replaces its catalog. Any other
+        // server returns if the page has a tombstone of `forget_after`, or if it is allowed to
+        // enter by itself a cluster that does not know it (`may_rejoin`).
         if self.history() == History::Separate || (!is_forgotten && !self.may_rejoin(cx)) {
             return None;
         }
@@ -119,8 +133,9 @@ impl ReplicaManager {
         let stored = catalog.value(&CatalogKey::Server(local.id.clone()))?;
         let mut entry = catalog::entry_with_address(&stored, cx.local_addr())?;
 
-        // The entry sets `votes` only to preserve a fixed choice. Without that key, the cluster
-        // decides whether this server votes.
+        // The *goal* says which servers must vote (`goal.voters`) and which may (`allows`). The
+        // entry sets `votes` only to preserve a fixed choice: this server must not vote, or the
+        // config file lists it as a voter. Without that key, the cluster decides.
         if let Some(goal) = cx.voting.set().and_then(|set| self.voter_goal(set.founding.id)) {
             if !goal.allows(&local.id) {
                 entry.insert(VOTES.into(), false.into());
@@ -149,7 +164,8 @@ impl Replica {
     }
 
     /// Returns whether a page of another catalog shows that it has never had this server's entry.
-    /// The voters that had it are gone then, and the others went on by force.
+    /// That happens if the voters that had stored the entry are gone, and an operator has forced
+    /// the remaining servers to go on without them.
     pub(crate) fn was_join_lost(&self, page: &CatalogExchange) -> bool {
         let key = CatalogKey::Server(self.local.id.clone());
         let is_missing = page.brief.complete && page.entries.iter().all(|(entry, _)| *entry != key);
@@ -167,6 +183,8 @@ impl Replica {
     pub(crate) fn is_only_in_own_file(&self, page: &CatalogExchange) -> bool {
         let key = CatalogKey::Server(self.local.id.clone());
         let is_blank = self.catalog.is_empty() && self.catalog.loaded_file().is_none();
+        // `merges` is true if the file lists the servers and has `"reload": "merge"`, so that its
+        // changes are merged into the cluster's catalog.
         self.local.merges && is_blank && page.entries.iter().all(|(entry, _)| *entry != key)
     }
 }

@@ -1,5 +1,6 @@
 //! Sends the catalog entries that this node has made to the other servers. The catalog is the
-//! cluster's replicated config.
+//! cluster's replicated config. The *voters* are the servers whose majority decides. In a node
+//! without a catalog, `self.replica` is `None`, and there is nothing to push.
 //!
 //! 1. When an edit is on this node's disk, `push_own_entries` sends its entries to the servers that
 //!    are up, as one *push*.
@@ -136,9 +137,13 @@ impl ReplicaManager {
 
         let mut missing = base.members.up_others(&base.cx);
         missing.retain(|server| !push.acked_by.contains(&base.cx.hash_of(*server)));
+        // In a large cluster, sending to everybody is expensive. So late attempts, and big batches
+        // that the members pass on to each other ("by rumor"), go only to the servers that vote or
+        // grant leases.
         let is_repeated = base.cx.is_large_cluster() && push.attempts > MAX_BROADCAST_ATTEMPTS;
         if is_repeated || is_spread_by_rumor(&base.cx, push.entries.len()) {
-            // The others fetch what they lack, once a digest shows that.
+            // The others fetch what they lack, once a *digest* (a summary of a catalog) shows them
+            // that their catalog differs.
             missing.retain(|server| base.cx.config.voters.contains(server) || base.cx.grants_leases(*server));
         }
 
@@ -167,12 +172,16 @@ impl ReplicaManager {
     ) {
         let Some(brief) = self.catalog_digest() else { return };
 
-        // If it is also too long for a frame, the digest makes the other server fetch the records.
         let size: usize = entries.iter().map(size_of_entry).sum();
+        // If the push is too long even for one frame of a stream, only the digest is sent. It makes
+        // the other server fetch the entries page by page.
         if size > 2 * limits::MAX_CATALOG_PAGE_LEN {
             return base.cx.send(server, &Message::Catalog(brief));
         }
 
+        // The message for comparing catalogs also carries long pushes. The fields for a comparison
+        // stay empty, and `false` says that no response is expected: the acknowledgement is a
+        // message of its own.
         let entries = entries.to_vec();
         let exchange =
             CatalogExchange { brief, sums: Vec::new(), after: None, file: None, entries, push, asker: 0 };
@@ -196,6 +205,8 @@ impl ReplicaManager {
             }
         } else {
             push.acked_by.insert(peer);
+            // The server has stored the entries, but they make no valid config there, for instance
+            // because it lacks a script.
             if !ack.runs {
                 push.not_applied_by.insert(peer);
             }
@@ -274,7 +285,9 @@ impl ReplicaManager {
         let acks = voters.iter().filter(|voter| has_acked(**voter)).count();
 
         // If the voters change, a majority of the previous voters has to store the push as well.
-        // Beside older releases (rule R9) the push names them, and otherwise the voter set does.
+        // Normally the voters agree on each change, and `cx.voting` knows the previous ones. While
+        // a member runs release 0.1.0, there is no such agreement (rule R9 in
+        // `docs/internals/guarantees.md`), and the push itself names them.
         let missing_by_push = push.former_voters.as_ref().map_or(0, |former| {
             let former_acks = former.intersection(&push.acked_by).count();
             quorum::majority(former.len()).saturating_sub(former_acks)
@@ -328,6 +341,7 @@ fn describe_caveats(cx: &Ctx, push: &EntryPush, older: &[usize]) -> String {
         );
     }
 
+    // A *freeze* is an entry by which an operator stops items from moving.
     let freezes = push
         .entries
         .iter()

@@ -80,6 +80,9 @@ impl AddressState {
     fn try_install(&mut self, item: usize, lifetime: Lifetime) -> Result<(), String> {
         self.create_macvlans(item)?;
         let mut steps = self.plan_install(item)?;
+        // An address that is shared with another failover tool may go on `lo` instead, so that the
+        // two copies do not collide on one interface. `sync_loopback_copy` moves it when that
+        // changes.
         self.redirect_to_loopback(item, &mut steps);
         self.apply_steps(item, &steps, lifetime)?;
         self.add_routes(item)
@@ -145,6 +148,8 @@ impl AddressState {
         }
         let requests = targets.iter().map(|target| self.add_request(*target, lifetime)).collect();
 
+        // An IPv6 address may share the route to its network with the host's own address. This
+        // keeps the kernel from expiring that route together with the address.
         self.detach_prefix_routes(&targets, lifetime);
         let requested_at = clock::now();
         let answers = match self.netlink.set_addresses(requests) {

@@ -95,14 +95,17 @@ impl AddressState {
             }
         }
 
-        // With `seconds == 0` the fence enforces the lease, so the kernel's lifetime is extended
-        // only when it is about to end.
+        // The node asks for a lifetime of 0 seconds if the kernel's own expiry, which counts whole
+        // seconds, could not end the address in time. Then the fence enforces the lease, so the
+        // kernel's lifetime is extended only when it is about to end.
         let is_fenced = lifetime.seconds == 0;
         let soon = clock::now() + LIFETIME_REFRESH_MARGIN;
         let mut due = Vec::new();
         for (address_index, item) in refreshable {
             let Some(installed) = self.addresses[address_index].installed else { continue };
             let can_wait = is_fenced && installed.expires_at.is_some_and(|expiry| expiry > soon);
+            // An address that another flip daemon on this host has taken over is left to that
+            // daemon.
             if !installed.taken_by_sibling && !can_wait {
                 let address = AddressOnLink { address_index, net: installed.net, ifindex: installed.ifindex };
                 due.push(DueRefresh { item, address });
@@ -116,6 +119,7 @@ impl AddressState {
         let address = &self.addresses[address_index];
         let Some(installed) = address.installed else { return false };
         let is_on_its_link = self.link_of(address).is_some_and(|link| link.index == installed.ifindex);
+        // An address that is shared with another failover tool may be on `lo` on purpose.
         address.present && (is_on_its_link || installed.ifindex == LOOPBACK_IFINDEX)
     }
 
@@ -127,6 +131,8 @@ impl AddressState {
         }
 
         let targets: Vec<_> = batch.iter().map(|due| due.address).collect();
+        // An IPv6 address may share the route to its network with the host's own address. This
+        // keeps the kernel from expiring that route together with the address.
         self.detach_prefix_routes(&targets, lifetime);
         let requested_at = clock::now();
         let requests = targets.iter().map(|target| self.add_request(*target, lifetime)).collect();

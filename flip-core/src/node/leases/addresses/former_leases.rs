@@ -2,8 +2,14 @@
 //! cover. An edit can move an address from an item with `"isolated": "drop"`, which needs a lease,
 //! to one that needs none and therefore asks no voter.
 //!
-//! Such an address is *vacated* for the length of one lease. Before this node acquires an item
-//! without a lease, it asks `NodeLeases::former_lease_holder`, and waits while that names a server.
+//! A *lease* is a time-limited grant to be an item's only holder. Each voter that grants it
+//! *promises* the item and its addresses to that holder. For example, an edit moves 10.0.0.1 from
+//! the `drop` item A to the item B. A server that is cut off misses the edit, and keeps the address
+//! as part of A until its lease ends. Nobody may bring up B before then.
+//!
+//! An address that has left its `drop` item counts as *vacated* for the length of one lease. Before
+//! this node acquires an item without a lease, it asks `NodeLeases::former_lease_holder`, and waits
+//! while that names a server.
 
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
@@ -18,13 +24,16 @@ use crate::rules::lease::quarantine_duration;
 use crate::rules::view::Liveness;
 
 impl NodeLeases {
-    /// Returns a server that may still have an address of an item without a lease, under the lease
-    /// of a former config. `was_never_held` is true if no server was seen to hold the item.
+    /// Returns a server that may still have an address of the item `at` under the lease of a former
+    /// config. The item itself needs no lease. `was_never_held` is true if this node has seen no
+    /// server hold the item since it started.
     ///
-    /// That is the server to which this voter has promised the address. For one lease after the
-    /// address left its `drop` item, it is also any server that is not known to run this config. A
-    /// node that has just started may have missed that change, and goes by the last item list of
-    /// such a server.
+    /// There are three sources, in this order:
+    ///
+    /// - This node, as a voter, has promised the address to a server, and the promise still holds.
+    /// - The address is vacated. Then any server that is not known to run this config may have it.
+    /// - This node has just started, so it may have missed the edit that vacated the address. Then
+    ///   such a server counts only if `may_have_held_lease` is true for it.
     pub(crate) fn former_lease_holder(
         &self,
         cx: &Ctx,
@@ -45,6 +54,9 @@ impl NodeLeases {
             return self.voter.promised_to(position, now);
         }
 
+        // The time after which any earlier lease is over, with a margin. A former config may have
+        // had longer leases than this one, so the longest one that this voter has promised counts
+        // too.
         let longest_lease_ttl = quarantine_duration(self.longest_promise.lease().max(cx.config.lease));
         let is_vacated =
             addresses().any(|address| self.addresses.vacated.get(&address).is_some_and(|until| now < *until));
@@ -57,6 +69,8 @@ impl NodeLeases {
 
         cx.others().find(|server| {
             let record = members.view.get(*server);
+            // Nobody waits for a server that has stopped in order (`Left`), or that has been down
+            // for so long that its leases have expired.
             let is_gone = record.life == Liveness::Left
                 || (record.life == Liveness::Down && now >= record.since + longest_lease_ttl);
             !is_gone
@@ -65,14 +79,16 @@ impl NodeLeases {
         })
     }
 
-    /// Returns whether a server's last item list has an item that may have had a lease, or is
-    /// missing although this voter has granted leases before.
+    /// Returns whether a server may have held a lease, judging by its *facts*: the last list of its
+    /// items that this node has received. If that list is missing, the server is suspected as long
+    /// as this voter has a record of granting leases.
     fn may_have_held_lease(&self, cx: &Ctx, members: &Membership, gossip: &Gossip, server: usize) -> bool {
         let record = members.view.get(server);
         let facts = gossip.facts.of(server);
 
-        // The quorum, and its verdict that a server is down, may come before the item list that
-        // other servers pass on.
+        // This node may learn that a server is down before other servers have passed on that
+        // server's facts, so missing facts do not prove that it held nothing. A generation numbers
+        // the runs of a server, and 0 means that none is known.
         let has_run = record.life == Liveness::Unknown || record.generation > 0;
         let lacks_facts = facts.generation == 0 && has_run && !members.view.is_up(server);
         let has_granted = !self.longest_promise.lease().is_zero();
@@ -80,6 +96,7 @@ impl NodeLeases {
             return true;
         }
 
+        // An item that this config lacks may have been a `drop` item in a former one.
         facts
             .held
             .keys()
@@ -89,6 +106,8 @@ impl NodeLeases {
     /// Records which addresses have left the `drop` items of `old`, and forgets what is over.
     /// `wanted` is the new config, without the removed items that are still being released.
     pub(crate) fn record_vacated_addresses(&mut self, cx: &Ctx, old: &Config, wanted: &Config) {
+        // `items` and `promised` record under which item this voter has promised each address.
+        // `ambiguous` has the addresses that are on several interfaces, which leases leave out.
         let LeasedAddresses { items, promised, ambiguous, vacated } = &mut self.addresses;
         items.retain(|_, id| cx.item_index.find(*id).is_some());
         promised.retain(|id, _| cx.item_index.find(*id).is_some());

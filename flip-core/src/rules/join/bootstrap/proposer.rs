@@ -13,6 +13,11 @@
 //! The *query* asks for no vote. It finds the *waiting* seeds, which are in no cluster either, and
 //! learns the *session* of each: the random id of its process, which a request for a vote must
 //! name.
+//!
+//! Each seed is also an acceptor, and this server sends its requests to itself like to the others.
+//! `own_state` is its identity and its vote as an acceptor. `proposal` is the vote that its latest
+//! request asks for, and so tells the phase: round 0 is the query, a round without founders is
+//! *prepare*, and a round with founders (`accepted`) is *accept*.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -55,12 +60,15 @@ impl Bootstrap<'_> {
             }
         }
 
+        // As an acceptor, this server votes only while no seed seems to be in a cluster already.
         self.may_vote = possible_members.is_empty();
         let was_query = self.proposal.promised.round == 0;
         if was_query {
             self.note_missing_founders(&waiting);
         }
 
+        // While `is_listening` is set, a cluster outside of the seeds may still make itself known,
+        // so this server proposes nothing yet.
         match possible_members.choose(&mut self.rng) {
             Some(member) => BootstrapStep::Join(*member),
             None if self.is_listening => BootstrapStep::Wait("listening for an existing cluster".into()),
@@ -69,8 +77,10 @@ impl Bootstrap<'_> {
         }
     }
 
-    /// Checks after a query whether the founders for which this server has voted are missing, and
-    /// whether those that it has rejected as missing are back.
+    /// Checks after a query whether the founders for which this server has voted are gone. All
+    /// seeds would wait for such founders forever. So if `lacks_founders` stays set for long, the
+    /// caller withdraws the vote, and this server refuses that list (`rejected_founders`) until the
+    /// founders are back.
     fn note_missing_founders(&mut self, waiting: &Responses) {
         let accepted = self.own_state.vote.accepted.as_ref();
         self.lacks_founders =
@@ -111,6 +121,7 @@ impl Bootstrap<'_> {
     fn why_not_to_propose(&self, waiting: &Responses) -> Option<String> {
         let mut addr_by_id = BTreeMap::new();
         for (addr, SeedMessage { digest, sender: Founder { id, .. }, .. }) in waiting {
+            // The digest is a hash of the settings for bootstrapping, which all seeds must share.
             if *digest != self.own_state.digest {
                 return Some(if self.settings.is_library {
                     format!(
@@ -126,6 +137,7 @@ impl Bootstrap<'_> {
             }
         }
 
+        // `expect` is the configured number of founders.
         let (seeds, expect) = (self.seeds.len(), self.settings.expect);
         if seeds < expect && self.settings.is_library {
             Some(format!(
@@ -167,8 +179,10 @@ impl Bootstrap<'_> {
         self.request_votes(SeedVote { promised, accepted: Some((promised, founders)) }, session_ids(waiting))
     }
 
-    /// Returns how many seeds must agree: a majority, and with a DNS name in `join` also as many as
-    /// are not known to be dead.
+    /// Returns how many seeds must agree. If `join` lists only IP addresses, all servers see the
+    /// same seeds, and a majority is enough. A DNS name may show each server only some of the
+    /// seeds, so that two majorities need not overlap. Then all seeds must agree, except for a
+    /// minority that has been silent for long (`dead`).
     fn quorum(&self) -> usize {
         let has_only_ip_seeds = self.file.members.iter().all(|seed| seed.host.parse::<IpAddr>().is_ok());
         let awaited = if has_only_ip_seeds { 0 } else { self.seeds.difference(&self.dead).count() };

@@ -39,7 +39,8 @@ const TICKLE_BURST_INTERVAL: Duration = Duration::from_millis(10);
 
 impl ConnectionResetter {
     /// Publishes the clients of the addresses that `held` returns to the other servers, until it
-    /// returns `None`.
+    /// returns `None`. `generation` is a random number that tells this run of the daemon from
+    /// earlier ones, whose lists have unrelated version numbers.
     pub(crate) async fn publish_clients(
         self,
         generation: u32,

@@ -56,7 +56,13 @@ pub fn load_at_start(
 ) -> Result<StartupState, InvalidCatalog> {
     let mut notes = Vec::new();
     let mut catalog = stored.unwrap_or_default();
+    // A stored layer omits the items with the key `global`, which belong to a federation of
+    // clusters. Without a federation, that key can be a plain setting of a script, so `localized`
+    // puts such items back. It is still the same file, so this uses the setter that leaves the rest
+    // of the catalog alone.
     catalog.set_file_tentatively(catalog.file().localized(local));
+    // A file with `bootstrap_expect` gives its settings only to a new cluster, so the operator is
+    // warned if the existing cluster has other settings.
     if let Some(warning) = local.bootstrap().and_then(|own| own.mismatch(catalog.file())) {
         notes.push(warning);
     }
@@ -64,6 +70,7 @@ pub fn load_at_start(
     if local.merges {
         defer_merge(&mut catalog, file);
     } else if !file.is_empty() && file.rank() < catalog.file().rank() {
+        // The rank of a layer is its version, and at equal versions any file outranks none.
         notes.push(format!(
             "ignoring the config file: its version {} is older than the cluster's version {}",
             file.version,
@@ -72,6 +79,8 @@ pub fn load_at_start(
     }
 
     let mut composed = compose::config(&catalog, local);
+    // This flag allows the running node to force a change of the voters. It may be true only if the
+    // file changes the voters at this very start, which `replace_file_or_keep_last` finds out.
     catalog.has_edited_voters = false;
     if !local.merges && replaces_file(file, &catalog) {
         composed = replace_file_or_keep_last(&mut catalog, file, local, composed, &mut notes);
@@ -156,6 +165,8 @@ fn replace_file_layer(
 
     let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
     let mut changes = CatalogTransaction::default();
+    // A file without `voters` must not give a vote to servers that had none. This call and the one
+    // below edit `catalog` directly, so `changes` needs no commit.
     changes.preserve_voters(catalog, &snapshot, stamp);
     if let Ok(config) = compose::config(catalog, local) {
         return Ok(config);
@@ -227,9 +238,10 @@ fn multi_voter_change_warning(before: &Config, after: &Config) -> Option<String>
 }
 
 impl StartupState {
-    /// Chooses the listen address: the first one that exists on this host (`is_here`) among the
-    /// address in the cluster's config, that of the server's `own` file, and that of its `last`
-    /// run. The other servers update the config when they receive from there.
+    /// Chooses the listen address. The candidates are the address in the cluster's config, the
+    /// address in the server's `own` file, and the address of its `last` run. The first one that
+    /// exists on this host (`is_here`) wins. If that is a new address, the other servers update the
+    /// config when they receive messages from it.
     pub fn listen(
         &mut self,
         local: &mut LocalSettings,

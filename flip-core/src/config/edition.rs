@@ -28,7 +28,8 @@ use super::{
 /// The newest edition.
 pub const EDITION: u64 = 2028;
 pub(super) const FIRST_EDITION: u64 = 2027;
-/// The first edition whose files are merged into the running config.
+/// The first edition in which `"reload": "merge"` is the default: a reload then applies only what
+/// was edited in the file, instead of replacing the running config.
 pub(super) const MERGING_EDITION: u64 = 2028;
 
 /// The shortest default of a check's `timeout`.
@@ -44,8 +45,8 @@ pub(super) struct Edition {
 }
 
 impl Edition {
-    /// Reads the edition of a file. An invalid value counts as the newest edition here, and is
-    /// reported by the key's row.
+    /// Reads the edition of a file. An invalid value counts as the newest edition here. The parser
+    /// reports the error when it reads the key `edition` along with all other keys.
     pub(super) fn of(root: &JsonNode) -> Self {
         let year = root.child("edition").map(|node| node.as_u64().unwrap_or(EDITION));
         Self { year: year.unwrap_or_default(), changes: BTreeSet::new() }
@@ -129,6 +130,8 @@ pub(super) fn apply_to_check(check: &mut Check, node: &JsonNode, fields: &Fields
         }
     }
 
+    // If neither `passes_on` nor the kind of the check says which servers should pass it, a server
+    // that fails it might be a healthy standby. From 2028 on, all servers must pass.
     if check.expected_passes().is_none() {
         let change = "a standby that fails a check is a fault (`passes_on`)";
         problems.edition.set_default_since(2028, &mut check.passes_on, Some(PassesOn::All), change);

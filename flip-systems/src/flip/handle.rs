@@ -38,8 +38,11 @@ pub struct Handle {
     config: Arc<RwLock<Arc<Config>>>,
     requests: mpsc::Sender<LoopRequest>,
     lifecycle: watch::Sender<LifecycleRequest>,
+    /// Weak, so that the channel closes when the node ends, even if handles remain.
     events: broadcast::WeakSender<NodeEvent>,
     history: HistoryReader,
+    /// True once the loop has started. Until then, `script_host` fails the requests of scripts,
+    /// because the start itself waits for scripts.
     pub(super) is_running: Arc<AtomicBool>,
     was_forgotten: Arc<AtomicBool>,
 }

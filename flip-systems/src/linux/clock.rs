@@ -16,10 +16,11 @@ pub enum Priority {
 /// Gives the calling thread priority over others, as far as this process is allowed to: SCHED_RR,
 /// else nice -10, else nothing.
 ///
-/// Profiles that probe every few milliseconds need this on a busy machine. Call it on the thread
-/// that runs the loop: other threads are not affected, and neither threads nor processes started
-/// later inherit it (SCHED_RESET_ON_FORK), so no hook runs in real time. The kernel reserves 5 % of
-/// the time for the rest of the machine whatever a real-time thread does (`sched_rt_runtime_us`).
+/// A node that probes its peers every few milliseconds needs this on a busy machine. Call it on the
+/// thread that runs the loop: other threads are not affected, and neither threads nor processes
+/// started later inherit it (SCHED_RESET_ON_FORK), so no hook runs in real time. The kernel
+/// reserves 5 % of the time for the rest of the machine whatever a real-time thread does
+/// (`sched_rt_runtime_us`).
 pub fn raise_priority() -> Priority {
     const NICE: i32 = -10;
 

@@ -100,6 +100,8 @@ impl Scripts for LuaChecks {
         };
 
         let engine = Arc::clone(&self.engine);
+        // The entry point decides whether a script that returns nothing fails the check. That
+        // depends on the config's `edition`.
         let entry = EntryPoint::for_queries_of(system);
         Box::pin(async move { hook_result(engine.call_entry_point(call, entry).await) })
     }

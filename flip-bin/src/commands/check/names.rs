@@ -26,6 +26,8 @@ pub(super) struct NameReport {
 /// Resolves the names of servers and of seeds (the members through which a new server joins), and
 /// sets the addresses of the servers in the config.
 pub(super) fn resolve_hosts(bundle: &mut ConfigBundle) -> std::io::Result<NameReport> {
+    // `flip check` may run on a host that is none of the config's servers. `config.me` is then the
+    // first server, whose name need not resolve to this host.
     let is_server = !bundle.elsewhere;
     let config = &mut bundle.config;
     let named_seeds = bundle.members.iter().filter(|seed| seed.host.parse::<IpAddr>().is_err());

@@ -35,7 +35,8 @@ pub struct RunConnection {
 pub enum RunEvent {
     /// Whether the command may run, and the fencing token of the lease.
     LeaseStatus(LeaseStatus, Option<u64>),
-    /// The commands to run before the address is added.
+    /// The item's prerequisites (its key `first`): commands that must succeed before the daemon
+    /// adds the item's address to this host.
     First(Vec<StartStopCommands>),
     /// The daemon refuses the request.
     Refused {
@@ -47,7 +48,9 @@ pub enum RunEvent {
 }
 
 impl RunConnection {
-    /// Connects to the daemon and subscribes to the lease of an item.
+    /// Connects to the daemon and subscribes to the lease of an item. `query` has the present state
+    /// of this `flip run`, such as whether its command runs already, so that a new connection can
+    /// continue where a lost one ended.
     pub fn open(socket: &Path, item: &str, query: &RunQuery) -> io::Result<Self> {
         let mut socket = connect(socket)?;
 
@@ -60,11 +63,12 @@ impl RunConnection {
             extra_query += &format!("&token={token}");
         }
         if *first {
-            // Send these two only if needed, like `token` above, because older daemons refuse them.
+            // Like `token`, these two are sent only if needed, because older daemons refuse them.
             extra_query += &format!("&first=true&ready={ready}");
         }
 
-        // HTTP/1.0, so that the response is not chunked.
+        // HTTP/1.0, so that the response is not chunked. The declared length is more than all
+        // reports can add up to, so the body stays open.
         let request = format!(
             "POST /v1/run/{}?grace_ms={grace_ms}&runs={runs}{extra_query} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {MAX_RUN_BODY_BYTES}\r\n\r\n",
             percent_encode(item),
@@ -167,6 +171,8 @@ fn protocol_error() -> io::Error {
 /// Parses a server-sent event. Returns `None` if it can be ignored, such as a keepalive.
 fn parse_event(event: &str) -> io::Result<Option<RunEvent>> {
     let Some(kind) = event_field(event, "event") else { return Ok(None) };
+    // Only `here` (the command may run) and `leaving` (it must stop) carry a lease. `away` means
+    // that this server does not hold the item, and `unknown` that there is no such item.
     let lease = parse_data::<RunDeadline>(event).ok();
     let deadline = || lease.map(Deadline::from).ok_or_else(protocol_error);
 
@@ -176,7 +182,8 @@ fn parse_event(event: &str) -> io::Result<Option<RunEvent>> {
         "away" => LeaseStatus::Away,
         "here" => LeaseStatus::Here(deadline()?),
         "leaving" => LeaseStatus::Leaving(deadline()?),
-        // The reason why the stream ends; the connection is opened again.
+        // The daemon says why it ends the stream. That needs no event, because the caller connects
+        // again when the connection closes.
         "error" => {
             parse_data::<Value>(event)?;
             return Ok(None);

@@ -136,6 +136,8 @@ impl GlobalItem {
         let mut entry = self.settings.clone();
         if is_ip {
             entry.entry("ip").or_insert_with(|| self.name.as_str().into());
+            // The flag tells a merge of the cluster's config file that the federation added this
+            // item.
             entry.insert("global".to_owned(), true.into());
         } else if entry.keys().all(|key| key == "name") {
             return self.name.as_str().into();

@@ -39,7 +39,8 @@ use crate::shared::status_queries::is_active_on;
 
 /// How often the site's state and the leadership are checked.
 const LEADER_TICK_INTERVAL: Duration = Duration::from_millis(500);
-/// The lease duration for global items: longer than a failover of the site leader takes.
+/// The lease duration for global items, which move between sites. It is longer than a failover of
+/// the site leader takes.
 const LEASE_MS: u64 = 15_000;
 
 /// Acts as site leader whenever this server holds the site's address.
@@ -81,6 +82,8 @@ async fn run_as_leader(federation: &FederationHandle, cluster_node: &Handle) {
 
     let leader = lock(&federation.0.leader).take();
     if let Some(leader) = leader {
+        // The node is aborted instead of leaving, because the site keeps its items and its place in
+        // the federation. The next leader resumes from the stored state.
         leader.site_node.abort();
         leader.site_node.ended().await;
     }
@@ -120,6 +123,10 @@ async fn run_generation(federation: &FederationHandle, cluster_node: &Handle) ->
     let (request_sender, mut requests) = mpsc::unbounded_channel();
     let store = Arc::new(SiteStore::new(cluster_node.clone(), stored.clone()));
 
+    // The node resumes with what an ordinary node would read from its disk: the encryption keys,
+    // the `marks` (such as which sites are drained), the longest lease that it may have granted,
+    // and its state as a voter. `SiteNodeHooks` saves their changes in `store`, and passes on the
+    // requests of other nodes.
     let longest_lease = Duration::from_millis(stored.lease_ms);
     let builder = Flip::builder(Arc::new(config))
         .registry(registry)
@@ -154,6 +161,7 @@ async fn run_generation(federation: &FederationHandle, cluster_node: &Handle) ->
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(error) => Err(error.to_string()),
             },
+            // The leader asks for a new generation. The abort ends `running`, and so this loop.
             () = leader.restart.notified() => leader.site_node.abort(),
             Some(request) = requests.recv() => {
                 tokio::spawn(respond(Arc::clone(&leader), request));

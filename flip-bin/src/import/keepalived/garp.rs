@@ -8,6 +8,7 @@ use crate::import::address::seconds_to_millis;
 /// Reads a setting for gratuitous ARP, whose name is given without `vrrp_`, into `announce` in
 /// `keys`. Returns false for any other setting, and for an invalid value.
 pub fn read_garp_setting(word: &str, value: &str, keys: &mut Map<String, Value>) -> bool {
+    // The limits are those that flip's config accepts (`ANNOUNCE_*` in `config::bounds`).
     let (key, value) = match word {
         "garp_master_repeat" => ("count", value.parse::<u64>().ok().map(|count| json!(count.clamp(1, 50)))),
         // A delay of 0 means that the announcements are not repeated.

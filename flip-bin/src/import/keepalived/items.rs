@@ -1,5 +1,6 @@
-//! Builds flip's items from drafts. A *draft* lists how each host describes one VRRP instance or
-//! sync group. It becomes one item, or several if it has too many addresses for one.
+//! Builds flip's items from drafts. A *unit* is a VRRP instance or a sync group in the config of
+//! one host, and a *draft* lists the matching units of all hosts. A draft becomes one item, or
+//! several if it has too many addresses for one.
 //!
 //! Items with addresses go into the system `ip`. An instance that has only notify scripts gets a
 //! system of its own, whose hooks are those scripts.

@@ -25,10 +25,11 @@ const PORTS_PER_DATAGRAM: u16 = 1024;
 /// Datagrams that were rewritten on their way, by server.
 #[derive(Debug, Default)]
 pub(crate) struct NatDetector {
-    /// The source addresses of live sessions, if they differ from the config, and when they were
-    /// last seen.
+    /// For each server whose accepted datagrams come from an unexpected address: that address, and
+    /// when it was last seen.
     rewritten_sources: BTreeMap<usize, (SocketAddr, Time)>,
-    /// The searches for the addresses that unopened datagrams were sealed for.
+    /// For each server whose datagrams fail authentication (do not *open*): the search for the
+    /// address that they were sealed for.
     searches: BTreeMap<usize, SealSearch>,
 }
 
@@ -86,16 +87,20 @@ impl Ctx {
     /// was known, or if the server has moved to its configured address. Any other unexpected source
     /// counts as rewritten.
     pub(crate) fn record_source(&mut self, server: usize, from: SocketAddr) {
+        // If a session with the server was set up at a new address and is now the one in use, that
+        // address becomes the known one first, so that it does not count as rewritten.
         self.follow_live_session(server);
 
         let known = self.addr_of(server);
         let is_unresolved = known.ip().is_unspecified();
-        // The server has moved, and the config has its new address. This needs the config to be
-        // newer than the known address: otherwise another server may be at the configured one by
-        // now, and pass the datagram on.
+        // A datagram from the configured address proves a move only if the config is newer than the
+        // known address. Otherwise the server may have left the configured address, and another
+        // server that is there now may have passed the datagram on.
         let has_moved = self.address_predates_config(server) && from == self.config.servers[server].addr;
 
         if is_unresolved || has_moved {
+            // With `true`, an address other than the configured one would be written into the
+            // config. That is only for a server that was seen to move.
             let was_live = false;
             self.record_address(server, from, was_live);
         } else if from != known {
@@ -112,6 +117,7 @@ impl Ctx {
     pub(crate) fn diagnose_seal_mismatch(&mut self, from: SocketAddr, data: &[u8]) {
         let Some(head) = data.first_chunk::<HEADER_LEN>() else { return };
         let Some(server) = self.config.servers.position_of_sender(from) else { return };
+        // The filter has the keys with which this server checks the MAC of a header.
         let filter = self.channel.seals.filter();
 
         let search = self.channel.nat.searches.entry(server).or_insert_with(|| SealSearch::new(self.now));
@@ -127,7 +133,8 @@ impl Ctx {
         }
         let Some(first_port) = search.next_port else { return };
 
-        // The first datagram with a known key is checked against the addresses of all servers.
+        // The first datagram with a known key is checked against the addresses of all servers. It
+        // is the first if `mismatch` still blames the key, as it does in a new search.
         if matches!(search.mismatch, SealMismatch::OtherKey | SealMismatch::FileKey) {
             search.mismatch = SealMismatch::SameKey;
             let mut configured = self.config.servers.iter().map(|server| server.addr);

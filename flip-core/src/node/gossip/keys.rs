@@ -32,6 +32,7 @@ impl Gossip {
         let ring = cx.channel.seals.ring();
         let plan = match command {
             Command::KeyAdd { key } => plan_addition(ring, key),
+            // This adds the key in this server's config file to the ring again.
             Command::KeyAddOwn => plan_addition(ring, &cx.config.key),
             Command::KeyUse { id } if *id == ring.active() => {
                 return cx.complete_command(request, Ok(format!("key {id:02x} is already in use")));

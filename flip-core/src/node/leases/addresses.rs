@@ -9,10 +9,13 @@
 //!  Claim.items:  (item, counter) (address, 0) (address, 0) (item, counter) (address, 0) …
 //! ```
 //!
-//! A claim names its addresses, and a voter promises each address under one item at a time. So the
-//! rule holds whichever configs the two claimants and the voter run, and across their restarts. No
-//! claim has the counter 0. An older release (a547dcd) skips these entries as unknown items and
-//! sends none: for its claims, the voter takes the addresses from its own config.
+//! No claim has the counter 0, so that counter marks an address. A *voter* is a server that grants
+//! leases, and a *promise* is its record of a grant. A voter promises each address under one item
+//! at a time. Because the claim itself names the addresses, this works even if two claimants and
+//! the voter all run different configs, or restart.
+//!
+//! An older release (a547dcd) skips the address entries as unknown items, and sends none. For its
+//! claims, the voter takes the addresses from its own config.
 //!
 //! `former_leases` covers an address that moves to an item without a lease.
 
@@ -54,7 +57,8 @@ pub(super) struct LeasedAddresses {
     /// differently, so only the names of the items tell such addresses apart. Claims leave them
     /// out.
     ambiguous: BTreeSet<IpAddr>,
-    /// Addresses that no `drop` item has any more, and when a lease from before that is over.
+    /// Addresses that have left the items that need a lease (`"isolated": "drop"`), each with the
+    /// time at which its last lease is over. Only `former_leases` reads this.
     vacated: BTreeMap<IpAddr, Time>,
 }
 
@@ -103,7 +107,8 @@ impl NodeLeases {
     }
 
     /// Decides a claim as a voter. It is refused while one of its addresses is promised under
-    /// another item, or another version of its system has promises.
+    /// another item. It is also refused while there are promises for another version of its system,
+    /// that is, for a system which replaces it or which it replaces (see `versions`).
     pub(super) fn decide_claim(&mut self, cx: &Ctx, members: &Membership, claim: ItemClaim) -> ClaimDecision {
         let ItemClaim { position, claimant, epoch, lease, addresses } = claim;
         if let Err(wait) = self.try_switch_version(cx, cx.item_index.item(position).system) {
@@ -137,7 +142,9 @@ impl NodeLeases {
         }
 
         for address in &addresses.ids {
-            // A renewal would revive the expired promise of the address's former item.
+            // A renewal by the former holder would revive the expired promise of the address's
+            // former item, and two items would then cover the address. So that promise is
+            // forgotten.
             if let Some(former) = items.insert(*address, id)
                 && let Some(other) = cx.item_index.find(former)
                 && self.voter.promised_to(other, cx.now).is_none()

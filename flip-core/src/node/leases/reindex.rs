@@ -1,5 +1,9 @@
 //! Carries the state of the leases over to a new config, in which items and servers may have other
 //! positions. `IndexMap` translates the old positions to the new ones.
+//!
+//! A node has two roles. As a `holder`, it *claims* leases on items. As a `voter`, it grants the
+//! claims of servers, and keeps a *promise* for each grant. Both keep tables by the position of an
+//! item in the `ItemIndex`, which numbers the items of all systems.
 
 use crate::base::limits;
 use crate::base::time::Time;
@@ -18,13 +22,16 @@ impl NodeLeases {
         (config, granters): (&Config, &[usize]),
         now: Time,
     ) {
+        // Leases that are *attached* share one deadline (`shared`), which knows them by their old
+        // positions. So each lease gets its own deadline back, and `shared` starts anew below.
         self.detach_all();
 
         let items = new.len();
         let new_position =
             |before: usize| if to.keeps_items() { Some(before) } else { new.find(old.id(before)) };
         let lease = self.conditions.lease(config);
-        // The pattern names every field, so that a new one cannot be overlooked here.
+        // The pattern names every field, so that a new one cannot be overlooked here. The fields
+        // with `_` need no translation.
         let Self {
             voter,
             longest_promise: _,
@@ -59,11 +66,16 @@ impl NodeLeases {
             deferred_votes: _,
         } = self;
 
+        // This set only caches which systems have passed the check in `versions`, so it is dropped,
+        // and the next claim repeats the check.
         promised_versions.clear();
+        // Each claim has a fencing token, with the votes for that token by the voter's position.
         rekey(&mut tokens.0, new_position);
         for token in tokens.0.values_mut() {
             to.by_server(&mut token.votes);
         }
+        // The counter keeps the last accepted token of each item, and some items may be gone now.
+        // Dropping all entries is safe, because it then accepts only tokens above all known ones.
         token_counter.forget_items();
 
         if !to.keeps_items() || !to.keeps_servers() {
@@ -84,11 +96,14 @@ impl NodeLeases {
         rekey(kernel_lifetimes, new_position);
         *reported_as_held = std::mem::take(reported_as_held).into_iter().filter_map(new_position).collect();
         rekey(first_lease_deadlines, new_position);
+        // A call that refreshes address lifetimes may be running. Each `item` is a place in that
+        // call, and stays. Only `at`, which refers to the config, is translated.
         for call in refreshes.values_mut() {
             let known = call.drain(..).filter_map(|(item, at)| Some((item, to.item(at)?)));
             *call = known.collect();
         }
 
+        // The remaining fields follow from the new config.
         *in_use = uses_leases_or_lifetimes(config);
         *has_many_holders = config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS;
         self.set_length(lease);

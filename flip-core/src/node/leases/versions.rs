@@ -14,6 +14,7 @@ impl NodeLeases {
     /// Makes a system the only version for which this voter has promises. If another version still
     /// has a promise, the error is the time for which that promise lasts.
     pub(super) fn try_switch_version(&mut self, cx: &Ctx, system: usize) -> Result<(), Duration> {
+        // The set has the systems whose other versions are already known to have no promises here.
         if self.promised_versions.contains(&system) {
             return Ok(());
         }
@@ -23,12 +24,14 @@ impl NodeLeases {
             (0..cx.config.systems[system].items.len()).map(move |item| ItemRef { system, item })
         });
         let items = items.map(|at| (cx.item_index.at(at), cx.item_id(at)));
+        // An orphaned promise is one to a server that the config no longer lists.
         let mut waits = items.clone().map(|item| self.voter.promised_or_orphaned_for(item, cx.now));
         if let Some(wait) = waits.find(|wait| !wait.is_zero()) {
             return Err(wait);
         }
 
-        // A renewal would revive an expired promise.
+        // All promises of the other versions have expired, but a renewal by their holder would
+        // revive them, so they are forgotten.
         for (position, id) in items {
             self.voter.forget(position, id);
         }

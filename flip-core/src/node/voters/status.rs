@@ -1,8 +1,10 @@
-//! Builds this node's *status*, and sends it to other servers. A status has a summary of the voter
-//! set, the random id of the state dir (the *disk*), and whether the server can vote.
+//! Builds this node's *status*, and sends it to other servers. The servers agree on a *voter set*,
+//! the servers whose majority grants leases, and they follow each other's progress by these
+//! statuses. A status has a summary of the sender's set and the random id of its state dir
+//! (the *disk*), and says whether the sender can vote.
 //!
-//! - `send_status` runs with each periodic digest, and whenever another server turns out to be
-//!   behind.
+//! - `send_status` runs with the periodic gossip (the digest), and whenever another server turns
+//!   out to be behind.
 //! - `announce_status` sends it to the voters after each change.
 //! - `poll_statuses` asks for the statuses that a proposal of a new set needs.
 //!
@@ -31,7 +33,8 @@ const MAX_POLL_DELAY: Duration = Duration::from_secs(2);
 const MAX_POLLED_SERVERS: usize = 64;
 
 impl VoterAgreement {
-    /// Sends this node's status to a server.
+    /// Sends this node's status to a server. If clusters have ever merged, the lowest fencing token
+    /// that is still valid goes with it.
     pub(crate) fn send_status(&self, base: &mut LowerLayers, replica: &ReplicaManager, to: usize) {
         let status = self.status_for(base, replica, to);
         base.cx.send_to_voter(to, &VoterMessage::Status { status, want: false });
@@ -45,7 +48,8 @@ impl VoterAgreement {
         Self::send_min_token(base, to);
     }
 
-    /// Returns this node's status, with the disk and the revision that it has seen of the receiver.
+    /// Returns this node's status for one receiver. It includes what this node has seen of that
+    /// receiver: its disk, and the highest revision of its stored state.
     fn status_for(&self, base: &LowerLayers, replica: &ReplicaManager, to: usize) -> VoterStatus {
         let seen = self.peers.get(&base.cx.config.servers[to].id).and_then(|peer| peer.seen);
         VoterStatus { seen, ..self.status(base, replica) }
@@ -54,12 +58,15 @@ impl VoterAgreement {
     /// Returns this node's status, without what it has seen of the receiver.
     pub(super) fn status(&self, base: &LowerLayers, replica: &ReplicaManager) -> VoterStatus {
         let now = base.cx.now;
+        // `self.state` is in memory, and `stored` is its last copy that was written to the present
+        // disk. That copy may still have an earlier set.
         let stored = self.writer.stored.as_ref().filter(|stored| stored.disk == self.state.disk);
         let is_stored = stored.is_some_and(|stored| stored.source.summary() == self.state.source.summary());
         let is_disk_failing = self.writer.is_failing || replica.has_unstored_entries();
 
         // This node cannot vote without a complete catalog (the replicated config): it would lack
-        // edits that it has acknowledged, and would not know how long leases are.
+        // edits that it has acknowledged, and would not know how long leases are. The catalog does
+        // not count either if its cluster has met another cluster and yielded to it.
         let catalog = replica.catalog_digest();
         let has_catalog = catalog.is_some_and(|catalog| catalog.complete) && !replica.has_yielded();
         let goal = match &self.goal {
@@ -67,7 +74,8 @@ impl VoterAgreement {
             _ => 0,
         };
 
-        // The remaining time of the promises is rounded up.
+        // This is how long promises under earlier sets may still last, rounded up. The quarantine
+        // covers the promises of this server's earlier runs.
         let promises = self.promises_end.max(base.leases.quarantine_end()).since(now);
         let promises_ms =
             u32::try_from(millis(promises) + u64::from(!promises.is_zero())).unwrap_or(u32::MAX);
@@ -102,7 +110,10 @@ impl VoterAgreement {
             ..status
         };
         let repeats = match &self.state.source {
+            // This node has started without state, and knows no set yet.
             VoterSource::Unfounded => true,
+            // The voters come from the config, for the sake of older releases, so no set is
+            // awaited.
             VoterSource::Legacy { .. } => false,
             VoterSource::Member(set) => !set.is_settled(),
         };
@@ -155,6 +166,7 @@ impl VoterAgreement {
         for server in needed.iter().copied().filter(is_up) {
             let has_status =
                 self.peers.get(&config.servers[server].id).is_some_and(|peer| peer.status.is_some());
+            // A server of a release before `AGREEMENT_VERSION` would never send a status.
             if !has_status && !base.members.answers_below_version(server, AGREEMENT_VERSION) {
                 servers.push(server);
             }

@@ -27,6 +27,7 @@ impl ConfigFiles {
 
         let key = key_file.as_ref().map(|key_file| key_file.content.as_slice());
         let mut bundle = self.load(key).map_err(ReadError::Config)?;
+        // The key is kept so that a reload can tell whether the files now have another one.
         bundle.files.key = Some(bundle.config.key.clone());
 
         if let Some(warning) = key_file.and_then(|key_file| key_file.warning(&source)) {
@@ -63,6 +64,8 @@ impl ConfigFiles {
             scripts: &named_scripts,
         };
 
+        // `members` are the addresses under `join`. For a join config, `config` describes a cluster
+        // of this server alone, and `entry` is this server's entry for the cluster's `servers`.
         let mut joining = None;
         let config::LoadedConfig { config, warnings, members } = if config::is_join_config(source.text) {
             let config::JoinConfig { config, entry, members, warnings } =
@@ -85,6 +88,8 @@ impl ConfigFiles {
             files: self.clone(),
             joining,
             members,
+            // `read_config` sets this later, if it reads the config for inspection on a host that
+            // is none of the config's servers.
             elsewhere: false,
         })
     }
@@ -102,7 +107,8 @@ impl ConfigFiles {
         let mut lookups = Vec::new();
         for name in self.script_names.names.iter().cloned().chain(others) {
             let mut lookup = load_script(&dir, &name, scripts);
-            // Without the feature, the name can only be meant as a handler of this program.
+            // A build without Lua runs no scripts, so the name was probably meant as a native
+            // handler.
             if !cfg!(feature = "lua")
                 && let ScriptLookup::Invalid(why) = &mut lookup
             {

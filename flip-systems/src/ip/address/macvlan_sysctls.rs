@@ -87,6 +87,7 @@ impl AddressState {
                 set_macvlan_sysctls(&link.name);
             }
         } else if self.sysctl_restores.count == MAX_SYSCTL_RESTORES + 1 {
+            // Only the first refusal within a window is logged.
             tracing::warn!(
                 "another program keeps resetting rp_filter on {first}, which makes the floating IP on that \
                  link unreachable: set net.ipv4.conf.flip*.rp_filter = 2 in /etc/sysctl.d"

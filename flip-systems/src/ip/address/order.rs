@@ -6,7 +6,8 @@
 //! floating addresses. `restore_address_order` then deletes each floating address and adds it
 //! again, which moves it to the end.
 //!
-//! `item` is an index into `AddressState::items`.
+//! An `address_index` is an index into `AddressState::addresses`. The `mark` is the `IFA_PROTO`
+//! value by which this daemon recognises the addresses that it has added.
 
 use std::io;
 
@@ -21,7 +22,8 @@ use super::{AddressOwner, InterfaceAddress};
 use crate::ip::{AddressState, address};
 
 impl AddressState {
-    /// Returns whether an address of the host is on the link of an item.
+    /// Returns whether an entry is one of the host's own IPv4 addresses, on a link that also has an
+    /// address of an item. The order needs a check when such an entry is added.
     pub(crate) fn shares_link_with_item(&self, kernel_entry: &InterfaceAddress) -> bool {
         let mut installed = self.addresses.iter().filter_map(|address| address.installed);
         kernel_entry.owner == AddressOwner::Host

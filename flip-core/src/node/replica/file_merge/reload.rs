@@ -16,7 +16,8 @@ use crate::node::replica::edits::{read_file, refuse_if_leaving};
 use crate::node::replica::{AnswerAfter, EditRequest, ReplicaManager, RequestedChange};
 
 impl ReplicaManager {
-    /// Handles a reload: queues its file, or refuses it.
+    /// Handles a reload: queues its file, or refuses it. `scope` says how much of the file counts:
+    /// only the keys that its author has changed, or everything (`flip reload --replace`).
     pub(crate) fn on_file_command(
         &mut self,
         base: &mut LowerLayers,
@@ -29,6 +30,8 @@ impl ReplicaManager {
         };
 
         if ReloadMode::of_text(text) == ReloadMode::Replace {
+            // The option `--replace` is only for files that are merged. This file replaces the
+            // config by having a higher `version`.
             if scope == MergeScope::Everything {
                 let why = format!("nothing was changed: {}", FileRefusal::NotMerged);
                 return self.answer_edit(base, requester, Err(why.into()));
@@ -38,6 +41,7 @@ impl ReplicaManager {
 
         let request = self.read_reload(base, text, scripts, scope).and_then(|change| {
             let request = EditRequest { requester, force, ..EditRequest::internal(change, base.cx.now) };
+            // This refuses a change that the release of some member could not read.
             self.check_supported(base, request)
         });
         match request {
@@ -66,10 +70,10 @@ impl ReplicaManager {
     fn queue_reload(&mut self, base: &mut LowerLayers, request: EditRequest) {
         let Some(replica) = &mut self.replica else { return };
 
-        // The file with which this server has started may be unmerged yet. It is outdated now, and
-        // must not be merged later if this reload fails.
-        // But if that file was refused, it stays, because the server counts as degraded until some
-        // file works.
+        // The file with which this server has started may still wait to be merged. If the reloaded
+        // file differs, the waiting one is outdated, and is dropped so that it is not merged after
+        // this reload has failed. But a waiting file that was refused (`file_rejection`) stays,
+        // because the server counts as degraded until some file works.
         if let RequestedChange::MergeFile(merge) = &request.change
             && replica.catalog.file_rejection.is_none()
         {
@@ -77,12 +81,17 @@ impl ReplicaManager {
         }
 
         replica.file_merges.reloads.push((request, base.cx.now));
+        // The first poll is due at once. If it queues the edit, `write_next` begins to write it.
+        // Otherwise the timer polls again.
         replica.file_merges.next_poll = base.cx.now;
         self.poll_file_merges(base);
         self.write_next(base);
         self.schedule_catalog_timer(base);
     }
 
+    /// Queues each waiting reload that is ready as an edit, and fails those whose deadline has
+    /// passed. Unless it is forced or its file is unchanged, a reload is ready once this server has
+    /// all edits from before its arrival (`since`). `has_latest_edits` also starts to pull them.
     pub(super) fn poll_reloads(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &mut self.replica else { return };
         for (request, since) in std::mem::take(&mut replica.file_merges.reloads) {
@@ -91,6 +100,7 @@ impl ReplicaManager {
             let Some(replica) = &mut self.replica else { return };
 
             if is_ready {
+                // The wait may have used up most of the first deadline, so the edit gets a new one.
                 let deadline = base.cx.now + limits::PROPOSAL_TTL;
                 replica.queued.requests.push_back(EditRequest {
                     deadline,

@@ -33,6 +33,8 @@ impl IpManager {
     ) -> MacOwner {
         let now = clock::now();
         let owner = state.conflicts.member_macs.owner_of(mac, state.local_macs(), now);
+        // `Foreign` only means so far that nothing else is known about `mac`, so it needs the
+        // requests as much as `Unknown` does.
         if !matches!(owner, MacOwner::Unknown | MacOwner::Foreign) {
             return owner;
         }
@@ -52,9 +54,10 @@ impl IpManager {
             return MacOwner::Foreign;
         }
 
-        // Some members have not reported their MAC addresses, and `mac` may belong to one of them.
-        // Such a member is ruled out if it is down and the host with `mac` did not answer for that
-        // member's own IP address.
+        // The owner is still `Unknown`: this daemon has started only recently, and some members
+        // have not reported their MAC addresses, so `mac` may belong to one of them. Such a member
+        // is ruled out if it is down and the host with `mac` did not answer for that member's own
+        // IP address.
         let members = &state.conflicts.member_macs;
         let are_members_ruled_out = members.unreported_members().all(|server| {
             !up.contains(&server) && members.did_not_answer_for(mac, state.peer_addresses(server), now)

@@ -34,15 +34,20 @@ impl RetainedPrivileges {
     }
 }
 
-/// Returns the plan that suffices for two configs of one server.
+/// Returns the plan that suffices for two configs of one server. The daemon passes the cluster's
+/// config as `one`, whose user counts, and the file that it has yet to merge as `other`.
 pub fn combine(one: PrivilegePlan, other: PrivilegePlan) -> PrivilegePlan {
     PrivilegePlan {
         user: one.user,
         // If either plan keeps everything (`None`), so does the result.
         keep: one.keep.zip(other.keep).map(|(one, other)| union(one, other)),
+        // Of the kept capabilities, `vital` are those that the config certainly needs, and
+        // `pass_on` those that child processes get.
         vital: union(one.vital, other.vital),
         pass_on: union(one.pass_on, other.pass_on),
         no_new_privileges: one.no_new_privileges && other.no_new_privileges,
+        // `programs` tells the operator why the daemon runs external programs, so one reason is
+        // enough.
         programs: one.programs.or(other.programs),
     }
 }
@@ -69,6 +74,7 @@ pub fn prepare_state_dirs(plan: &PrivilegePlan, paths: &DaemonPaths) -> anyhow::
     if geteuid().is_root() {
         // Other users may pass through the folder, but not list it.
         create_dir(&paths.state_dir, 0o711)?;
+        // A daemon that keeps all its capabilities can use the directory whoever owns it.
         if plan.keep.is_some() {
             chown_server_dir(paths, identity.as_ref())?;
         }
@@ -85,6 +91,8 @@ fn create_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
 
 /// Returns the privileges of the daemon as `flip status` shows them.
 fn status(plan: &PrivilegePlan, held: ProcessPrivileges) -> PrivilegeStatus {
+    // The daemon keeps everything either because it runs external programs and the config sets no
+    // limit, or because the config says so.
     let kept_everything = match (&plan.keep, &plan.programs) {
         (Some(_), _) => None,
         (None, Some(programs)) => {
@@ -117,7 +125,8 @@ fn chown_server_dir(paths: &DaemonPaths, identity: Option<&Identity>) -> anyhow:
     create_dir(dir, 0o700)?;
 
     let (uid, gid) = identity.map_or((0, 0), |identity| (identity.uid, identity.gid));
-    // Binding the socket reports any error later.
+    // The directory for the API's read-only socket is created while this process is still root. An
+    // error is ignored here, because binding the socket reports it later.
     let _ = paths::create_read_only_socket_dir(&paths.state_dir, uid, gid);
 
     let name = identity.map_or("root", |identity| &identity.name);

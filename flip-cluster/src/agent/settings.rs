@@ -86,6 +86,8 @@ impl Settings {
         if self.expect.is_some_and(|expect| expect > seed_count) {
             return Err(Error::invalid(format!("expect: only {seed_count} seeds are listed")));
         }
+        // `recover_after` replaces lost voters once DNS no longer lists them. Fixed addresses
+        // cannot show that.
         if self.recover_after.is_some() {
             return Err(Error::invalid(
                 "recover_after needs a DNS name among the seeds; add one, or use `force_quorum` instead",

@@ -1,5 +1,6 @@
-//! Plans the rounds that spread the items of programs evenly over the available members.
-//! A *program* is an application that embeds flip as a library.
+//! Plans the rounds that spread the items of programs evenly over the available members. A
+//! *program* is an application that embeds flip as a library. A *system* is a list of items, and
+//! the *catalog* is the replicated config.
 //!
 //! An item's *home* is the server to which the item belongs when all is well. A *round* is one
 //! write of new homes to the catalog. One voter calls `next_round` (see `node::replica::balancer`)
@@ -150,7 +151,8 @@ impl<S: BalanceSource> Round<'_, S> {
         let system = &self.config.systems[self.system];
         let spec = &system.items[item];
         let has_constraint = spec.prefer.is_some() || spec.placing.is_some();
-        // Without automatic failback, an item stays on the server that holds it.
+        // Without automatic failback, an item stays on the server that holds it. `stay` is set if
+        // the catalog has recorded such a server for the item.
         let stays_with_holder = spec.policy.failback != Failback::Auto
             && (spec.stay.is_some() || !self.source.was_never_held(self.item_ref(item)));
         if has_constraint || stays_with_holder {
@@ -158,6 +160,7 @@ impl<S: BalanceSource> Round<'_, S> {
         }
 
         let home = &self.config.servers[self.homes[item]].id;
+        // A home that an operator has chosen with `flip move` stays too.
         !self.catalog.is_chosen_home(&system.name, &spec.name, home)
     }
 

@@ -1,5 +1,6 @@
-//! The released way to make and drive a node, as an adapter around [`Node::restore`] and the types
-//! of [`crate::interface`]. flip's own drivers do not use it.
+//! The released API for making and driving a node (the state machine of one server), as an adapter
+//! around [`Node::restore`] and the types of [`crate::interface`]. flip's own drivers do not use
+//! it.
 //!
 //! "Released" means published in an earlier release of this crate, so these names and signatures
 //! have to stay. A *driver* is the code that does the node's I/O: it passes each `Input` to
@@ -75,14 +76,15 @@ impl Node {
 
 /// State of earlier generations and of the host, for a node that has just been made.
 impl Node {
-    /// Gives the node its catalog, which must be what its disk has, and the settings of its own
-    /// config file. Call it before the first input. A node without a catalog refuses edits.
+    /// Gives the node its *catalog* (its copy of the replicated config), which must be what its
+    /// disk has, and the settings of its own config file. Call it before the first input. A node
+    /// without a catalog refuses edits.
     pub fn set_catalog(&mut self, catalog: Catalog, local: LocalSettings) {
         self.parts.restore_catalog(catalog, local);
     }
 
-    /// Restores the last content of `Output::StoreMarks` from an earlier generation. Call it right
-    /// after [`Node::new`].
+    /// Restores the flags of servers and items, such as that a server is drained: the last content
+    /// of `Output::StoreMarks` from an earlier generation. Call it right after [`Node::new`].
     pub fn set_flags(&mut self, flags: &StoredFlags) {
         self.parts.base.gossip.load_flags(&self.parts.base.cx, flags);
     }
@@ -94,8 +96,9 @@ impl Node {
         self.parts.base.leases.set_longest_lease(&self.parts.base.cx, lease);
     }
 
-    /// Sets whether the servers are the sites of a federation. Then hints and refusals name
-    /// commands for it.
+    /// Sets whether each "server" is a whole cluster in a *federation*, a group of clusters that
+    /// fail items over between each other. Hints and refusals then name the commands for a
+    /// federation.
     pub const fn set_global(&mut self, global: bool) {
         self.parts.base.cx.is_federation = global;
     }
@@ -112,9 +115,10 @@ impl Node {
         self.parts.replica.set_retained_privileges(kept);
     }
 
-    /// Sets whether the length of promises can be stored, from which the next generation computes
-    /// its quarantine (rule R4). If the disk is not writable, this node promises nothing, and
-    /// leases depend on the other voters.
+    /// Sets whether the driver can store `Output::StoreLease`. After a restart, a voter grants
+    /// nothing until the leases that it has promised before are over (rule R4), so it has to know
+    /// their length. If that cannot be stored, this node promises nothing, and leases depend on the
+    /// other voters.
     pub const fn set_remembered(&mut self, persistent: bool) {
         self.parts.base.leases.set_persistent(persistent);
     }
@@ -129,14 +133,14 @@ impl Node {
         self.parts.items.adopt_leftovers(&mut self.parts.base, items);
     }
 
-    /// Records that commands of an earlier generation may still run here, under the leases of that
-    /// time. No lease is released before those have ended. Call it before the first input, and
-    /// after [`Node::set_longest_lease`].
+    /// Records that processes which an earlier generation started for its items may still run here,
+    /// under the leases of that time. No lease is released before those have ended. Call it before
+    /// the first input, and after [`Node::set_longest_lease`].
     pub fn set_commands_left(&mut self) {
         self.parts.base.leases.set_commands_left(&self.parts.base.cx);
     }
 
-    /// Sets how many commands of each item run here, for the status.
+    /// Sets how many commands (processes of `flip run`) run here for each item, for the status.
     pub fn set_commands(&mut self, commands: BTreeMap<ItemId, usize>) {
         self.parts.set_host_state(HostState::RunningCommands(commands));
     }
@@ -149,9 +153,10 @@ impl Node {
         }
     }
 
-    /// Reports when a running `alive` hook wants the next call. After an error that is a call of
-    /// the hook itself (`flip.later`), after a success one of `observe`. [`Input::HookDone`] must
-    /// follow.
+    /// Reports after which delay a running `alive` hook wants to be called again. If the hook then
+    /// ends with an error, the delay applies to its retry (a script's `flip.later`). If it
+    /// succeeds, the delay applies to the next call of `observe`, the hook that checks whether the
+    /// item is still present. [`Input::HookDone`] must follow.
     #[doc(hidden)]
     pub fn request_delay(&mut self, hook: u64, delay: Duration) {
         self.parts.items.table.request_delay(hook, delay);
@@ -180,9 +185,9 @@ impl Node {
 
 /// The agreement on the voters. It needs a driver that stores a voter's state.
 impl Node {
-    /// Makes this node take part, with what its disk has. Without this, all members change their
-    /// voters as older releases do. Call it before the first input, and after
-    /// [`Node::set_catalog`] and [`Node::set_longest_lease`].
+    /// Makes this node take part in the agreement on the voters, with the state from its disk. If
+    /// one node does not take part, all members change their voters as older releases do. Call it
+    /// before the first input, and after [`Node::set_catalog`] and [`Node::set_longest_lease`].
     pub fn set_voter_state(&mut self, stored: &StoredVoterState) {
         self.parts.restore_voter_state(stored);
     }

@@ -2,8 +2,11 @@
 //!
 //! That depends on the file's key `reload`. With `"merge"` (`merges_file`), only what the author
 //! has changed in the file is applied. With `"replace"`, the file replaces the previous one as a
-//! whole. The file is compared with the catalog (the cluster's config) in the state dir, or with
-//! the listing of that catalog from the running daemon.
+//! whole.
+//!
+//! There are two sources for the comparison. The *catalog* in the state dir has the cluster's
+//! config: the previous file, and the changes that commands have made since. The *listing* is the
+//! resulting config, as the running daemon reports it.
 
 use flip_core::catalog::{self, Catalog, FileRefusal, Listing, MergePreview, MergeScope, ReplaceWarning};
 use flip_core::config::{ConfigProblem, Severity};
@@ -31,6 +34,7 @@ pub(super) fn effect(
     stored: Option<&Catalog>,
     state: &StateArgs,
 ) -> Result<ReloadEffect, String> {
+    // This host is none of the file's servers, so it has no running config to compare with.
     if bundle.elsewhere {
         return Ok(ReloadEffect::default());
     }
@@ -39,12 +43,13 @@ pub(super) fn effect(
         Some(stored) if bundle.local.merges_file() => {
             Some(format!("`flip reload` {}", preview_merge(bundle, stored)?))
         }
-        // A merge can be previewed only from the state dir. The listing just shows that a daemon
-        // runs.
+        // A merge can be previewed only from the previous file in the state dir. The listing just
+        // shows that a daemon runs.
         None if bundle.local.merges_file() => fetch_listing(bundle, state).map(|_| {
             "to see what `flip reload` would change, run this as the user of the daemon, or as root"
                 .to_owned()
         }),
+        // With "replace", the summary compares the file with the listing.
         _ => fetch_listing(bundle, state).map(|list| format!("`flip reload` {}", list.compare(&bundle.file))),
     };
 
@@ -64,6 +69,8 @@ fn preview_merge(bundle: &ConfigBundle, stored: &Catalog) -> Result<MergePreview
     })
 }
 
+/// Returns the warnings about a file with `"reload": "replace"`, such as that its `version` was not
+/// raised, or that it undoes a command. All of them point at the key `version`.
 fn replace_warnings(bundle: &ConfigBundle, stored: &Catalog) -> Result<Vec<ConfigProblem>, String> {
     catalog::check_file(&bundle.file, &bundle.local, stored)
         .map_err(|invalid| conflict_message(bundle, &invalid.to_string()))?;

@@ -2,7 +2,8 @@
 //! held.
 //!
 //! - `probe_address` pings a floating address in a trial, in which another tool still moves the
-//!   addresses. The span `Asks` begins with the pinging, and `Silent` lasts while no reply comes.
+//!   addresses. The span `Asks` begins with the first reply, because until then pings may simply be
+//!   filtered. After that, a span `Silent` lasts while no reply comes.
 //! - `probe_host` tests whether the host of a dead daemon is still up.
 
 use std::io;
@@ -76,6 +77,8 @@ impl OutageRecorder {
             Err(error) => error.kind() == io::ErrorKind::ConnectionRefused,
         };
         if host_answers {
+            // The log has no span kind of its own for this observation. It is stored as a `Watched`
+            // span, whose item names the observation and the server.
             let item = PeerObservation::HostAnswers.subject_for(&id);
             self.open_span(SpanKind::Watched, &item, since);
             self.close_span(SpanKind::Watched, &item, self.clock.now());

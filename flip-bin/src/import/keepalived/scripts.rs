@@ -35,6 +35,7 @@ pub struct TrackScript {
 /// itself, and starts it without a shell. Empty if keepalived ignores the line.
 pub fn read_command(line: &ConfigBlock, report: &mut ImportMessages) -> Vec<String> {
     let words = split_command(line.word(1).unwrap_or_default());
+    // A command does get a shell if it starts one with `-c`, or has keepalived's form `</path`.
     let has_shell = words.iter().any(|word| word == "-c" || word.starts_with("</"));
     if words.is_empty() {
         line.report_ignored("no command, or a quote is not closed", report);
@@ -66,7 +67,8 @@ pub fn read_vrrp_script(block: &ConfigBlock, report: &mut ImportMessages) -> Opt
     let mut command = Vec::new();
     for line in &block.children {
         let value = line.numeric_prefix(1);
-        // A time of 0 counts as one second.
+        // A time of 0 counts as one second. 50 and `max` are the bounds of the result in
+        // milliseconds.
         let millis = |max| seconds_to_millis(if value == "0" { "1" } else { value }, 50, max);
         if value.contains('.') && ["interval", "timeout"].contains(&line.keyword()) {
             script.comments.push(format!("{}: keepalived 2.2.7 reads only whole seconds", line.text()));
@@ -135,6 +137,8 @@ pub fn read_track_process(block: &ConfigBlock, report: &mut ImportMessages) -> O
 
     let process = process?;
     let has_full_command = block.children.iter().any(|line| line.keyword() == "full_command");
+    // Without `param_match`, a process with arguments has to match exactly. With only
+    // `full_command`, any arguments may follow the command.
     if pattern_end.is_none() && process.len() > 1 {
         pattern_end = Some("$");
     } else if pattern_end.is_none() && has_full_command {

@@ -53,6 +53,8 @@ fn add_placement(
     comments: &mut Vec<String>,
     keys: &mut Map<String, Value>,
 ) {
+    // A server may hold the item if its own file has the item, or if some file names its address as
+    // a VRRP peer.
     let ids: Vec<_> = draft.iter().map(|HostUnit { host, .. }| &hosts[*host].id).collect();
     let mut allowed = Vec::new();
     for server in servers {
@@ -146,6 +148,7 @@ pub fn ensure_unique_mac(
     if macs.contains(mac) {
         let text = mac.as_str().unwrap_or_default();
         comments.push_unique(format!("{text} is already in use; using the next free MAC address."));
+        // The value "virtual" lets flip choose the address.
         *mac = "virtual".into();
     }
     macs.push(mac.clone());

@@ -37,6 +37,8 @@ impl MergePreview {
         scope: MergeScope,
     ) -> Result<Self, FileRefusal> {
         let mut catalog = stored.clone();
+        // The merge compares `file` with the previous file, which the catalog has stored. The copy
+        // gets that previous file as this server reads it with its `local` settings.
         catalog.set_file_tentatively(stored.file().localized(local));
         let plan = MergePlan::new(&catalog, file, &local.id, scope)?;
 

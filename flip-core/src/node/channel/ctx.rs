@@ -2,8 +2,12 @@
 //! other servers. Every part of the node gets it as `cx`. A server is named by its position in
 //! `config.servers`.
 //!
-//! Parts ask to be woken with a [`NodeTimer`], and notify the item layer through
-//! [`PendingChanges`].
+//! Parts ask to be woken with a [`NodeTimer`]. They report changes through [`PendingChanges`] to
+//! the part that manages the *items*, the resources that flip keeps available, such as addresses.
+//!
+//! The *voters* are the servers whose quorum declares a server down and grants *leases*, the
+//! time-limited rights to hold an item. This file mostly stores the fields of `Ctx`, and the other
+//! parts keep them current.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,7 +34,8 @@ use crate::rules::timer::Timers;
 use crate::wire::message::MemberId;
 use crate::wire::seal::PacketSealer;
 
-/// Returns the digest of a config from its `voters_hash` and its `content_hash`.
+/// Returns the *digest* of a config, which combines its `voters_hash` and its `content_hash`.
+/// Servers compare digests to find out whether they run the same config.
 pub(crate) const fn fold_config_digest(voters_hash: u32, content_hash: u64) -> u32 {
     voters_hash ^ (content_hash >> 32) as u32 ^ content_hash as u32
 }
@@ -49,24 +54,28 @@ pub(crate) struct Ctx {
     pub(crate) item_index: ItemIndex,
     /// True if any item has a health check.
     pub(crate) has_health_checks: bool,
-    /// True if the servers are the sites of a federation.
+    /// True if each "server" stands for a whole cluster, a *site*. A *federation* is a group of
+    /// sites that fail items over between each other.
     pub(crate) is_federation: bool,
     /// True if no other server can exist, so that there is nobody to wait for after the start.
     pub(crate) is_standalone: bool,
     /// The generation of this node: its incarnation number, which grows at each start and whenever
     /// the others have declared it down.
     pub(crate) generation: u64,
-    /// A hash of the servers, the voters and the quorum. Ballots name it, so that they are counted
-    /// against the same voters everywhere.
+    /// A hash of the servers, the voters and the quorum. Each vote that a server is down carries
+    /// this hash, so that the vote is counted against the same voters everywhere.
     pub(crate) voters_hash: u32,
-    /// Servers that get a vote as soon as they have stored the catalog, ascending. They grant
-    /// leases before that, so that no holder loses one when they begin to count.
+    /// Servers that become voters as soon as they have stored the catalog (the replicated config),
+    /// in ascending order. They already grant leases, so that no holder loses a lease when their
+    /// grants begin to count.
     pub(crate) pending_voters: Vec<usize>,
-    /// The voter set, if the servers agree on one. The config then has its voters.
+    /// The *voter set*, a list of voters on which the servers have agreed at run time, if there is
+    /// one. In that case, `config.voters` is overwritten with the voters of the set.
     pub(crate) voting: ActiveVoters,
     /// The config's `content_hash`, which covers everything that must be equal on all servers.
     pub(crate) content_hash: u64,
-    /// `content_hash` as the early release with the commit a7e94e9 computes it.
+    /// `content_hash` as an early release (commit a7e94e9) computes it. That release hashes some
+    /// configs differently, and its servers would otherwise seem to run another config.
     pub(crate) content_hash_of_a7e94e9: u64,
     /// When this node began to work with its config.
     pub(crate) config_changed_at: Time,
@@ -75,7 +84,8 @@ pub(crate) struct Ctx {
     pub(crate) outputs: VecDeque<NodeOutput>,
     pub(crate) channel: Channel,
     pub(crate) changes: PendingChanges,
-    /// Sequence number of the newest facts (the list of held items) that this node published.
+    /// The sequence number of the newest *facts* (the list of held items) that this node has
+    /// published. Pings carry the number to the other servers.
     pub(crate) facts_seq: u32,
     /// Recorded for the operator. No rule reads it.
     pub(crate) history: OperatorHistory,
@@ -114,6 +124,7 @@ impl Ctx {
             counters: Counters::default(),
             changes: PendingChanges::default(),
             item_index: ItemIndex::new(&config),
+            // The setup of the node fills in these three flags afterwards.
             has_health_checks: false,
             is_federation: false,
             is_standalone: false,
@@ -122,8 +133,9 @@ impl Ctx {
         }
     }
 
-    /// Returns a random number that no copy of this process has as well. If a snapshot of a machine
-    /// is run twice, both copies draw the same random numbers, but not in the same nanosecond.
+    /// Returns a random number that differs even between two copies of this process. If a snapshot
+    /// of a machine is run twice, both copies draw the same numbers from `rng`. But they do not
+    /// draw them in the same nanosecond, so the time is mixed in.
     pub(crate) fn random_number(&mut self) -> u64 {
         rand::Rng::next_u64(&mut self.rng) ^ self.now.as_nanos()
     }
@@ -209,9 +221,9 @@ impl Ctx {
         self.config.item_checks(at).next().is_some()
     }
 
-    /// Returns the time until the next step of an item that waits for another server's answer. It
-    /// grows with the number of items: if thousands wait, their steps must not take the time that
-    /// the answers need.
+    /// Returns how long an item waits for another server's answer before it tries again. The
+    /// interval grows with the number of items, because the retries of thousands of items would
+    /// otherwise leave no time to handle the answers.
     pub(crate) fn item_retry_interval(&self) -> Duration {
         let items = u32::try_from(self.config.item_count()).unwrap_or(u32::MAX);
         limits::BROADCAST_RETRANSMIT_INTERVAL.max(limits::PER_ITEM_CLEANUP_DELAY * items)
@@ -227,12 +239,14 @@ impl Ctx {
     }
 
     /// Returns whether part of an item keeps running here if its `down` hook fails. The kernel
-    /// removes an address by itself, but does not stop what runs before it (`first`).
+    /// removes an expired address by itself. But it does not stop the services that were started
+    /// for the address by the commands under the config key `first`.
     pub(crate) fn needs_down_hook(&self, at: ItemRef) -> bool {
         !self.released_by_kernel(at) || !self.config.item_at(at).first.is_empty()
     }
 
-    /// Returns whether an item can be announced to neighbours.
+    /// Returns whether an item can be announced to the neighbours on the network. That is false
+    /// only if all its addresses are on the loopback interface.
     pub(crate) fn has_neighbours(&self, at: ItemRef) -> bool {
         self.config.item_at(at).has_neighbours()
     }
@@ -242,8 +256,9 @@ impl Ctx {
         self.config.is_unplaceable(at.system, self.config.item_at(at))
     }
 
-    /// Returns the servers that grant leases: the voters, and newcomers that will be. If the
-    /// servers have agreed on a voter set, that set decides. Otherwise ("legacy") the config does.
+    /// Returns the servers that grant leases. Normally the voter set names them. In *legacy mode*,
+    /// which serves clusters with members of an older release, there is no set. Then they are the
+    /// voters of the config and the `pending_voters`.
     pub(crate) fn lease_granters(&self) -> Vec<usize> {
         if !self.voting.is_legacy() {
             return self.voting.granters.keys().copied().collect();

@@ -1,5 +1,6 @@
-//! Decides what is demanded of an item on this server, as an `ItemDemand`. Each step of an item
-//! begins with that, and `next.rs` then chooses the action.
+//! Decides whether an item, such as a floating IP, should be on this server, and why. The answer is
+//! an `ItemDemand`. Each *step* (one pass of the item's state machine) begins with that answer, and
+//! `next.rs` then chooses the action.
 //!
 //! This is the only place that ranks the reasons. The first one that applies counts:
 //!
@@ -11,8 +12,10 @@
 //! 6. Its lease has ended.
 //! 7. Placement assigns it to this server, or to another one.
 //!
-//! An item is *stranded* if placement assigns it only to servers that run another config, and so
-//! may never take it (`config_skew.rs`).
+//! *Placement* is the computation of which server should hold each item. While servers run
+//! different configs, it may assign an item only to servers with another config, which may never
+//! take the item. Such an item is *stranded*, and a server with this node's config *inherits* it
+//! (`config_skew.rs`).
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
@@ -30,6 +33,7 @@ impl Items {
         }
         if base.members.leaving.is_some() {
             let on_exit = base.cx.config.systems[at.system].hooks.on_exit;
+            // `stays` means that the item is left on the host, instead of being taken down.
             return ItemDemand::Shutdown {
                 stays: on_exit == OnExit::Keep || self.stays_on_host_at_shutdown(base, at),
             };
@@ -39,11 +43,14 @@ impl Items {
         // A failed item is neither held nor being acquired, so only its link state, its checks and
         // placement matter.
         if !matches!(state, ItemState::Failing | ItemState::Unclean) {
+            // An *external copy* is the same address, configured on a host by another tool.
             if self.external_copies.any_known
                 && let Some(demand) = self.external_copy_demand(base, at)
             {
                 return demand;
             }
+            // Without its address, this server cannot be heard. If the others therefore take the
+            // item, this server has to release it.
             if self.is_own_address_gone(base, base.cx.now) && self.would_peers_take_over(base, at) {
                 return ItemDemand::OwnAddressLost;
             }
@@ -53,7 +60,8 @@ impl Items {
             return ItemDemand::NoLink { stays: self.has_no_better_holder(base, at) };
         }
         match self.health.fitness(at) {
-            // Checks without a result keep an item from coming, but evict none that is here.
+            // In these two states, the checks have no result yet. That keeps an item from coming,
+            // but does not evict one that is here.
             Fitness::Young | Fitness::Unproven if state == ItemState::Standby => return ItemDemand::Unproven,
             Fitness::Unhealthy if !self.is_kept_while_unhealthy(base, at, state) => {
                 return ItemDemand::Unhealthy;
@@ -72,6 +80,8 @@ impl Items {
         if base.needs_lease(at) {
             let is_expired = match state {
                 ItemState::Active => !base.may_hold(at, base.cx.now),
+                // If an item that is being acquired is no longer wanted here, its lease does not
+                // matter, and it gets `Elsewhere` below.
                 ItemState::Acquiring if is_assigned_here || is_stranded => {
                     !base.leases.lease_allows_acquiring(&base.cx, &base.members, at, base.cx.now)
                 }
@@ -86,6 +96,8 @@ impl Items {
             _ if is_assigned_here => ItemDemand::Here,
             // This node has begun to take the stranded item, and goes on with that.
             ItemState::Acquiring if is_stranded => ItemDemand::Here,
+            // `may_inherit` is false just after a config change in a large cluster, when nearly all
+            // items look stranded.
             ItemState::Standby
                 if is_stranded && self.may_inherit(base) && !self.is_held_by_another(base, at) =>
             {
@@ -95,8 +107,8 @@ impl Items {
         }
     }
 
-    /// Returns whether an item concerns only other servers, so that its step would do nothing. Of
-    /// many items, most do.
+    /// Returns whether an item concerns only other servers, so that its step would do nothing. In a
+    /// config with many items, that is true of most of them.
     pub(crate) fn can_skip_step(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let is_monitored = base.cx.config.systems[at.system].has_script()
             || self.health.has_checks
@@ -126,8 +138,10 @@ impl Items {
             awaits_lease: needs_lease && !base.leases.lease_allows_holding(&base.cx, at, base.cx.now),
             may_be_taken: self.may_be_taken(base, at),
             retries_exhausted: item.hooks.failures >= base.cx.config.systems[at.system].hooks.fall,
-            // An item that needs a network probe does not return directly, because another server
-            // may have taken it unseen. It is released first, and then acquired as usual.
+            // `may_return` lets an item that is being released come up again directly. That is
+            // ruled out if this node gives the item up after failures, or if another server has it
+            // too. It is also ruled out if the network must first be probed for a holder that has
+            // taken the item unseen. Such an item is released first, and then acquired as usual.
             may_return: item.state == ItemState::Releasing
                 && !item.hooks.giving_up
                 && item.holding.duplicate_holder.is_none()

@@ -6,7 +6,11 @@
 //! the item is down. A lease is *settled* if it is valid and its item is active. Settled leases are
 //! *attached* to one shared deadline, so only the *detached* ones are checked one by one.
 //!
-//! A `position` is an item's index in `ItemIndex`. A *tick* is a 32nd of the lease's length.
+//! An address can also have a *lifetime* in the kernel, which this node keeps refreshing, so that
+//! the kernel removes the address if this daemon dies.
+//!
+//! A `position` is an item's index in `ItemIndex`. A *tick* is a 32nd of the lease's length. It is
+//! the usual minimum between two runs of the timer.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -55,6 +59,8 @@ impl Items {
         let me = base.cx.config.me;
         let voters = base.cx.lease_granters();
         for voter in &voters {
+            // A voter that has granted none of this node's claims, such as a new one, has to get
+            // them all.
             base.leases.resync_new_voter(&base.members, *voter, me, base.cx.now);
         }
 
@@ -62,6 +68,7 @@ impl Items {
         let other_voters = voters.iter().copied().filter(|voter| *voter != me);
         base.leases.send_renewals(&mut base.cx, &base.members, other_voters.clone());
         base.leases.send_claims(&mut base.cx, &base.members);
+        // If this node is a voter, it renews its own grants without the network.
         base.leases.renew_own(&mut base.cx, &base.members);
 
         let are_all_settled = self.check_leases(base);
@@ -81,11 +88,13 @@ impl Items {
         ended
     }
 
-    /// Schedules the release of the items whose lease is over. This comes before anything else that
-    /// an input causes: a process that was paused must not act on outdated knowledge. Returns
-    /// whether all leases are settled.
+    /// Checks the detached leases, and schedules the release of each item whose lease is over. This
+    /// comes before anything else that an input causes, because a process that was paused must not
+    /// act on outdated knowledge. Returns whether all leases are settled.
     pub(crate) fn check_leases(&mut self, base: &mut LowerLayers) -> bool {
         let mut are_all_settled = true;
+        // If the shared deadline is near, this call detaches all leases, so the loop below sees
+        // them.
         let mut next_expiry = base.leases.extend_shared_deadline(base.cx.now);
 
         let detached: Vec<_> = base.leases.shared.detached().iter().copied().collect();
@@ -106,6 +115,8 @@ impl Items {
     fn check_lease(&mut self, base: &mut LowerLayers, position: usize) -> CheckedLease {
         let now = base.cx.now;
         let at = base.cx.item_index.item(position);
+        // The lease's fencing token, a number that grows with each new holder, is updated from the
+        // grants that have arrived.
         base.leases.confirm_or_extend_token(&mut base.cx, position);
 
         let has_lease = base.leases.lease_allows_holding(&base.cx, at, now);
@@ -126,11 +137,12 @@ impl Items {
 
         let mut release_at = None;
         match state {
-            // The item can be taken now. Its last step may have found the lease too short, after a
-            // wait for other hooks.
+            // The item can be taken now, so its state machine has to run again. The last run may
+            // have found too little of the lease left, after a wait for other hooks.
             ItemState::Standby if may_hold => self.table.schedule(at),
             ItemState::Active | ItemState::Acquiring if may_hold => {
                 let deadline = base.leases.lease_deadline(&base.cx, at);
+                // The margin leaves time to bring the item down before the deadline.
                 release_at = deadline.map(|end| end - base.leases.release_margin(&base.cx, at, now));
             }
             ItemState::Active | ItemState::Acquiring => self.schedule_urgent_release(base, at),
@@ -155,6 +167,7 @@ impl Items {
 
         let has_many_items = base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS;
         if has_many_items && !self.table.hooks.is_empty() {
+            // The factor is 1, unless this is a large cluster that is overloaded.
             let delay = RELEASE_BATCH_DELAY * base.members.overload_factor(&base.cx);
             base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + delay);
         } else {
@@ -175,8 +188,9 @@ impl Items {
         known.flat_map(|at| self.assigned_holders(base, at).iter().copied()).collect()
     }
 
-    /// Begins the claims anew that cannot become a lease, such as one with some grants but no
-    /// quorum. If two nodes share the votes, both try again at different times.
+    /// Gives up the claims that cannot become a lease, such as one with some grants but no quorum.
+    /// That happens if two nodes have split the votes. Each then claims the item again after a
+    /// random pause, so that one of them comes first.
     pub(crate) fn restart_stalled_claims(&mut self, base: &mut LowerLayers) {
         let stalled =
             base.leases.stalled_claims(base.cx.now).into_iter().map(|at| base.cx.item_index.item(at));
@@ -201,6 +215,7 @@ impl Items {
                 continue;
             }
             let deadline = base.leases.lease_deadline(&base.cx, at);
+            // The kernel may be up to `MAX_KERNEL_EXPIRY_DELAY` late in removing an address.
             if deadline.is_none_or(|deadline| until + MAX_KERNEL_EXPIRY_DELAY > deadline) {
                 self.release_now(base, at, Reason::LeaseLost);
             }
@@ -219,10 +234,12 @@ impl Items {
             let needed_lease = old.item_at(before).policy.isolated == IsolationPolicy::Drop;
             match (needed_lease, base.needs_lease(at)) {
                 (false, true) if self.local_state(at) == ItemState::Active => {
+                    // The item is here without a lease. It may stay for as long as a voter that has
+                    // just started refuses to grant one.
                     let wait = quarantine_duration(max_requested_lease(&base.cx.config));
                     base.leases.first_lease_deadlines.insert(position, base.cx.now + wait);
-                    // The lease will give the address a lifetime, however long the kernel was
-                    // to keep it before.
+                    // Recording the lifetime as infinite makes sure that the address gets a new one
+                    // from its lease, whatever lifetime it had before.
                     if let Some(expiry) = base.leases.kernel_lifetimes.get_mut(&position) {
                         *expiry = KernelLifetime::Forever;
                     }
@@ -251,6 +268,7 @@ fn next_lease_round(
     let needs_watchdog = !members.is_full_mesh(cx) && (has_claims || next_refresh.is_some());
     let other_work = [
         next_refresh,
+        // Unsettled leases and pending releases need attention at every tick.
         (!are_all_settled || !leases.pending_releases.is_empty()).then_some(cx.now),
         has_claims.then(|| cx.now + interval),
         needs_watchdog.then(|| cx.now + cx.config.timing.ping_timeout / 2),
@@ -258,7 +276,8 @@ fn next_lease_round(
     let at_least_a_tick_later =
         renewals.chain(other_work.into_iter().flatten()).map(|due| due.max(cx.now + leases.tick_interval()));
 
-    // Only a claim may be sent sooner than a tick from now.
+    // Only a claim may be sent sooner than a tick from now. But a large cluster sends claims in
+    // batches, so a retry there waits for the next batch.
     let next_batch = leases.next_claim_batch(cx, members).unwrap_or_default();
     let retries = leases.pending_claims.values().map(|claim| claim.retry_at);
     let claims = retries.filter(|next| *next > cx.now).map(|next| next.max(next_batch));

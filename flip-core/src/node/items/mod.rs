@@ -93,19 +93,23 @@ pub(crate) struct Items {
     /// How many servers were seen to pass each item's checks at once.
     pub(crate) passes: PassHistory,
     pub(crate) links: LinkFaults,
+    /// The failures of `preflight` hooks, by which scripts test whether this server could take an
+    /// item over.
     pub(crate) preflights: preflight::PreflightFailures,
     /// The addresses that another tool has configured on a host.
     pub(crate) external_copies: ExternalCopies,
     /// Since when the host has lacked the address that this node uses to talk to its peers.
     pub(crate) own_address_lost_at: Option<Time>,
+    /// The placement that applies while there is no quorum.
     pub(crate) reachable: ReachablePlacement,
-    /// The systems whose items are not taken, because of another version; see [`versions`].
+    /// The systems whose items this node does not take yet, because another version of the same
+    /// system goes first, as in a rolling update; see [`versions`].
     pub(crate) waiting_versions: BTreeSet<usize>,
     /// By system, the placement without the servers that run another config. Computed when
     /// needed.
     pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::HolderList>>,
-    /// For each item that stays here away from its home server, the time since which that server
-    /// has been eligible for the item.
+    /// For each item that stays here although it normally belongs to another server (its *home*),
+    /// the time since which that server has been eligible for the item.
     home_eligible_since: BTreeMap<ItemId, Time>,
     /// By holder, the ids of the items that this node asks that holder to release. The requests are
     /// sent when the steps of the present input are done.

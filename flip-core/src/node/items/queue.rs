@@ -48,7 +48,7 @@ struct SystemHookQueue {
     running: usize,
     /// The items that wait for a slot, in the order in which they get one.
     waiting: BTreeSet<(HookPriority, ItemRef)>,
-    /// Number of running announcements.
+    /// Number of running announcements, the hooks that tell the network where an item's address is.
     announcing: usize,
     /// The items that wait for a running announcement to end.
     waiting_to_announce: BTreeSet<ItemRef>,
@@ -218,6 +218,8 @@ impl StepQueue {
     }
 
     /// Returns the items that have their step in this turn. `all` are the items of the config.
+    /// `overload_factor` lengthens the pause between sweeps in an overloaded cluster, and is
+    /// otherwise 1.
     fn next_batch(&mut self, all: impl Iterator<Item = ItemRef>, overload_factor: u32) -> Vec<ItemRef> {
         self.is_next_batch_allowed = false;
         if self.is_sweep_due() && self.sweep_remaining.is_empty() {

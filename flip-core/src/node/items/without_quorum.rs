@@ -15,9 +15,11 @@ use crate::placement::HolderList;
 /// The placement over the reachable servers. It counts only while there is no quorum.
 #[derive(Debug, Default)]
 pub(crate) struct ReachablePlacement {
-    /// Whether each server is reachable. Empty while there is a quorum.
+    /// Whether each server was reachable when `placement` was computed. It is empty while there is
+    /// a quorum, so that the next loss of the quorum always leads to a new computation.
     servers: Vec<bool>,
-    /// By system, then by item. A system without a "take" item has an empty list.
+    /// The assigned servers, by system (a list of items in the config) and then by item. A system
+    /// without a "take" item has an empty list.
     placement: Vec<Vec<HolderList>>,
     /// True if the placement has to be computed again even if the same servers are reachable.
     is_outdated: bool,
@@ -36,8 +38,8 @@ impl ReachablePlacement {
 }
 
 impl Items {
-    /// Places the items over the reachable servers, if there is no quorum and those servers have
-    /// changed.
+    /// Places the items over the reachable servers, if there is no quorum. The last result is kept
+    /// if the same servers are reachable and it is not marked as outdated.
     pub(crate) fn place_over_reachable(&mut self, base: &mut LowerLayers) {
         if base.members.has_quorum {
             self.reachable.servers.clear();
@@ -62,15 +64,18 @@ impl Items {
         self.reachable.servers = reachable;
     }
 
-    /// Schedules a step of every item, because the reachable servers may have changed.
+    /// Marks the cached placements as outdated, and has every item examined again, because the
+    /// reachable servers may have changed.
     pub(crate) fn on_reachability_changed(&mut self) {
+        // This second cache has the placement over the servers that run this node's config.
         self.same_config_placement.clear();
         self.reachable.is_outdated = true;
         self.table.schedule_all();
     }
 
-    /// Returns whether an item may be taken without a quorum. A node that has just started waits
-    /// first: another daemon may have its id, or the holder may not have answered yet.
+    /// Returns whether an item may be taken without a quorum. A node that has just started first
+    /// finishes its search for the other servers (*discovery*). Until then, the item's holder may
+    /// just not have answered yet, or another daemon may be running under this node's id.
     pub(crate) fn may_take_without_quorum(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
         base.members.is_discovery_done(&base.cx, now) && base.cx.isolation_policy(at) == IsolationPolicy::Take
     }

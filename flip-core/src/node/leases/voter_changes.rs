@@ -1,11 +1,18 @@
 //! Carries leases across a change of the *voter set*: the numbered list of the servers that grant
-//! leases, each with the id of its disk. `rules::voters` has the rules, of which these matter here:
+//! leases. The set also names each voter's *disk*, the random id of its state dir, because a voter
+//! that has lost its state has forgotten its grants.
 //!
-//! - Until the new set is settled, a lease needs a majority of the former set as well.
+//! A node has two roles. As a holder (`self.holder`), it *claims* items, and has a lease while a
+//! majority of the voters grants the claim. As a voter (`self.voter`), it *promises* with each
+//! grant not to grant the item to anyone else for a time. A `position` is the index of an item.
+//!
+//! `rules::voters` has the rules for a change, of which these matter here:
+//!
+//! - A lease needs a majority of the former set as well, until the promises of that set are over.
 //! - A holder keeps its deadlines and its grants when it learns of a new set.
-//! - When an operator forces a quorum, a new *founding* begins: a line of sets that does not follow
-//!   from the old one.
-//! - Each lease has a fencing token, which begins with the number of a set.
+//! - A *founding* is a sequence of sets in which each was chosen by the one before. When an
+//!   operator forces a quorum, a new founding begins, which knows nothing of earlier promises.
+//! - Each lease has a fencing token, whose high bits are the number of a set.
 //!
 //! In *legacy mode*, while a member runs release 0.1.0, there is no set, and the config lists the
 //! voters.
@@ -21,32 +28,43 @@ use crate::rules::lease::{max_requested_lease, promise_duration};
 use crate::wire::voters::VoterSource;
 
 impl NodeLeases {
-    /// Tells the holder's side whose grants count, and how many it needs. In legacy mode, it keeps
-    /// the voters of the config.
+    /// Tells `self.holder` whose grants count, and how many of them a lease needs. In legacy mode,
+    /// the holder keeps the voters of the config.
     pub(crate) fn apply_voter_set(&mut self, cx: &Ctx) {
+        // Valid leases are normally *attached* to one shared deadline. That deadline rests on the
+        // old voters, so each lease is tracked by itself again.
         self.detach_all();
 
         let voting = &cx.voting;
         let former = voting.former.as_ref().map(|former| (&former.granters[..], former.majority));
         self.holder.set_former_voters(former);
         if !voting.is_legacy() {
+            // The config's `quorum` may demand more than a majority, but never less. Without a set,
+            // that key does not apply.
             let custom_quorum = if voting.set().is_some() { cx.config.quorum } else { 0 };
             self.holder.set_voters(&voting.current.granters, voting.current.majority.max(custom_quorum));
         }
     }
 
-    /// Keeps the present deadlines before the voters change from `previous`. No rival gets a lease
-    /// before they end: it needs a majority of these voters, or a set that has waited for them.
+    /// Makes the present leases last until their deadlines, whichever voters count from now on. At
+    /// this point `cx.voting` has the new voters, but `self.holder` still counts `previous`.
+    ///
+    /// This is safe because no rival can get a lease before these deadlines. The rival needs either
+    /// a majority of the old voters, which have promised the item to this node, or a later set,
+    /// which has waited for those promises to end.
     pub(crate) fn keep_deadlines(&mut self, cx: &Ctx, previous: &VoterSource<VoterSet>) {
         self.detach_all();
 
         let Some(set) = cx.voting.set() else { return };
+        // The deadlines are not kept for another founding, because its sets have not waited for the
+        // old promises.
         if previous.set().is_none_or(|previous| previous.founding == set.founding) {
             self.holder.keep_deadlines();
         }
 
+        // A lease from legacy mode has no fencing token yet. Setting `held_until` records that the
+        // lease has no gap up to its deadline, so the item stays while a token is obtained.
         if previous.set().is_none() {
-            // A lease from legacy mode goes on, and gets its token meanwhile.
             for position in self.holder.claimed() {
                 let deadline = self.holder.deadline(position).filter(|deadline| *deadline > cx.now);
                 self.tokens[position].held_until = self.tokens[position].held_until.or(deadline);
@@ -58,7 +76,8 @@ impl NodeLeases {
     /// again.
     pub(crate) fn on_voters_changed(&mut self, cx: &mut Ctx, previous: &VoterSource<VoterSet>) {
         if previous.set().zip(cx.voting.set()).is_some_and(|(old, new)| old.founding != new.founding) {
-            // Nobody has waited for the leases of the other founding.
+            // The new founding has not waited for the promises of the old one, so this voter waits
+            // for them itself.
             self.voter_set_changed(&cx.config, cx.now);
         }
 
@@ -66,40 +85,48 @@ impl NodeLeases {
             let name = &cx.config.servers[*server].id;
             let before = previous.set().and_then(|set| set.all_voters().find(|voter| voter.name == *name));
             if before.is_none_or(|voter| voter.disk != Some(*disk)) {
-                // This server's grants, including those on their way, came from another disk or, in
-                // legacy mode, from an unknown one. They no longer count.
+                // That server's grants came from another disk or, in legacy mode, from an unknown
+                // one, so they no longer count. `disks_changed_at` makes this node also ignore the
+                // grants that are still on their way.
                 self.holder.forget_grants(*server);
                 self.disks_changed_at = cx.now;
             }
         }
 
         for position in self.holder.claimed() {
-            // A token begins with the number of the set whose voters accept it.
+            // A token that is only proposed has the number of the old set, so it is dropped. A
+            // confirmed token stays.
             self.tokens[position].withdraw();
             self.pending_claims.insert(position, PendingClaim::new(cx.now));
         }
 
+        // If clusters have merged, the new set may be the first that can replace tokens which are
+        // too low. The leases with such tokens end now, and are claimed again.
         self.end_outdated_leases(cx);
         cx.timers.set_earlier(NodeTimer::Lease, cx.now);
     }
 
-    /// Returns whether a voter may be asked for an item. One that is new is asked only with the
-    /// grants of the former majority, so that a rival of the holder cannot occupy it.
+    /// Returns whether this node may send its claim of an item to `voter`. During a change, a new
+    /// voter is asked only after a majority of the former set has granted the claim. Otherwise a
+    /// rival could get the new voter's promise first, and so keep the present holder from getting
+    /// it.
     pub(super) fn may_claim_from(&self, cx: &Ctx, voter: usize, position: usize) -> bool {
         let Some(former) = &cx.voting.former else { return true };
         former.granters.contains(&voter) || self.holder.has_former_quorum(position, cx.now)
     }
 
-    /// Records that the voter set has changed, so nothing new is granted until all earlier promises
-    /// have expired. Must be called before [`Self::reindex`].
+    /// Makes this voter promise nothing new until all earlier promises have expired. This is for
+    /// changes that no agreed set bridges, such as a new founding. Must be called before
+    /// [`Self::reindex`].
     pub(crate) fn voter_set_changed(&mut self, config: &Config, now: Time) {
         let longest = self.longest_promise.lease().max(self.lease).max(max_requested_lease(config));
         self.voter.voter_set_changed(longest, now);
     }
 
-    /// Returns until when a quorum may grant nothing new, because the voter set has changed. That
-    /// is this node's own wait plus one lease: a quorum has followed the change at most one lease
-    /// later than this node, or else this node would have lost its leases.
+    /// Returns the time until which a quorum of voters may still refuse new leases after
+    /// `voter_set_changed`. That is the end of this node's own wait plus one lease, because the
+    /// other voters may have begun their wait later. A quorum of them is at most one lease behind,
+    /// or else this node would have lost its leases.
     pub(crate) fn no_new_grants_until(&self) -> Time {
         self.voter.nothing_new_until() + self.lease
     }
@@ -113,7 +140,9 @@ impl NodeLeases {
         promise_duration(self.longest_promise.lease().max(self.lease))
     }
 
-    /// Returns when this voter has waited for the promises of its earlier runs and voter sets.
+    /// Returns the time from which this voter may grant new leases. Until then it waits for
+    /// promises to expire: those from before its restart (the *quarantine*), and those from before
+    /// `voter_set_changed`.
     pub(crate) fn first_grant_at(&self) -> Time {
         self.voter.quarantine_end().max(self.voter.nothing_new_until())
     }

@@ -18,7 +18,8 @@ use crate::placement;
 use crate::wire::items::ITEM_MESSAGE_VERSION;
 use crate::wire::message::{FeatureVersion, Message};
 
-/// The first feature version at which servers leave items with their holders.
+/// The first feature version with *steady placement*, the algorithm for assigning items to servers
+/// that leaves items with their present holders.
 const STEADY_PLACEMENT_VERSION: u16 = 2;
 /// How long a server may take to send its feature version.
 const FEATURE_VERSION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -86,7 +87,8 @@ impl Membership {
         is_below && self.is_up_and_responsive(server)
     }
 
-    /// Returns whether a server runs or is starting, and its feature version may still come.
+    /// Returns whether a server runs or is starting, and its feature version may still come. It
+    /// will not come from a server that answers pings but ignores the request.
     pub(crate) fn awaits_feature_version(&self, server: usize) -> bool {
         self.records.get(server).feature_version.is_none()
             && !self.is_gone(server)
@@ -103,7 +105,8 @@ impl Membership {
         server != cx.config.me && self.answers_below_version(server, cx.voting.feature_version())
     }
 
-    /// Returns whether a server is up, and not known to read host names and freezes in the catalog.
+    /// Returns whether a server is up, and is not known to understand two newer kinds of content in
+    /// the catalog: host names of servers, and the state of `flip freeze`.
     pub(crate) fn may_lack_catalog_features(&self, server: usize) -> bool {
         self.view.is_up(server)
             && self.records.get(server).feature_version.is_none_or(|level| level < catalog::FEATURE_VERSION)

@@ -35,8 +35,9 @@ impl Membership {
         self.swim.change_identity(self.peer(cx, me), cx.now);
 
         // A quorum has not heard this node for a while, so this process may have been stopped for
-        // that long, whatever its clocks show. The ballots that it has collected may have been
-        // withdrawn meanwhile. A voter that still suspects a server repeats its ballot.
+        // that long, whatever its clocks show. The *ballots* (votes that a server is down) that it
+        // has collected may have been withdrawn meanwhile. Dropping them loses nothing, because a
+        // voter that still suspects a server repeats its ballot.
         self.ballots.clear();
 
         // The others forget the feature version of the former generation, so it is exchanged again.
@@ -48,10 +49,12 @@ impl Membership {
     /// Tells a server that sends as `generation` that a later generation of it is known. The server
     /// then chooses a higher number, without which it would stay ignored.
     ///
-    /// The message is no replay, because its sender has answered a challenge. So the later
-    /// generation belonged to a duplicate daemon, or the server lost its disk while its clock was
-    /// behind. If the known generation has left, this node sends that number plus one, so that a
-    /// process with exactly the known number moves on too.
+    /// The caller knows that the server's message is no replay, because the server has answered a
+    /// challenge. So the later generation belonged to a duplicate daemon, or the server lost its
+    /// disk while its clock was behind.
+    ///
+    /// If the known generation has left the cluster, this node sends that number plus one, so that
+    /// a process with exactly the known number moves on too.
     pub(crate) fn send_later_generation(&mut self, cx: &mut Ctx, server: usize, generation: u64) {
         let mut about = self.member_id(cx, server);
         let has_left = self.view.get(server).left == about.generation;

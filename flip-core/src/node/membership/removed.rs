@@ -37,23 +37,30 @@ use crate::node::membership::removal_queries::RemovalQuery;
 
 /// The state of the queries whether this server is still in the cluster.
 pub(crate) struct RemovalDetector {
+    /// The source of the random ids that match answers to queries.
     pub(super) rng: StdRng,
-    /// True if this node sees no quorum, or no other server.
+    /// True if this node sees no quorum, or no other server. Only then do answers without a proof
+    /// count as a removal.
     isolated: bool,
     pub(super) queries: BTreeMap<ServerHash, RemovalQuery>,
     /// When a voter with a quorum last answered that it does not know this server.
     reported_unknown_at: Option<Time>,
     /// When a server last answered that it knows this one.
     reported_known_at: Option<Time>,
-    /// Servers that have not learned yet that this one released items.
+    /// The servers that have not learned yet that this server has released items after its removal.
+    /// The queries tell them (see `note_release`).
     pub(super) unaware_of_release: BTreeSet<ServerHash>,
-    /// True if this server had another address before it started.
+    /// True if this server's address has changed, and the cluster has yet to record that. The
+    /// queries then ask for the change.
     pub(crate) address_changed: bool,
     /// A server that has shown the edit that removed this one.
     pub(super) proven_by: Option<ServerHash>,
-    /// This server's part of `servers` as JSON, with which it asks `proven_by` to let it in again.
+    /// This server's part of the config key `servers` as JSON, with which it asks `proven_by` to
+    /// let it join again. It is set together with the proof, and is none if only an operator may
+    /// add this server again.
     pub(crate) rejoin_entry: Option<String>,
-    /// Until when this server waits for `proven_by` to do so, before it may turn to another server.
+    /// Until when this server waits for `proven_by` to let it join, before it may turn to another
+    /// server.
     rejoin_until: Time,
 }
 
@@ -93,29 +100,33 @@ impl Membership {
             || (self.removal.isolated && self.removal.reported_unknown_at.is_some())
     }
 
-    /// Returns whether the removal is proven, or a voter still reports it. An old report is not
-    /// enough: that voter may only have lost this server's join and died since, and this server may
-    /// be all that is left of the cluster.
+    /// Like `is_removed`, but a report without a proof counts only while it is recent. The voter
+    /// behind an old report may merely have lost the record of this server's join, and may have
+    /// died since. This server may then be all that is left of the cluster.
     pub(crate) fn is_removal_confirmed(&self, now: Time) -> bool {
         let is_reported = self.removal.isolated && is_recent(self.removal.reported_unknown_at, now);
         self.removal.proven_by.is_some() || is_reported
     }
 
-    /// Handles the answer of a server that it knows this one.
+    /// Handles the answer of `peer` that its config has this server.
     pub(super) fn on_reported_known(&mut self, cx: &mut Ctx, peer: ServerHash) {
         cx.changes.reachability_changed |= self.is_removed();
 
+        // A server that knows this one accepts its usual reports about items.
         self.removal.unaware_of_release.remove(&peer);
         self.removal.reported_known_at = Some(cx.now);
         self.removal.reported_unknown_at = None;
+        // A proof is withdrawn only by the server that has shown it.
         if self.removal.proven_by == Some(peer) {
             self.removal.proven_by = None;
         }
     }
 
-    /// Handles the answer of a server with a quorum that it does not know this one.
+    /// Handles the answer of `peer`, which sees a quorum, that its config does not have this
+    /// server.
     pub(super) fn on_reported_unknown(&mut self, cx: &mut Ctx, peer: ServerHash) {
-        // The server that was asked to let this one in may be gone.
+        // Ask `peer` for the proof if there is none yet. Ask also if the request to join again has
+        // timed out: `proven_by` may be gone, and a new proof makes `peer` take its place.
         let is_stuck = self.removal.rejoin_entry.is_some() && self.removal.rejoin_until < cx.now;
         if (self.removal.proven_by.is_none() || is_stuck)
             && let Some(query) = self.removal.queries.get_mut(&peer)
@@ -139,7 +150,8 @@ impl Membership {
         let was_removed = self.is_removed();
         self.removal.proven_by = Some(by);
         if self.removal.rejoin_entry.is_some() {
-            // That server may remember the last attempt, and would not repeat its edit.
+            // Dropping the query gives the request to join a new id. Under the old id, `by` might
+            // take it for a request that it has already carried out, and not add this server again.
             self.removal.queries.remove(&by);
             self.removal.rejoin_until = cx.now + 2 * limits::MEMBERSHIP_RESPONSE_TTL;
         }
@@ -172,6 +184,7 @@ impl Membership {
         }
         self.removal.isolated = isolated;
 
+        // If this node is in contact with a quorum again, the earlier answers are obsolete.
         if !isolated {
             self.removal.reported_unknown_at = None;
             self.removal.reported_known_at = None;
@@ -179,8 +192,9 @@ impl Membership {
             return;
         }
 
+        // An answer that arrived before the isolation did not count then. It counts from now on
+        // unless it has expired, so a removal that follows from it has not been reported yet.
         self.removal.reported_unknown_at.take_if(|at| cx.now.since(*at) > limits::MEMBERSHIP_RESPONSE_TTL);
-        // An answer from before this isolation counts only from now on, so the removal is news.
         let was_removed = false;
         self.report_removal(cx, was_removed);
         self.schedule_discovery(cx);

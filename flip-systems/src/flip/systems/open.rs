@@ -1,8 +1,15 @@
 //! Opens the systems of a config: all at the start, and the new ones when the config changes.
 //!
-//! An *instance* is an object that serves a fixed list of items of one system. Items that are added
-//! later get a new instance, so that the running items are not disturbed. Each instance has
-//! a *number* that never changes, whereas the *position* of its system in the config may.
+//! A *system* in the config is a list of items, such as floating IPs. Its *handler* is the code
+//! that brings these items up and down. To *open* the system is to create the object that serves
+//! them.
+//!
+//! Such an object is an *instance*, and serves a fixed list of items. Items that are added later
+//! get a new instance, so that the running items are not disturbed. Each instance has a *number*
+//! that never changes, whereas the *position* of its system in the config may.
+//!
+//! Instances send their own reports to the node through the queue `drift`, and messages to other
+//! servers through the `bus`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,6 +62,7 @@ impl Systems {
             if let Some(post) = registry.post_hook_for(system)? {
                 systems.posts.insert(position, post);
             }
+            // At the start each system has one instance, whose number is the system's position.
             specs.push(InstanceSpec { position, number: position, system: system.clone() });
         }
 
@@ -72,6 +80,8 @@ impl Systems {
     /// Each system that could not be opened, with the reason. Its new items are reported as not
     /// usable here, and their `alive` hooks fail. Everything else is unaffected.
     pub fn adopt(&mut self, registry: &Registry, config: &Config) -> Vec<(String, OpenError)> {
+        // The bus names servers by numbers that survive a change of the config, so it needs the
+        // number for each new position.
         let numbers = self.table.number_servers(config);
         self.bus.set_numbers(numbers);
         self.me = config.me;
@@ -107,7 +117,8 @@ impl Systems {
         errors
     }
 
-    /// Looks up the `post` hooks of a new config. Returns each system whose hook is unknown.
+    /// Looks up the `post` hooks of a new config, which run once after items were acquired or
+    /// released. Returns each system whose hook is unknown.
     fn replace_post_hooks(&mut self, registry: &Registry, config: &Config) -> Vec<(String, OpenError)> {
         self.posts.clear();
 
@@ -127,14 +138,16 @@ impl Systems {
         errors
     }
 
-    /// Opens instances; those of the same handler are opened together.
+    /// Opens instances; those of the same handler are opened together. Returns the items that an
+    /// earlier run of the daemon has left on this host.
     fn open_all(
         &mut self,
         registry: &Registry,
         config: &Config,
         to_open: &[InstanceSpec],
     ) -> Result<Vec<Leftover>, OpenError> {
-        // Scripts and programs have no handler, and are opened at once.
+        // A system whose hooks are scripts or programs needs no registered handler, and is opened
+        // at once.
         let mut by_handler: BTreeMap<usize, Vec<&InstanceSpec>> = BTreeMap::new();
         let mut opened: Vec<(&InstanceSpec, Arc<dyn System>)> = Vec::new();
         for pending in to_open {
@@ -158,6 +171,8 @@ impl Systems {
 
         for (pending, object) in opened {
             let assigned = self.assignment(pending.number, &pending.system, config);
+            // The wrappers implement the config keys `via` (run a script after each hook) and
+            // `trial` (do nothing).
             let wrapped = registry.apply_wrappers(object, &assigned, &self.drift)?;
             self.table.insert(pending, wrapped, &config.systems[pending.position]);
         }
@@ -167,7 +182,8 @@ impl Systems {
     /// Reports to the node that the items of an instance cannot be held here because of `problem`,
     /// or that they can if there is none.
     fn report_usable(&self, config: &Config, pending: &InstanceSpec, problem: Option<String>) {
-        // The node keeps the items of a missing script away by itself.
+        // No report is needed for a missing script, because the node then takes none of the
+        // system's items anyway.
         if config.missing_script(pending.position).is_some() {
             return;
         }
@@ -179,6 +195,8 @@ impl Systems {
     }
 
     fn assignment<'a>(&self, number: usize, system: &'a Spec, config: &'a Config) -> SystemAssignment<'a> {
+        // Despite its name, the field `position` is the number that the instance puts into its
+        // reports.
         SystemAssignment { position: number, system, siblings: self.siblings, config }
     }
 }

@@ -195,6 +195,9 @@ impl RegisteredCommand {
     /// Maps the lease status of the item to that of this command. `Here` lets a command run, and
     /// `Leaving` makes it stop. A runner starts while the item is still `Coming`, and stops only
     /// after the item has left.
+    ///
+    /// `prerequisites_wanted` is the item's `should_run`. `self.may_run` is true once this command
+    /// has been given permission to run.
     pub(super) fn effective_status(&self, status: LeaseStatus, prerequisites_wanted: bool) -> LeaseStatus {
         use LeaseStatus::{Away, Coming, Here, Leaving, Unknown};
 

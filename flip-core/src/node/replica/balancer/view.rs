@@ -4,6 +4,9 @@
 //!
 //! The balancer handles the items of *programs*, applications that embed flip. In a *warm-up*, a
 //! program's handler prepares before it serves an item.
+//!
+//! A *system* is a list of items. A new system with many items is not served until its *first
+//! round* has stored their homes, and `awaits_homes` is true for it until then.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,21 +19,23 @@ use crate::node::items::base::LowerLayers;
 use crate::rules::member_fact::{MEMBER_FACT, parse_warm_up};
 use crate::rules::view::Liveness;
 
-/// How long a round waits for moves and joins that are under way, besides warm-ups. By default, a
-/// handler has 10 s to return.
+/// How long a round waits for moves and joins that are under way, not counting warm-ups. This
+/// covers the 10 s that a handler has by default to give up its item.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a large cluster counts as unsettled after a stall of this node's event loop, or after a
 /// change of the config.
 const CALM_PERIOD: Duration = Duration::from_secs(2);
 
-/// How long before the end of the writer's quarantine a new system gets its homes. The quarantine
-/// is the time after its start in which a voter grants no leases.
+/// For some time after its start, a voter grants no leases (its *quarantine*), so no item could be
+/// served anyway. A first round is put off until only this much of this node's quarantine is left.
 const FIRST_ROUND_LEAD_TIME: Duration = Duration::from_millis(500);
 
 pub(super) struct NodeBalanceSource<'a> {
     pub(super) base: &'a LowerLayers,
     pub(super) items: &'a Items,
+    /// For each item whose home has become unavailable, that server, which gets the item back when
+    /// it returns.
     pub(super) former_homes: &'a BTreeMap<ItemId, ServerHash>,
     /// The longest warm-up of any member.
     pub(super) warm_up: Option<Duration>,
@@ -85,12 +90,15 @@ impl NodeBalanceSource<'_> {
         }
     }
 
+    /// Returns the server to which an item is assigned. That server need not have the item yet.
     fn holder(&self, at: ItemRef) -> Option<usize> {
         self.items.table.holders(at).first().copied()
     }
 
     /// Returns whether an item is assigned to a member that warms up, and is not ready there.
     fn has_warm_up_under_way(&self) -> bool {
+        // A system that waits for another version of itself is not served, so its items do not warm
+        // up.
         let mut in_use =
             self.base.cx.item_refs().filter(|at| !self.items.waiting_versions.contains(&at.system));
         in_use.any(|at| {
@@ -101,16 +109,17 @@ impl NodeBalanceSource<'_> {
         })
     }
 
-    /// Returns whether a round had better wait, because it would add to the load, or be outdated at
-    /// once.
+    /// Returns whether a round had better wait, because it would burden a cluster that is
+    /// overloaded, or because further joins would make it outdated at once.
     fn expects_more_changes(&self) -> bool {
         let (cx, table) = (&self.base.cx, &self.items.table);
         let mut without_stored_home = cx.item_refs().filter(|at| {
             cx.config.item_at(*at).home.is_none() && is_balanced_in_rounds(&cx.config.systems[at.system])
         });
 
-        // An item that is in use without a stored home would move with each join, so the round that
-        // stores its home cannot wait.
+        // Without a stored home, an item's home depends on the list of members. If the item is
+        // already in use, it would move with each join, so the round that stores its home cannot
+        // wait.
         if without_stored_home.any(|at| !table.awaits_homes[at.system] || !self.was_never_held(at)) {
             return false;
         }
@@ -137,8 +146,8 @@ impl NodeBalanceSource<'_> {
     }
 }
 
-/// Returns whether a server may get items: it is up, need not release all that it has, and is past
-/// any hold-down.
+/// Returns whether a server may get items. It must be up, and must not be giving up all its items,
+/// as in a drain. It must also be past its *hold-down*, the wait after it has started or come back.
 pub(super) fn is_available(base: &LowerLayers, server: usize) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
     members.view.is_up(server)
@@ -159,8 +168,9 @@ fn is_large_cluster_unsettled(base: &LowerLayers) -> bool {
         })
 }
 
-/// Returns whether more members may be about to join a new system, or no lease could be granted
-/// anyway. If the system's first round waits for that to end, it places all items only once.
+/// Returns whether a first round should wait, because more members may be about to join, or because
+/// no lease could be granted yet anyway. By waiting, the round includes the late members, and the
+/// items need not move again.
 fn should_delay_first_round(base: &LowerLayers) -> bool {
     let LowerLayers { cx, leases, .. } = base;
     let is_changing = cx.is_large_cluster() && cx.now.since(cx.config_changed_at) < CALM_PERIOD;

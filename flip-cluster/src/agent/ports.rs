@@ -1,4 +1,5 @@
-//! Binds the ports of a member, and finds the address at which the others reach it.
+//! Binds the ports of a member, and finds the address at which the others reach it. A *seed* is the
+//! address of another member, through which this one joins the cluster.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -27,7 +28,8 @@ const DEFAULT_ROUTE_TARGETS: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9),
 ];
 
-/// Returns the ports that the settings ask for: none, virtual ones, or those of this host.
+/// Returns the ports that the settings ask for: none for a cluster of this process alone, those of
+/// a test's virtual network, or those of this host.
 pub(super) async fn bind(settings: &Settings) -> Result<Endpoint, Error> {
     if settings.is_standalone {
         return Ok(standalone::endpoint());

@@ -54,7 +54,8 @@ pub struct EntryChanges {
     pub changed: Vec<String>,
     /// Entries of the last file whose changes by commands would be lost.
     pub taken_back: Vec<String>,
-    /// True if the interface of a system changes.
+    /// True if the interface of a system changes. The description then adds a hint on how to give
+    /// each host an interface of its own.
     pub interface: bool,
 }
 
@@ -109,7 +110,8 @@ impl Listing {
                 // An export writes a `flip move` as `prefer`. A file that differs only in that
                 // changes nothing.
                 Some(new) => moved.get(&key) == Some(new),
-                // An entry that a command has added outlasts the file.
+                // An entry that a command has added outlasts the file. `until` would be the version
+                // of the file whose entry the command has replaced.
                 None => matches!(entry.from, EntryOrigin::Edit { until: None, .. }),
             };
             if !changes_nothing {

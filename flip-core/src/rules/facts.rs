@@ -28,7 +28,8 @@ use crate::wire::message::{self, FactsMessage, ItemFact};
 #[derive(Debug)]
 pub struct FactStore {
     server_count: usize,
-    /// Number of servers that the config names. They come first.
+    /// Number of servers that the config file names, and that the digest covers. They come first,
+    /// before the servers that were removed from the file but are still up.
     configured_count: usize,
     /// The servers that have published facts.
     servers: BTreeMap<usize, MemberFacts>,
@@ -64,7 +65,7 @@ pub struct MemberFacts {
     pub departing: bool,
     /// The items that are not in standby there, and since when.
     pub held: BTreeMap<ItemId, (ItemState, Time)>,
-    /// The items that health checks or links keep away from there.
+    /// The items that may not go there, because of health checks or the state of network links.
     pub unfit: BTreeMap<ItemId, Fitness>,
     /// The items that the host has although flip did not put them there.
     pub host_has: BTreeSet<ItemId>,
@@ -186,6 +187,7 @@ impl FactStore {
                 continue;
             }
 
+            // A state that only a newer release knows is skipped.
             let Some((state, fitness)) = unpack(fact.state) else { continue };
             if let Some(state) = state {
                 new.held.insert(id, (state, now - Duration::from_millis(fact.age_ms.into())));
@@ -207,6 +209,8 @@ impl FactStore {
     ) -> Option<ItemStateChanges> {
         let known = self.servers.get_mut(&server)?;
         let is_next = known.generation == delta.generation && known.seq.checked_add(1) == Some(delta.seq);
+        // The sum overestimates the new length, because a change may replace or remove an item. It
+        // is checked only loosely, against twice the limit.
         if !is_next || known.held.len() + delta.changes.len() > 2 * limits::MAX_FACTS_PER_MEMBER {
             return None;
         }
@@ -326,7 +330,8 @@ impl FactStore {
         FactsMessage { generation: facts.generation, seq: facts.seq, departing: facts.departing, held }
     }
 
-    /// Returns a digest of the versions of all facts.
+    /// Returns a digest of the versions of all facts, by which two nodes find out whether they know
+    /// the same ones.
     #[must_use]
     pub fn digest(&self) -> u64 {
         *self.digest.get_or_init(|| self.compute_digest())

@@ -1,5 +1,5 @@
-//! Checks of a host's network configuration against the items that it may hold. They are pure
-//! functions.
+//! Checks of a host's network configuration against the *items* (floating addresses, or groups of
+//! them) that it may hold. The config groups items into *systems*. The checks are pure functions.
 //!
 //! A program reads the [`HostNetwork`] (`flip_systems::internal::host`) and shows the [`findings`],
 //! as `flip check`, the daemon's log and `flip status` do.
@@ -241,8 +241,8 @@ fn matches_macvlan(name: &str) -> bool {
 /// Name prefix of the macvlan links that flip creates for items with a virtual MAC address.
 pub const MACVLAN_NAME_PREFIX: &str = "flip";
 
-/// Returns the networks of an interface. Only the host's own addresses count, and not the `items`,
-/// which come and go. A /32 or /128 is no network.
+/// Returns the networks of an interface. Only the host's own addresses count, and not the
+/// `item_ips`, which come and go. A /32 or /128 is no network.
 fn own_networks<'a>(nic: &'a Nic, item_ips: &'a BTreeSet<IpAddr>) -> impl Iterator<Item = IpNet> + 'a {
     let own = nic.addresses.iter().map(|address| address.net);
     own.filter(|net| !item_ips.contains(&net.addr()) && net.prefix_len() < net.max_prefix_len())
@@ -399,6 +399,8 @@ fn check_subnet(
     }
 
     let other = host.nics.iter().find(|other| is_on_link(other, ip, item_ips));
+    // The address is on an interface without ARP or NDP, such as `lo`, although another interface
+    // is in its subnet.
     if let Some(other) = other
         && other.has_neighbours
         && !nic.has_neighbours
@@ -418,6 +420,7 @@ fn check_subnet(
     let link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let is_host_prefix = item.prefix_len() == item.max_prefix_len();
     let needs_route = is_host_prefix && !link_local && nic.has_neighbours && !networks.is_empty();
+    // Only an address that moves between servers (`Shard`) is reported, not one that all have.
     if !needs_route || system.kind != SystemKind::Shard {
         return None;
     }

@@ -75,7 +75,7 @@ impl<A: Application> EffectHandler for A {
             StateWrite::VoterState(bytes) => self.store_voter_state(bytes, done),
             write => {
                 if let Some(output) = released_output(NodeOutput::Store(write)) {
-                    // These outputs have no result.
+                    // These outputs have no result, and the node does not wait for `done`.
                     let _ = self.handle_output(node, output);
                 }
             }
@@ -127,6 +127,7 @@ impl Driver {
 
     /// Changes the node in a way that may have outputs, and carries them out.
     pub fn update(&mut self, app: &mut impl Application, change: impl FnOnce(&mut Node, Time)) {
+        // If the machine was suspended, the node has to learn that before anything else.
         self.report_suspend(app);
         change(&mut self.node, self.env.now());
         self.finish_input(app);

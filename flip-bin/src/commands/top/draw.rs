@@ -19,7 +19,7 @@ use crate::shared::status_queries::active_servers;
 const MAX_MEMBER_LINES: u16 = 9;
 /// The maximum number of lines for the sites of a federation, with their heading.
 const MAX_SITE_LINES: u16 = 5;
-/// Events with the same text are grouped if at most this many others are in between.
+/// How many of the groups listed last are searched for an event that is similar to the next one.
 const MAX_GROUPING_DISTANCE: usize = 3;
 /// The number of lines for events, with their heading, on a small terminal.
 const MIN_EVENT_LINES: u16 = 6;
@@ -79,6 +79,9 @@ fn clamp_lines(count: usize, max: u16) -> u16 {
 
 fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
     let nowhere = status.items.iter().filter(|item| active_servers(&item.holders).is_empty()).count();
+    // The worst condition wins. `Critical` means that an item is active nowhere, or only where its
+    // checks fail. `healthy()` means that there is no fault, and the level `Ok` also requires that
+    // a standby could take over each item.
     let (word, colour) = if model.connection_error.is_some() {
         ("NO ANSWER".to_owned(), Color::Red)
     } else if !status.has_quorum {
@@ -177,6 +180,7 @@ fn member_row(member: &MemberStatus) -> Row<'static> {
     if !member.inactive.is_empty() {
         notes.push(format!("inactive: {}", member.inactive.join(", ")));
     }
+    // A server that was down has to wait for this long before it gets items again.
     if let Some(ms) = member.immature_ms {
         notes.push(format!("no items for {}", format_millis(ms)));
     }
@@ -231,6 +235,8 @@ const fn state_rank(state: ItemState) -> u8 {
 
 /// Returns the row of an item, with its holder or the server that is closest to holding it.
 fn item_row(item: &ItemStatus) -> Row<'static> {
+    // In a *trial*, another tool manages the item, and flip only reports what it would do.
+    // `outside` names the host that has an item without flip.
     if item.trial {
         let holder = item.outside.as_deref().unwrap_or("-");
         let texts: [&str; 6] = [&item.system, &item.item, holder, "trial", "-", &describe_trial(item)];

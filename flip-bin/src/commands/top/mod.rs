@@ -155,6 +155,8 @@ fn spawn_stream_reader<T: DeserializeOwned + 'static>(
             let stream = ApiClient::from_args(&args).and_then(|client| client.stream(path));
             let why = match stream {
                 Ok(events) => {
+                    // Only server-sent events without a kind carry data. The others are notices
+                    // about the stream itself, such as `lost` and `error`.
                     for event in events.filter(|event| event.kind.is_empty()) {
                         let message = parse_response(&event.data)
                             .map_or_else(|error| TopMessage::Disconnected(format_error(error)), to_message);

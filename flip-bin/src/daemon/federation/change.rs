@@ -13,6 +13,10 @@
 //!
 //! `remove_site` tells the site that it is leaving, drains it so that its global items move away,
 //! and then removes it from the catalog.
+//!
+//! A *transition* is a step in a site's own record of its membership, which the leader of that site
+//! applies. A `retired` site or item has been removed already, and only lingers in the running
+//! config, so the lists of members and the checks below skip it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -206,6 +210,8 @@ async fn wait_for_arrival(node: &Handle, name: &str, until_ms: u64) -> Result<()
 /// start, so it is retried until `until_ms`.
 async fn edit_voters(node: &Handle, edits: Vec<Edit>, until_ms: u64) -> Result<(), String> {
     loop {
+        // Wait for the disks of a majority (not `local`), and let only one vote change (no
+        // `force`).
         let edit = Command::Edit { edits: edits.clone(), local: false, force: false, timeout: EDIT_TIMEOUT };
         let result = node.submit(edit).await.ok_or_else(|| CommandError::Ended.to_string())?;
         let Err(failure) = result else { return Ok(()) };

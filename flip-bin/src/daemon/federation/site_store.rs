@@ -1,5 +1,5 @@
-//! Holds the state of a site (this cluster as a member of a federation) while this server is the
-//! site leader.
+//! Holds the state of a *site* (this cluster as a member of a federation of clusters) while this
+//! server is the *site leader*, the server that speaks for its site.
 //!
 //! The leader runs a second node, the site's node, whose members are sites. That node has no disk
 //! of its own, because the next leader must resume from its state. So `SiteNodeHooks` takes the
@@ -67,6 +67,7 @@ impl SiteStore {
     /// Waits for earlier writes, and then writes the state as it is at that moment.
     pub async fn save(&self) -> Result<(), String> {
         let _guard = self.write_lock.lock().await;
+        // The next leader picks the newest of the voters' copies by this counter.
         lock(&self.stored).revision += 1;
         self.get().store(&self.cluster_node).await
     }
@@ -116,6 +117,9 @@ impl SiteNodeHooks {
     }
 }
 
+// The `store_*` methods get the parts of the state that an ordinary node writes to its disk.
+// `StoredSiteState` describes each part. The node waits only for the writes that have a `done`, so
+// the others pass a callback that drops the result.
 impl Program for SiteNodeHooks {
     fn event(&mut self, event: &Event, _: &Config, _: Time) {
         // `Outside` means that a site that has a quorum does not list this one.
@@ -155,6 +159,7 @@ impl Program for SiteNodeHooks {
         self.persist(|stored| stored.voters = Some(Base64Bytes::encode(&bytes)), done);
     }
 
+    // The servers of this node are sites, so its hints name the commands for a federation.
     fn is_global(&self) -> bool {
         true
     }

@@ -7,9 +7,14 @@
 //! the cluster-wide part of the file, as JSON
 //! ```
 //!
-//! The *base* is the cluster's first file, into which all later files are merged. A server that
-//! starts without state takes its own file for the base, until it meets a cluster whose base has
-//! been in use longer. `since` is the time that decides this.
+//! The *base* is the cluster's first file, into which all later files are merged. The catalog (the
+//! replicated config) holds it as its *file layer*, `catalog.file()`. In the header above,
+//! `version` is that of the loaded file, and `base` identifies the base into which it was merged.
+//!
+//! A server that starts without state takes its own file for the base. If it then meets servers
+//! with another base of the same version, each side writes into the catalog the time at which it
+//! got its base (`since`), and the earlier time wins (`base_claims.rs`). If this server's base
+//! loses, the loaded file has to be merged again, into the winning base.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -48,8 +53,9 @@ impl LoadedFile {
     /// server's `generation`, which grows with each start, stands for the time.
     pub(crate) fn new(file: FileLayer, catalog: &Catalog, generation: u64) -> Self {
         let base = Base { version: catalog.file().version, hash: catalog.file().hash };
-        // The earlier time wins, so a newcomer whose clock is behind must not get a time before the
-        // known ones.
+        // `since` is chosen once for a base, and later files keep it. It is put after all times
+        // that the catalog has for any base, so that a newcomer whose clock is behind cannot make
+        // its own file win against the cluster's base.
         let after_others = catalog.latest_claimed_base_time().map_or(0, |since| since.saturating_add(1));
         let since = catalog.loaded_file().map_or(generation.max(after_others), |loaded| loaded.since);
         Self { file, base, since }
@@ -67,7 +73,8 @@ impl LoadedFile {
         Some(Self { file, base, since })
     }
 
-    /// Returns whether the file was merged into a base that has turned out not to be the cluster's.
+    /// Returns whether the file was merged into a base that has lost against `base`, the present
+    /// one. Only bases of the same version compete, so a base of another version does not count.
     pub(crate) const fn was_merged_into_other_base(&self, base: &FileLayer) -> bool {
         self.base.version == base.version && self.base.hash != base.hash
     }

@@ -6,9 +6,10 @@
 //! Only the sole holder with a quorum calls `observe`, so that two servers do not take an item from
 //! each other in turns.
 //!
-//! An item is *contested* while another server may have asked the provider for it. That request may
-//! still take effect after the other server has gone. So when a contest ends, the holder calls
-//! `observe` at once, and then at doubling intervals for as long as a hook may take.
+//! An item is *contested* while another server may have asked the cloud provider to route it there.
+//! That request may still take effect after the other server has gone. So when a contest ends, the
+//! holder calls `observe` at once, and then after 1, 2, 4, ... seconds, for as long as the other
+//! server's `alive` hook (which brings an item up) may take.
 
 use std::time::Duration;
 
@@ -34,7 +35,8 @@ pub(crate) struct MonitorState {
     started_at: Option<Time>,
     /// When the last call ended.
     ended_at: Option<Time>,
-    /// Another server may have asked the provider for the item.
+    /// True if another server may have asked the provider for the item. Other files of `items` set
+    /// this too, to have `observe` called as soon as this server is the sole holder.
     pub(crate) is_contested: bool,
     /// When the last contest ended.
     contested_until: Option<Time>,
@@ -63,8 +65,11 @@ impl Items {
         self.track_contest(base, at);
 
         let monitor = &self.table.item(at).monitor;
+        // The config's interval comes first, then the script's, then the default. Without any of
+        // them, the item is not monitored.
         let interval = system.hooks.observe_interval.or(monitor.script_interval);
         let Some(interval) = interval.or(system.hooks.default_observe_interval) else { return };
+        // A running call needs no timer, because its result schedules another step of the item.
         if monitor.started_at.is_some() || !self.is_sole_holder(base, at) {
             return;
         }
@@ -91,7 +96,9 @@ impl Items {
         self.table.due_observations.push_back(id);
     }
 
-    /// Records whether another server may have asked the provider for an item.
+    /// Records whether another server may have asked the provider for an item. That is so if
+    /// another server is acquiring the item, or if the item is active here but assigned elsewhere.
+    /// The mark is dropped if the item has ended up on another server instead of here.
     fn track_contest(&mut self, base: &LowerLayers, at: ItemRef) {
         let is_active = self.table.item(at).state == ItemState::Active;
         if is_reported_elsewhere(base, at, ItemState::Acquiring)
@@ -103,8 +110,9 @@ impl Items {
         }
     }
 
-    /// Handles the result of `observe`; none if it failed. An item that is missing is brought up
-    /// again. After `fall` such repairs in a row it is given up.
+    /// Handles the result of `observe`. `present` is none if the call failed. An item that is
+    /// missing is brought up again. After as many such repairs in a row as the system's setting
+    /// `fall` allows, this server gives the item up, so that another one can take it.
     pub(crate) fn on_observe_result(
         &mut self,
         base: &LowerLayers,
@@ -127,6 +135,9 @@ impl Items {
             return;
         }
 
+        // `drift` counts how often something other than flip has changed the item. The changes are
+        // "in a row" while less than `DRIFT_WINDOW` lies between them. The item's next step acts on
+        // the flags that are set here.
         let repairs = item.drift.count;
         let fall = base.cx.config.systems[at.system].hooks.fall;
         if repairs >= fall && now.since(item.drift.last_at) < limits::DRIFT_WINDOW {

@@ -1,9 +1,12 @@
 //! Finds the `Reason` that events and hooks report when *placement* (the choice of a holder for
 //! each item) moves an item: a failover, a failback, a drain, and so on.
 //!
-//! An item's *home* is the server to which it belongs while all are up. Its *stay* is another
-//! server on which the config says that it remains after a failover (`failback.rs`). An operator
-//! *drains* a server to move all items off it.
+//! An item's *home* is the server to which it belongs while all are up. After a failover, an item
+//! may be set to remain on the server that took it over. The config then records that server as the
+//! item's *stay* (`failback.rs`). An operator *drains* a server to move all items off it, and a
+//! server's own scripts can do the same by declaring it *inactive*.
+//!
+//! The reason `Home` also stands for an item's first placement, even if the holder is not its home.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::fitness::Fitness;
@@ -21,7 +24,7 @@ impl Items {
             return Reason::Isolated;
         }
         let Some(home) = self.table.home(at) else {
-            // A replicated item has no home but this node.
+            // An item without a home is *replicated*: each server holds a copy of its own.
             return if gossip.is_drained(cx, cx.config.me) { Reason::Drain } else { Reason::Home };
         };
         // At the start of this node, an item that goes to its stay is not moving.
@@ -44,17 +47,20 @@ impl Items {
             return Reason::Inactive;
         }
         if self.table.holders(at).contains(&home) {
+            // An item that is placed for the first time since this node's start, or since it was
+            // added to the config, does not come back from anywhere.
             let is_returning = self.table.is_startup_done && !slot.newly_added;
             return if is_returning { Reason::Failback } else { Reason::Home };
         }
 
+        // From here on, the item is placed away from its home, and the reason says why.
         if members.view.get(home).life == Liveness::Left {
             Reason::Leave
         } else if self.has_only_hook_failure(base, home, at) {
             Reason::HookFailed
         } else if cx.config.item_at(at).ip.is_some() && !slot.was_held {
-            // No client waits for an address that no server has had, so there is time to probe for
-            // another host that uses it.
+            // No client waits for an address that no server has had. Unlike `Failover`, the reason
+            // `Home` lets the address's handler first probe for another host that uses it.
             Reason::Home
         } else {
             Reason::Failover

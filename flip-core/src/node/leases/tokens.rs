@@ -1,14 +1,21 @@
 //! Gives each lease its fencing token ([`crate::rules::lease::token`]): a number that exceeds those
 //! of all earlier holders of the item, so that a resource can refuse an outdated holder.
 //!
+//! A node that wants an item, the *claimant*, sends a *claim* to the voters, and needs their
+//! *grants*. In this file, `position` is the index of an item.
+//!
 //! 1. The claimant draws a token, and proposes it with its claim.
 //! 2. Each voter that grants the claim votes on the token. It sends the vote only when its disk has
 //!    a *ceiling* at least as high, from which it would continue after a restart.
 //! 3. The token is confirmed when a quorum has accepted it. After a rejection, the claimant draws a
 //!    higher one.
 //!
-//! Grants are a lease only once the token is confirmed, and only until their first gap. All this
-//! needs an agreed *voter set*. A cluster with a member of release 0.1.0 has none, and no tokens.
+//! The lease begins when the token is confirmed, and renewed grants extend it (`held_until`). If
+//! the grants run out even for a moment, the lease is over, and the item has to be claimed anew.
+//!
+//! All this needs a *voter set*, a numbered list of the voters on which the servers have agreed.
+//! The number of the set forms the high bits of a token, so a later set has higher tokens. A
+//! cluster with a member of release 0.1.0 has no voter set, and no tokens.
 
 use std::time::Duration;
 
@@ -25,7 +32,8 @@ use crate::wire::voters::{TokenVote, VoterMessage};
 const MAX_DEFERRED_VOTES: usize = 256;
 
 impl NodeLeases {
-    /// Confirms the token of a claim, or extends it with the lease.
+    /// Begins the lease of an item if a quorum has accepted its token, or extends a running lease
+    /// to the end of its grants. An item whose lease has just begun is scheduled for a step.
     pub(crate) fn confirm_or_extend_token(&mut self, cx: &mut Ctx, position: usize) {
         if self.tokens[position].update_from_grants(&self.holder, position, cx.now) {
             cx.changes.step_items.push(cx.item_index.id(position));
@@ -64,14 +72,17 @@ impl NodeLeases {
         true
     }
 
-    /// Ends the leases whose token is too low, once the voter set has higher ones. A token never
-    /// changes during a lease, so the item is released and claimed again.
+    /// Ends the leases whose token is below `min_token`. A token never changes during a lease, so
+    /// the item is released and claimed again. This waits until there is a voter set whose tokens
+    /// are all high enough.
     pub(super) fn end_outdated_leases(&mut self, cx: &mut Ctx) {
         let min_token = self.token_counter.min_token;
         if cx.voting.set().is_none_or(|set| first_token_of(set.number) < min_token) {
             return;
         }
 
+        // Leases may share one deadline, which then stands in for their `held_until`. Give each
+        // lease its own `held_until` again, so that single ones can be cut short.
         self.detach_all();
         for token in self.tokens.0.values_mut() {
             if token.confirmed.is_some_and(|confirmed| confirmed < min_token) {
@@ -101,6 +112,7 @@ impl NodeLeases {
             }
         }
 
+        // The vote counts as long as the grant does. `claim.sent` is on the claimant's clock.
         let until = (Time::from_nanos(claim.sent) + lease).as_nanos();
         let vote = TokenVote { session, token, until, highest: self.token_counter.highest, items };
         self.send_token_vote(cx, from, vote);
@@ -141,6 +153,8 @@ impl NodeLeases {
                 token.votes.insert(voter, Time::from_nanos(vote.until));
                 self.confirm_or_extend_token(cx, position);
             } else {
+                // Drop the rejected token, and repeat the claim at once. That draws a token above
+                // the voter's `highest`, which was noted above.
                 token.withdraw();
                 self.expedite_claim(cx, ItemId(id));
             }

@@ -26,11 +26,13 @@ pub(crate) struct ServerRecord {
     pub(super) last_proven_alive: Option<Time>,
     /// When it was last pinged because of the items that it holds.
     pub(super) holder_pinged_at: Option<Time>,
-    /// Its feature version, once it has sent it.
+    /// Its feature version, a number that tells which features its release supports; none until it
+    /// has sent that.
     pub(super) feature_version: Option<u16>,
     /// Since when every ping to it has asked for its feature version.
     pub(super) version_asked_since: Option<Time>,
-    /// The recent verdicts on it, by generation.
+    /// The times of the recent verdicts on it, by the generation (incarnation) that was declared
+    /// down.
     pub(super) flaps: BTreeMap<u64, Time>,
     /// The newest verdict on it, while voters have not acknowledged that.
     pub(super) verdict_broadcast: Option<VerdictBroadcast>,
@@ -51,7 +53,7 @@ pub(crate) struct VerdictBroadcast {
 /// The config that a server runs, as far as it is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerConfigState {
-    /// The digest that it advertised last.
+    /// The digest that it advertised last: the two `hashes`, folded into one short number.
     pub(super) digest: Option<u32>,
     /// The hashes that it advertised last.
     pub(super) hashes: Option<ConfigHashes>,
@@ -90,7 +92,8 @@ impl ServerRecords {
         self.0.values_mut()
     }
 
-    /// Remaps positions after a config change. Config skew is detected and reported anew.
+    /// Remaps positions after a config change. A server whose config differs from the new one
+    /// (*config skew*) is detected and reported anew.
     pub(super) fn reindex(&mut self, to: &IndexMap) {
         to.by_server(&mut self.0);
         for record in self.0.values_mut() {

@@ -3,6 +3,10 @@
 //!
 //! The session handshake asks `may_have_moved` before it follows a server to a new address. A
 //! member that gets a request to join under a known id asks `known_address_state`.
+//!
+//! A server is *up* in the `view` until it leaves or a quorum of the voters declares it down,
+//! whereas it is *responsive* only while it answers this node. During the *startup grace*, a short
+//! time after this node's start, this node may not have heard all running servers yet.
 
 use std::net::SocketAddr;
 
@@ -36,6 +40,8 @@ impl Membership {
 
         let is_vacant = self.known_address_state(cx, server) == AddressState::Vacant;
         if cx.is_plausible_address(server, at) {
+            // If `at` is an expected address, the old address need not be vacant. It is enough that
+            // the server does not answer this node, once the startup grace is over.
             let only_others_hear_it = self.view.is_up(server) && !self.is_responsive(server);
             return is_vacant || (only_others_hear_it && !self.is_in_startup_grace(cx));
         }
@@ -44,7 +50,7 @@ impl Membership {
     }
 
     /// Returns the number of voters, other than this node and `server`, of which this node hears
-    /// nothing, not even from another address.
+    /// nothing. Even a refused datagram, such as one from another address, shows that a voter runs.
     fn unheard_voters(&self, cx: &Ctx, server: usize) -> usize {
         let unheard = cx.other_voters().filter(|&voter| {
             voter != server

@@ -10,6 +10,10 @@
 //! 3. Send the *proof*: the edit in the *catalog* (the replicated config) that removed this server.
 //! 4. Change this server's address in the config, because it has moved.
 //! 5. Tell whether the config still has this server.
+//!
+//! The fields of `self.removal` decide which request applies. `unaware_of_release` has the servers
+//! that still need request 1, and `proven_by` is the server that has sent a proof, to which this
+//! server then turns to join again.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -57,7 +61,8 @@ impl Membership {
         let mut receivers: BTreeSet<_> = cx.other_voters().map(|voter| cx.hash_of(voter)).collect();
         receivers.extend(&self.removal.unaware_of_release);
         if cx.config.forget_after.is_some() {
-            // All the voters that this node knows may have been replaced.
+            // With `forget_after`, the cluster removes members that stay away for long, so all the
+            // voters that this node knows may have been replaced. Ask other servers too.
             if let Some(server) = cx.others().choose(&mut self.removal.rng) {
                 receivers.insert(cx.hash_of(server));
             }
@@ -73,6 +78,7 @@ impl Membership {
 
     /// Asks the voters if so many of them are silent that this server may have been removed.
     pub(crate) fn suspect_removal(&mut self, cx: &mut Ctx) {
+        // `cases` has the servers that are suspected of being down.
         let heard =
             cx.other_voters().filter(|voter| !self.cases.contains_key(voter) && self.view.is_up(*voter));
         if heard.count() + usize::from(cx.is_voter()) < cx.config.quorum {
@@ -80,9 +86,10 @@ impl Membership {
         }
     }
 
-    /// Asks the silent voters whether they have removed this server, although it sees a quorum.
-    /// Each is asked at most once per `MEMBERSHIP_RESPONSE_TTL`. The voters that have left in order
-    /// share one query in that time, and take turns.
+    /// Asks the silent voters whether they have removed this server, although it sees a quorum:
+    /// servers that were removed together may be a quorum by their outdated config. Each voter is
+    /// asked at most once per `MEMBERSHIP_RESPONSE_TTL`. Of the voters that have announced their
+    /// leave, only one is asked in that time, and they take turns.
     pub(crate) fn query_silent_voters(&mut self, cx: &mut Ctx) {
         let not_up = cx.other_voters().filter(|voter| !self.view.is_up(*voter));
         let (left, mut silent): (Vec<_>, Vec<_>) = not_up.partition(|voter| self.has_left(*voter));
@@ -167,6 +174,7 @@ impl Membership {
 
         let (&peer, query) = self.removal.queries.iter_mut().find(|(_, query)| query.attempt == attempt)?;
         if !matches!(response, JoinResponse::Challenge(_) | JoinResponse::Wait) {
+            // The response is final, so the request to join is not sent again.
             query.entry_for_repeated_join = None;
         }
 
@@ -179,6 +187,7 @@ impl Membership {
                     self.send_removal_query(cx, peer);
                 }
             }
+            // `Entered` means that `peer` has this server in its config.
             JoinResponse::Entered => {
                 if self.removal.address_changed {
                     // The queries alternate between "do you know me?" and "change my address". A
@@ -198,6 +207,7 @@ impl Membership {
                 }
             }
             JoinResponse::Refused { .. } => {
+                // Start a new attempt, and no longer assume that `peer` knows this server.
                 query.attempt = self.removal.rng.random();
                 query.is_known = false;
             }
@@ -250,6 +260,8 @@ impl RemovalDetector {
         }
 
         if query.wants_proof {
+            // The catalog is fetched in pages, sorted by hash bucket. Ask only for the page that
+            // begins at the bucket of this server's entry.
             let bucket = catalog::bucket(CatalogKey::Server(id).hash());
             JoinRequest::Page(Some((bucket, None)))
         } else if query.is_known && self.address_changed {

@@ -28,7 +28,8 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 
-/// The pause that collects changes, what each server adds to it, and its limit.
+/// The pause that collects changes before a round is planned. Each server of the cluster adds
+/// `PER_SERVER_COLLECT_DELAY` to it, up to a total of `MAX_COLLECT_DELAY`.
 const COLLECT_DELAY: Duration = Duration::from_millis(100);
 const PER_SERVER_COLLECT_DELAY: Duration = Duration::from_millis(1);
 const MAX_COLLECT_DELAY: Duration = Duration::from_secs(1);
@@ -59,10 +60,13 @@ impl ReplicaManager {
     pub(crate) fn balance_homes(&mut self, base: &mut LowerLayers, items: &Items) {
         let Some(replica) = &mut self.replica else { return };
         let (cx, now) = (&base.cx, base.cx.now);
+        // The `balancers` are the voters that are up, are not leaving, and are able to write homes.
         if !base.balancers().any(|voter| voter == cx.config.me) {
             return;
         }
 
+        // Plan only from a config that shows the whole catalog, and from a reliable picture of
+        // which servers are up. Until then, try again after the next delay.
         let is_catalog_applied =
             !replica.is_busy() && !replica.apply_pending && replica.config_error.is_none();
         let has_reliable_view =
@@ -84,6 +88,8 @@ impl ReplicaManager {
         // The voters take turns by id, because positions in the config may differ between servers.
         let rank =
             base.balancers().filter(|voter| cx.config.servers[*voter].id < cx.config.my().id).count() as u32;
+        // `max_wait` is zero unless moves, joins or warm-ups are under way. So when all is quiet,
+        // the first voter (rank 0) writes at once, the second after 5 s, and the third after 10 s.
         let max_wait = source.max_wait();
         let waits_for_changes = !max_wait.is_zero();
         let needed_since = *replica.balancer.needed_since.get_or_insert(now);
@@ -96,12 +102,14 @@ impl ReplicaManager {
         }
 
         // The timer is needed even after a write: if that fails, no placement follows to set it.
+        // The first voter looks again soon, so that it writes as soon as the changes are over.
         let pause = if rank == 0 && waits_for_changes { collect_delay(base) } else { BACKUP_DELAY };
         base.cx.timers.set_earlier(NodeTimer::Balance, now + pause);
     }
 }
 
 impl Balancer {
+    /// Notes that some voter has written homes to the catalog, which restarts the wait for a round.
     pub(super) const fn note_new_homes(&mut self) {
         self.needed_since = None;
     }

@@ -40,7 +40,8 @@ use crate::catalog::{BootstrapSettings, Catalog};
 use crate::config::{JoinConfig, VOTES};
 use crate::wire::bootstrap::{Founder, SeedMessage, SeedVote};
 
-/// A server without a catalog whose file has `bootstrap_expect`. It does no I/O.
+/// The state of a seed that has no catalog yet, and may found a cluster because its file has the
+/// key `bootstrap_expect`. It does no I/O.
 pub struct Bootstrap<'a> {
     file: Cow<'a, JoinConfig>,
     settings: Cow<'a, BootstrapSettings>,
@@ -48,7 +49,8 @@ pub struct Bootstrap<'a> {
     /// This server's identity and vote, as it sends them in a response. `nonce` is that of this
     /// server's own latest request.
     own_state: SeedMessage,
-    /// True if none of the last responses came from something that may be a member.
+    /// True if none of the last responses came from a server that may be in a cluster already. It
+    /// is false until the first query.
     may_vote: bool,
     /// True while a cluster outside of the seeds may still make itself known.
     is_listening: bool,
@@ -63,9 +65,11 @@ pub struct Bootstrap<'a> {
     /// missing. Otherwise seeds that withdraw at different times would keep passing that vote to
     /// each other.
     rejected_founders: Option<Vec<Founder>>,
-    /// The vote that this server's latest request asks for. Its round is zero in a query.
+    /// The vote that this server's latest request asks for. A query asks for no vote, and has the
+    /// proposal number zero.
     proposal: SeedVote,
-    /// The highest round that it has used or seen.
+    /// The highest `round` of a proposal number that this server has used or seen. This is a round
+    /// of Paxos, and not one of the rounds of steps in the module's header.
     highest_round: u64,
 }
 

@@ -1,7 +1,7 @@
 //! The holder's side of leases. A node *claims* an item, and each voter answers with a *grant* or a
 //! refusal. The node may hold the item while a quorum of grants is valid. One renewal extends all
-//! grants of a voter, and identifies them by a digest. R1 to R10 are in
-//! `docs/internals/guarantees.md`.
+//! grants of a voter, and identifies them by a digest. The rules R1 to R10 are in
+//! `docs/internals/guarantees.md`, and the rules V4 and V7 are in `rules::voters`.
 //!
 //! `LeaseHolder` only keeps the books: `node::leases` sends the messages and passes the answers
 //! in. The central result is `LeaseHolder::deadline`. For example, with three voters and a quorum
@@ -93,7 +93,7 @@ pub enum ClaimResponse {
 
 impl LeaseHolder {
     /// A node without claims. `session` is random and new; `quorum` is more than half of the
-    /// voters. The number of items does not matter.
+    /// voters. `_items`, the number of items, is unused.
     #[must_use]
     pub fn new(_items: usize, voters: &[usize], quorum: usize, lease: Duration, session: u64) -> Self {
         Self {
@@ -170,8 +170,9 @@ impl LeaseHolder {
         self.lease = lease;
     }
 
-    /// The shortest length that current grants were promised for. An item that must be released
-    /// before its lease ends gets only a part of that.
+    /// Returns the length of lease on which the holder can rely. After the lease has become longer,
+    /// that is still the previous length, until the grants from before have run out. The time for
+    /// releasing an item before its lease ends is derived from this length.
     #[must_use]
     pub fn length(&self, now: Time) -> Duration {
         if now < self.lengthened_at + self.previous_lease {
@@ -268,6 +269,7 @@ impl LeaseHolder {
 
     /// Records that a voter accepted the renewal that was sent at `sent`.
     pub fn renewed(&mut self, voter: usize, sent: Time, now: Time) {
+        // As in `answered`: an earlier renewal asked only for the shorter lease.
         if sent > now || sent < self.lengthened_at {
             return;
         }

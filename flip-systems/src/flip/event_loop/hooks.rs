@@ -127,8 +127,8 @@ impl EventLoop {
         let HookCompletion { hook, result, delay } = completion;
         self.running_hooks.remove(&hook);
 
-        // The hook's bus messages are sent before its result is handled, because the node may stop
-        // after that.
+        // The hook may have queued messages for systems on other servers (the *bus*). They are sent
+        // before its result is handled, because the node may stop after that.
         self.flush_bus(driver);
 
         // A hook that asks for another call has not failed.

@@ -339,6 +339,8 @@ fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiEr
     }
 }
 
+// In both functions below, `done` is the node's description of the change. It goes into the audit
+// event of the request, not into the body.
 fn created(body: &impl Serialize, done: String) -> Response {
     AuditResult(Ok(done)).attach((StatusCode::CREATED, json::response(body)))
 }

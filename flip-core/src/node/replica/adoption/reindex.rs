@@ -4,10 +4,12 @@
 //! the channel, the membership, the gossip, the leases, the items and the timers.
 //!
 //! Every node changes its config at its own moment, and some may keep the previous one
-//! ([`crate::node::items::config_skew`]). That matters beside older releases (`is_legacy`, rule
-//! R9), where the config itself lists the voters. If that list changes, a voter promises no new
-//! lease until all leases that a former quorum may have granted are over. So the voters must change
-//! one server at a time, and the next only when a quorum of the previous voters has changed.
+//! ([`crate::node::items::config_skew`]). Normally the servers agree on their voters separately
+//! from the config. But in a cluster with an older release (`is_legacy`), the config itself lists
+//! the voters, so two nodes may count different quorums for a while. Therefore a voter that sees
+//! this list change promises no new lease until all leases that a former quorum may have granted
+//! are over (rule R9 in `docs/internals/guarantees.md`). This is safe only if the voters change one
+//! server at a time, and the next only after a quorum of the previous voters has switched.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +28,7 @@ use crate::rules::lease::ItemIndex;
 
 impl ReplicaManager {
     /// Translates all positions in the state of this node from the config `old` to the new config,
-    /// which is in `base.cx` already. Returns the health checks that are new.
+    /// which is in `base.cx` already. Returns the positions of the health checks that are new.
     pub(crate) fn reindex(
         &mut self,
         base: &mut LowerLayers,
@@ -45,15 +47,20 @@ impl ReplicaManager {
             "pending changes must be applied before positions change"
         );
 
+        // Servers compare their configs by these hashes. They are computed from `wanted`, the
+        // config as it was handed in, which lacks the removed items that are still being released.
         let old_voters_hash =
             std::mem::replace(&mut cx.voters_hash, cx.voting.voters_hash(&self.adoption.wanted));
         // The second hash is computed as an older release does it.
         (cx.content_hash, cx.content_hash_of_a7e94e9) = self.adoption.wanted.content_hashes();
         cx.config_changed_at = cx.now;
+        // The servers that wait for a vote are listed by position. `update_replica_voters` lists
+        // them anew.
         cx.pending_voters.clear();
 
         self.update_replica_voters(cx, &config);
 
+        // The index of the items is rebuilt only if the items have changed.
         let old_index = if index_map.keeps_items() {
             None
         } else {
@@ -64,17 +71,21 @@ impl ReplicaManager {
             leases.voter_set_changed(&config, cx.now);
         }
 
-        // A server that is up only by gossip may have moved meanwhile.
+        // The channel is told which servers this node has heard itself. A server that is up only
+        // according to others may have moved to another address meanwhile.
         let is_heard = |server| members.view.is_up(server) && members.last_heard(server).is_some();
         cx.channel.reindex(index_map, old, &config, is_heard);
         cx.timers.set_earlier(NodeTimer::PathReport, cx.now + PATH_REPORT_INTERVAL);
 
         members.reindex(cx, index_map);
-        // Ballots are counted against one voter set, so those for the old set are dropped.
+        // A *ballot* is a vote that a server is down. Ballots are counted against one voter set, so
+        // those for the old set are dropped.
         if cx.voters_hash != old_voters_hash {
             members.former_voter_sets.add(old_voters_hash, VerdictQuorum::of(old));
             members.discard_ballots(cx);
         }
+        // Messages name a server by a *short id*, a hash that changes if a server with the same
+        // hash is removed.
         if index_map.changes_short_ids() {
             members.renumber(cx, index_map);
         }
@@ -83,7 +94,11 @@ impl ReplicaManager {
         let old_index = old_index.as_ref().unwrap_or(&cx.item_index);
         leases.reindex(index_map, (old_index, &cx.item_index), (&config, &cx.lease_granters()), cx.now);
         leases.apply_voter_set(cx);
+        // Remember the addresses that have left their leased items, for as long as such a lease may
+        // still run.
         leases.record_vacated_addresses(cx, old, &self.adoption.wanted);
+        // After its start, a voter grants nothing until the leases that it may have promised before
+        // are over. A longer lease in the new config can prolong that *quarantine*.
         leases.extend_quarantine(cx, config.lease);
 
         let (checks, new_checks) = items.reindex(index_map, (old, &config), cx.now);
@@ -97,8 +112,8 @@ impl ReplicaManager {
         new_checks
     }
 
-    /// Tells the replica of the catalog who votes. Beside older releases, also notes which servers
-    /// wait for a vote.
+    /// Tells this node's replica of the catalog (the replicated config) which servers vote. In a
+    /// cluster with an older release, also notes which servers wait for a vote.
     fn update_replica_voters(&mut self, cx: &mut Ctx, config: &Config) {
         let Some(replica) = &mut self.replica else { return };
 

@@ -69,6 +69,21 @@ pub fn parse_notify_target(word: &str) -> Option<String> {
     }
 }
 
+/// Keeps as many targets as flip's `notify` takes. Returns a note that names the others, if any.
+pub fn limit_notify_targets(targets: &mut Vec<serde_json::Value>) -> Option<String> {
+    const MAX_TARGETS: usize = 16;
+
+    if targets.len() <= MAX_TARGETS {
+        return None;
+    }
+    let omitted = targets.split_off(MAX_TARGETS);
+    let omitted: Vec<_> = omitted.iter().filter_map(serde_json::Value::as_str).collect();
+    Some(format!(
+        "`notify` takes at most {MAX_TARGETS} targets, so these are omitted: {}",
+        omitted.join(", ")
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -95,5 +110,16 @@ mod tests {
         }
         assert_eq!(parse_notify_target("10.0.0.9/29").as_deref(), Some("10.0.0.8/29"));
         assert_eq!(parse_notify_target("10.0.0.9/8"), None);
+    }
+
+    #[test]
+    fn notify_targets_above_the_limit_are_named() {
+        let mut targets: Vec<_> = (1..=18).map(|host| format!("10.0.0.{host}").into()).collect();
+
+        let note = limit_notify_targets(&mut targets).unwrap();
+
+        assert!(note.ends_with("omitted: 10.0.0.17, 10.0.0.18"), "{note}");
+        assert_eq!(targets.len(), 16);
+        assert_eq!(limit_notify_targets(&mut targets), None);
     }
 }

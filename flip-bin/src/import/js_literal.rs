@@ -87,9 +87,9 @@ fn to_json(mut rest: &str) -> String {
     while let Some(first) = rest.chars().next() {
         let (replacement, length) = if first == '#' || rest.starts_with("//") {
             (String::new(), rest.find('\n').unwrap_or(rest.len()))
-        } else if rest.starts_with("/*") {
-            let Some(end) = rest.find("*/") else { return json + "/*" };
-            (String::new(), end + 2)
+        } else if let Some(comment) = rest.strip_prefix("/*") {
+            let Some(end) = comment.find("*/") else { return json + "/*" };
+            (String::new(), end + "/**/".len())
         } else if first == '"' || first == '\'' {
             let Some((text, length)) = unquote(rest) else { return json + "\"" };
             (serde_json::Value::from(text).to_string(), length)
@@ -171,6 +171,7 @@ mod tests {
             ("{", "a.conf:1: Unterminated object"),
             ("{} x", "a.conf:1: Text cannot contain more than one JSON value"),
             ("/* x", "a.conf:1: Unterminated comment block"),
+            ("/*/ 1", "a.conf:1: Unterminated comment block"),
         ] {
             assert_eq!(read(text).unwrap_err().to_string(), error);
         }

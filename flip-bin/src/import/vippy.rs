@@ -5,7 +5,9 @@
 use anyhow::bail;
 use serde_json::json;
 
-use super::address::{format_address, parse_address, parse_notify_target, seconds_to_millis};
+use super::address::{
+    format_address, limit_notify_targets, parse_address, parse_notify_target, seconds_to_millis,
+};
 use super::groups::{self, AddressGroup, GroupAddress};
 use super::js_literal::{self, JsNode, JsValue};
 use super::model::{ConfigSetting, IgnoredSetting, ImportedCluster, ImportedServer, ImportedSystem};
@@ -203,7 +205,9 @@ fn read_notify(node: &JsNode, report: &mut ImportMessages, file: &SourceFile) ->
             comments.push_unique(format!("{text} is omitted: expected a network of up to 4096 hosts."));
         }
     }
-    // flip's `notify` takes at most 16 targets.
-    targets.truncate(16);
+    if let Some(omitted) = limit_notify_targets(&mut targets) {
+        report.note(format!("{}: {omitted}", file.path.display()));
+        comments.push_unique(format!("{omitted}."));
+    }
     ConfigSetting { comments, key: "notify", value: targets.into() }
 }

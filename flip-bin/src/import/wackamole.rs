@@ -9,7 +9,9 @@ mod syntax;
 use serde_json::json;
 
 use self::syntax::{Setting, Token, next_setting, tokenize};
-use super::address::{duration_to_millis, format_address, parse_address, parse_notify_target};
+use super::address::{
+    duration_to_millis, format_address, limit_notify_targets, parse_address, parse_notify_target,
+};
 use super::groups::{self, AddressGroup, GroupAddress};
 use super::model::{ConfigSetting, IgnoredSetting, ImportedCluster, ImportedServer};
 use super::source::SourceFile;
@@ -247,7 +249,9 @@ fn read_notify(words: &[Token], report: &mut ImportMessages, file: &SourceFile) 
         }
     }
 
-    // flip's `notify` takes at most 16 targets.
-    targets.truncate(16);
+    if let Some(omitted) = limit_notify_targets(&mut targets) {
+        report.note(format!("{}: {omitted}", file.path.display()));
+        comments.push_unique(format!("{omitted}."));
+    }
     ConfigSetting { comments, key: "notify", value: targets.into() }
 }

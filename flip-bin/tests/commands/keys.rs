@@ -58,6 +58,9 @@ fn keys_are_changed_while_all_run() {
     let table = done(key(&local, 0, &["list"]));
     assert_eq!(table, format!("KEY  USE     CONFIG  KNOWN TO\n{new}   seals   no      all\n"));
 
+    let outages = done(local.command_about(0, &["outages"]).output().unwrap());
+    assert!(!outages.contains("no record of"), "{outages}");
+
     // The config has the old key, but the disk has the ring, so a restarted daemon still gets
     // along.
     local.kill(0).unwrap();

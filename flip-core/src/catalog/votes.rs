@@ -94,7 +94,7 @@ impl CatalogTransaction {
             is_voter == votes
         } else {
             // Without a list, all servers of a small cluster vote.
-            votes && (is_voter || voters.len() < limits::MAX_ALL_VOTING_SERVERS)
+            votes && (is_voter || catalog.server_ids().len() < limits::MAX_ALL_VOTING_SERVERS)
         };
         if nothing_to_do {
             return Ok(());
@@ -360,6 +360,25 @@ mod tests {
         assert_eq!(["d", "e", "f"].map(|id| all.promises_vote(id)), [false; 3]);
         let wrong = edit(&mut all, r#"{"change_server": {"id": "a", "change": {"votes": 1}}}"#);
         assert!(wrong.is_err_and(|why| why.contains("must be true or false")));
+    }
+
+    #[test]
+    fn a_server_of_a_large_cluster_can_be_given_a_vote() {
+        let ids: Vec<_> = (1..=70).map(|n| format!("s{n}")).collect();
+        let servers: Vec<_> =
+            ids.iter().map(|id| format!(r#""{id}": {{"ip": "10.0.0.{}"}}"#, &id[1..])).collect();
+        let text = format!(r#"{{"servers": {{{}}}}}"#, servers.join(", "));
+
+        let mut new_voters = 0;
+        for id in &ids {
+            let mut large = catalog(&text);
+            let votes = format!(r#"{{"change_server": {{"id": "{id}", "change": {{"votes": true}}}}}}"#);
+            edit(&mut large, &votes).expect("it votes now");
+            new_voters += usize::from(large.listed_voters().is_some_and(|voters| voters.contains(id)));
+        }
+
+        // The others have a vote already, so they need no list.
+        assert_eq!(new_voters, ids.len() - limits::LARGE_CLUSTER_VOTERS);
     }
 
     #[test]

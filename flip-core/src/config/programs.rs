@@ -91,7 +91,12 @@ fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executabl
     };
 
     let args: Vec<_> = words.collect();
-    if args.len() > bounds::ARGS || args.iter().any(|arg| arg.contains('\0')) {
+    if args.iter().any(|arg| arg.contains('\0')) {
+        let message = format!("an argument of {} contains a NUL character", abbreviate(&path));
+        problems.error_without_help(&node.at, message);
+        return None;
+    }
+    if args.len() > bounds::ARGS {
         let message =
             format!("{} has {} arguments, expected at most {}", abbreviate(&path), args.len(), bounds::ARGS);
         problems.error_without_help(&node.at, message);

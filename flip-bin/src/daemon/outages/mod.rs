@@ -57,6 +57,8 @@ pub struct OutageRecorder {
     log: Arc<Mutex<OutageLog>>,
     clock: SteadyClock,
     node: Handle,
+    /// This server's state dir.
+    dir: Arc<Path>,
     config_changed: Arc<Notify>,
 }
 
@@ -92,7 +94,13 @@ impl OutageRecorder {
         for id in recorded_member_ids(&node.config()) {
             log.open_span(SpanKind::Watched, &PeerObservation::Member.subject_for(&id), now);
         }
-        Self { log: Arc::new(Mutex::new(log)), clock: steady, node, config_changed: Arc::default() }
+        Self {
+            log: Arc::new(Mutex::new(log)),
+            clock: steady,
+            node,
+            dir: dir.into(),
+            config_changed: Arc::default(),
+        }
     }
 
     /// Records what an event of the node means for outages.

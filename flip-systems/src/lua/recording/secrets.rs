@@ -54,8 +54,15 @@ impl Secrets {
                     self.add(value);
                 }
             }
-            // The last word is the token of `Bearer TOKEN`.
-            Value::String(text) if is_secret_name(name) => self.add(text.rsplit(' ').next().unwrap_or(text)),
+            // The field `Authorization` begins with a scheme, as in `Bearer TOKEN`.
+            Value::String(text) if name.to_lowercase().ends_with("authorization") => {
+                self.add(text.rsplit(' ').next().unwrap_or(text));
+            }
+            Value::String(text) if is_secret_name(name) => {
+                self.add(text);
+                // Another field may have a scheme too, and then its token may also occur alone.
+                self.add(text.rsplit(' ').next().unwrap_or(text));
+            }
             Value::Object(fields) => {
                 for (field_name, field) in fields {
                     self.add_named(field_name, field);
@@ -123,5 +130,13 @@ mod tests {
         secrets.add_named("headers", &headers);
 
         assert_eq!(Vec::from_iter(lock(&secrets.0).clone()), ["first", "second", "third"]);
+    }
+
+    #[test]
+    fn a_password_of_several_words_is_redacted_as_a_whole() {
+        let secrets = Secrets::default();
+        secrets.add_fields_of(&json!({"password": "correct horse ok", "Authorization": "Bearer t0ken"}));
+
+        assert_eq!(secrets.redact("correct horse ok, Bearer t0ken".into()), "REDACTED, Bearer REDACTED");
     }
 }

@@ -86,8 +86,13 @@ impl UndoLog {
             };
         }
 
-        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&self.path)?;
-        Ok(serde_json::to_writer(file, &self.content)?)
+        // The log is replaced in one step, because `flip run` may be killed at any moment. The name
+        // of no other log ends like this: the item's name in it is percent-encoded.
+        let mut temporary = self.path.clone().into_os_string();
+        temporary.push("%new");
+        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        serde_json::to_writer(file, &self.content)?;
+        fs::rename(temporary, &self.path)
     }
 
     pub(super) fn record_starting(&mut self, command: &StartStopCommands) -> io::Result<()> {

@@ -23,70 +23,70 @@ export type Script = {
 }
 
 declare flip: {
-	--- The name of the item, always as a string.
+	--- The name of the item for which the hook runs, always as a string.
 	item: string,
-	--- The name of the system.
+	--- The name of the item's system.
 	system: string,
 	--- The id of this server.
 	node: string,
-	--- The name of the hook.
+	--- The name of the hook that runs, such as `alive`.
 	action: string,
-	--- Why the hook runs: a reason of events, but `start` for `home`, `member_down` for `failover` and `member_left` for `leave`. `observe` has `adopted` at the start, and `drift` later.
+	--- Why the hook runs. For example, it is `start` if the item simply belongs on this server, `member_down` if another server has died, and `member_left` if one has shut down. [Events](events.md#reasons) lists all values, but calls these three `home`, `failover` and `leave`. In `observe`, it is `adopted` when the daemon starts, and `drift` in the periodic calls.
 	reason: string,
 	--- How long the hook may take, in milliseconds.
 	timeout: number,
-	--- The fencing token of the item's lease.
+	--- The item's [fencing token](run.md#fencing-tokens), a number that grows each time another server gets the item. Send it with a write, so that the receiver can refuse a former holder. It is nil unless the item has `"isolated": "drop"`, which lets a server hold it only while a majority agrees.
 	token: string?,
-	--- Ends the call. flip makes it again after this time, unless the item has left; that is no failure before the system's `timeout` is over.
+	--- Ends this call of the hook, and asks flip to call the hook again from its beginning after `ms`. Use it while a service is busy, with a `reason` that says so. If the hook still asks for more time when the system's `timeout` (10 s) has passed since its first call, it has failed. `alive` is not called again if the item has left this server meanwhile.
 	later: (ms: number, reason: string?) -> never,
-	--- Returns this daemon's value of that name if it is younger than `seconds`, else keeps the result of `make`, which runs once for all callers. Nil is not kept. Above 32 MiB, the oldest value is evicted.
-	cached: <T>(name: string, seconds: number, make: (() -> T)?) -> T,
-	--- Sends one request, and follows no redirect. No answer is an error; a bad status is not. `lines` returns after so many lines of the body. Header names are in lower case.
+	--- Waits for `ms`, and then continues the script.
+	sleep: (ms: number) -> (),
+	--- Sends one request, and follows no redirect. Raises an error if there is no response, but not for a status such as 500. Header names in the response are in lower case.
 	http: (request: Request) -> Response,
-	--- Like `http`, but returns nil, the error and its kind. Only errors of the kinds `connection` and `timeout` are worth a retry.
+	--- Like `http`, but instead of raising an error, it returns nil, the message and the kind of the error. The kinds are listed under [Types](#types).
 	try_http: (request: Request) -> (Response?, string?, HttpErrorKind?),
-	--- Sends up to 16 requests at once. Returns the position of the first one to end, and what `try_http` would. The others are cancelled.
+	--- Sends up to 16 requests at once. Returns the position of the first one to end, followed by the results of `try_http` for it. The others are cancelled.
 	http_any: (requests: { Request }) -> (number, Response?, string?, HttpErrorKind?),
-	--- Runs a program without a shell, and returns its exit code, standard output and standard error. A signal gives 128 plus its number; a timeout is an error.
+	--- Runs a program without a shell, and returns its exit code, standard output and standard error. If a signal ends the program, the code is 128 plus the signal's number. A timeout raises an error.
 	exec: (program: string, args: { string }?, options: ExecOptions?) -> (number, string, string),
-	--- Returns the content of a file. A relative path begins at the config, as in `exec` and `http`.
+	--- Returns the content of a file. A relative path begins at the directory of the config file, as in `exec` and `http`.
 	read: (path: string) -> string,
 	--- Returns a variable of the daemon's environment.
 	env: (name: string) -> string?,
-	--- Waits.
-	sleep: (ms: number) -> (),
 	--- Returns the digest in hexadecimal digits.
 	sha256: (text: string) -> string,
 	--- Returns the 32 bytes of the HMAC.
 	hmac_sha256: (key: string, text: string) -> string,
 	--- Returns bytes as hexadecimal digits.
 	hex: (bytes: string) -> string,
-	--- Returns all servers, as of at most 50 ms ago.
+	--- Returns all servers of the cluster. The list may be up to 50 ms old.
 	members: () -> { Member },
-	--- Returns the items of a system, by default the hook's own, with their states by server.
+	--- Returns the items of a system, and which servers have them. The default is the system for which the hook runs. Raises an error if the system has no items.
 	items: (system: string?) -> { Item },
-	--- Tells all servers a value, which all their users can read; nil withdraws it. A server may have 32 facts of 900 bytes together.
+	--- Publishes a *fact*: a named value about this server, such as its zone, which scripts on all servers can read with `get_facts`. Nil withdraws it. Facts are visible even to users with read-only access to flip, so publish no secrets. A server may have up to 32 facts, with 900 bytes in total.
 	set_fact: (name: string, value: any) -> (),
-	--- Returns the facts of one server, or those of all by server.
+	--- Returns the facts of one server. Without `server`, returns a table that maps the id of each server to its facts.
 	get_facts: (server: string?) -> { [string]: any },
-	--- Says whether this server is fit for items. While any reason says no, it counts as drained.
+	--- Says whether this server is fit for items. After a call with false, flip moves its items to other servers and keeps it free of items, until a call with true and the same `reason`.
 	active: (active: boolean, reason: string) -> (),
-	--- In a plugin: calls a function again and again, at least 10 ms apart.
+	--- In a plugin: calls `callback` every `ms`, which must be at least 10.
 	every: (ms: number, callback: () -> ()) -> (),
-	--- In a plugin: calls a function at an event.
+	--- In a plugin: calls `callback` with the [details](scripts.md#plugins) of each such event. The events are that an item comes `up` or goes `down`, that a server comes or goes (`view`), and that the plugin ends (`stop`).
 	on: (event: "up" | "down" | "view" | "stop", callback: (any) -> ()) -> (),
+	--- Returns the value that this daemon has cached under `name`, if it is younger than `seconds`. Otherwise calls `make`, and caches and returns its result. Other callers wait for that result instead of calling `make` too. Nil is not cached. Above 32 MiB, the oldest value is evicted.
+	cached: <T>(name: string, seconds: number, make: (() -> T)?) -> T,
 	state: {
-		--- Returns a value that all scripts of this daemon share, until it ends.
+		--- Returns a value that all scripts of this daemon share. Values last until the daemon exits.
 		get: (name: string) -> any,
-		--- Stores a value, for so long if that is given; nil removes it. All state together may have 32 MiB.
+		--- Stores a value, which expires after `seconds` if that is given. Nil removes it. All state together may have 32 MiB.
 		set: (name: string, value: any, seconds: number?) -> (),
 		--- Stores a value unless there is one, and returns whether it did. That serves as a lock.
 		add: (name: string, value: any, seconds: number?) -> boolean,
-		--- Adds to a number, and returns the sum. `seconds` counts only if there was none.
+		--- Adds to a number, and returns the sum. `seconds` sets the expiry only if the number did not exist yet.
 		incr: (name: string, step: number, seconds: number?) -> number,
 	},
 	item_state: {
-		--- Like `state`, for this item alone; under `via`, for this address. It is cleared after `down`.
+		--- Like `state.get`, but each item has its own values, which are cleared after its `down` hook. If an item consists of several addresses, each address has its own.
 		get: (name: string) -> any,
 		--- Like `state.set`.
 		set: (name: string, value: any, seconds: number?) -> (),
@@ -110,17 +110,17 @@ declare flip: {
 		encode: (value: any) -> string,
 		--- Parses JSON.
 		decode: (text: string) -> any,
-		--- Marks a table as an array.
+		--- Marks a table as an array, so that it is encoded as `[]` if it is empty.
 		array: <T>(list: { T }) -> { T },
 		--- The `null` of JSON. It counts as true in a condition, so compare with it.
 		null: any,
 	},
 	ip: {
-		--- Adds an address. Nothing removes it if the daemon dies, so prefer `via`.
+		--- Adds an IP address to an interface. Nothing removes it if the daemon dies. So it is better to list the address in the config, and name your script under the system's key [`via`](scripts.md#addresses-with-a-script-via): flip then adds the address itself, and calls the script afterwards.
 		add: (address: string, interface: string) -> (),
-		--- Removes an address.
+		--- Removes an IP address from an interface.
 		del: (address: string, interface: string) -> (),
-		--- Announces an address to the neighbours.
+		--- Tells the other hosts of the network that the address is here, as by gratuitous ARP.
 		announce: (address: string, interface: string) -> (),
 	},
 }

@@ -63,7 +63,7 @@ const FOLDERS: [Folder; 10] = [
         layers: &[
             "link_compat shell",
             "status",
-            "why",
+            "item_problems why",
             "counters outages trial",
             "record",
             "hint",
@@ -105,13 +105,13 @@ const FOLDERS: [Folder; 10] = [
         package: "flip-bin",
         path: &["commands"],
         layers: &[
-            "output",
+            "output table",
             "export hook release simulate status",
             "check demo inspect",
             "pending run",
             "evict first_results operate top",
             "dc edit key",
-            "freeze trial",
+            "drain freeze move_item trial",
         ],
     },
 ];

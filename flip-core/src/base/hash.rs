@@ -29,8 +29,9 @@ pub(crate) fn finalize_u64(hasher: &blake3::Hasher) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
 }
 
-/// Returns a key by which all servers sort names alike, but not alphabetically. Neighbouring names
-/// and addresses often share a machine.
+/// Returns a sort key that puts names in a pseudo-random order, the same on all servers. It is used
+/// to choose voters: servers with neighbouring names often share a machine, so the first few in
+/// alphabetical order might fail together.
 pub(crate) fn shuffle_key(name: &str) -> u64 {
     finalize_u64(blake3::Hasher::new().update(name.as_bytes()))
 }

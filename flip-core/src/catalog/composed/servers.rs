@@ -1,9 +1,22 @@
-//! Patches the config when members join or leave a cluster of programs that embed flip.
-//! `ComposedConfig::after` tries this before a full rebuild, which would parse all items again.
+//! Updates the parsed config after servers have joined or left, without parsing its items again.
 //!
-//! An item of such a cluster refers to a server only by its *home*, the server to which the item
-//! belongs when all is well. So the config is loaded without any items, the previous items are
-//! copied into it, and their homes are translated to the new positions of the servers.
+//! The cluster's config is stored in the *catalog*, a replicated map with one key for each server,
+//! each *item* (a unit of work that a server holds) and each item's *home* (the server to which the
+//! item belongs when all is well). `ComposedConfig` caches the `Config` that is built from the
+//! catalog. After a change, it tries the patch in this file before a full rebuild.
+//!
+//! A parsed item refers to its home by a position in the list of servers, and these positions can
+//! shift when the list changes. So the patch loads a config with the new servers but no items,
+//! copies the previous items into it, and corrects their homes:
+//!
+//! ```text
+//! before:        servers = [a, b, c]    item.home = 2 (c)
+//! after b left:  servers = [a, c]       item.home = 1 (c)
+//! ```
+//!
+//! That gives the same result as a full rebuild only if nothing but servers and homes has changed,
+//! and nothing else in an item depends on the servers. `try_patch_servers` checks both first. The
+//! patch is limited to clusters of programs that embed flip as a library.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,15 +30,18 @@ use crate::catalog::store::Catalog;
 use crate::config::{Config, Failback, Item, bounds};
 
 impl ComposedConfig {
-    /// Returns the config after a change of servers and homes; none if a full rebuild is required.
+    /// Returns the config after the keys in `changed` have changed in the catalog; none if a full
+    /// rebuild is required. `local` has the settings that apply to this server alone.
     pub(super) fn try_patch_servers(
         &self,
         catalog: &Catalog,
         local: &LocalSettings,
         changed: &ChangedKeys<'_>,
     ) -> Option<Self> {
-        // A freeze (`flip freeze`) is applied to each item, and another config file may change
-        // anything, so both are left to the full rebuild.
+        // The previous items cannot be copied while the cluster is frozen (`flip freeze`), because
+        // the loader applies the freeze to each item. Nor can they be copied if the catalog is now
+        // based on another config file than `self` was (`has_file_of`), because a new file may
+        // change anything.
         if self.config.frozen.is_some()
             || !self.has_file_of(catalog)
             || !self.are_items_independent_of_servers()
@@ -33,15 +49,21 @@ impl ComposedConfig {
             return None;
         }
 
-        // All changed keys that are not servers have to be homes. If an item itself has changed,
-        // its previous version cannot be copied.
+        // `home_keys` gets all keys that are not servers, and the next two statements verify that
+        // these are only homes. `plan_patches` groups the keys by *system* (a named list of items),
+        // and returns none for a key that is neither a home nor an item.
         let (server_keys, home_keys): (ChangedKeys<'_>, ChangedKeys<'_>) =
             changed.iter().partition(|key| matches!(key, CatalogKey::Server(_)));
         let patches = self.plan_patches(catalog, &home_keys)?;
+        // `plan_patches` accepts changed items because `try_patch_items` uses it too. This patch
+        // would copy the outdated version of such an item, so it gives up.
         if patches.values().any(|patch| !patch.items.is_empty()) {
             return None;
         }
 
+        // The loader takes the *effective* entries: those of the config file, with all later edits
+        // applied. Here it gets the previous entries without the items, and the new servers. If it
+        // fails, the full rebuild reports the error.
         let entries = EffectiveEntries {
             servers: self.servers_after(catalog, &server_keys),
             ..EffectiveEntries::clone(&self.without_items)
@@ -68,9 +90,11 @@ impl ComposedConfig {
             config: Arc::new(config),
             file: Arc::clone(&self.file),
             without_items: Arc::new(entries),
+            // These are the creation times of the items, which have not changed.
             created_stamps: self.created_stamps.clone(),
             max_text_len,
-            // `copy_items_with_new_homes` sets this again if it finds such a home.
+            // `copy_items_with_new_homes` sets this again if the catalog still names a home on a
+            // server that is not in the item's system.
             has_dangling_homes: false,
             stale_keys: BTreeSet::new(),
             warnings: Arc::new(warnings),
@@ -82,10 +106,13 @@ impl ComposedConfig {
         Some(patched)
     }
 
-    /// Returns whether a change of the servers can affect nothing in an item but its home.
+    /// Returns whether the items can be copied across a change of the servers. That requires:
     ///
-    /// The config also has to set `lease` itself. The default depends on the items, so a load
-    /// without items could choose another one.
+    /// - All systems were declared by a program that embeds flip.
+    /// - No item has a preferred server (`prefer`), other constraints on its placement (`placing`),
+    ///   or health checks.
+    /// - The config sets the duration of leases (`lease`) explicitly. The default depends on the
+    ///   items, so a load without items could choose another one.
     fn are_items_independent_of_servers(&self) -> bool {
         let Config { lease_is_given, systems, .. } = &*self.config;
         let is_independent = |item: &Item| {
@@ -98,21 +125,28 @@ impl ComposedConfig {
             return false;
         }
 
-        // The loader drops a reference to a server that does not exist, and only warns of it
-        // (`is_dangling`). Such an item looks independent above, but changes when that server
-        // joins.
+        // If an item names a server that does not exist, say in `prefer`, the loader drops that
+        // reference and leaves a warning with `is_dangling`. Such an item passes the test above,
+        // but would get its `prefer` back when that server joins. So these warnings are tolerated
+        // only on the entries of servers, which the patch loads again anyway.
         let mut dangling = self.warnings.iter().filter(|warning| warning.is_dangling);
         dangling.all(|warning| matches!(warning.key, CatalogKey::Server(_)))
     }
 
+    /// Returns the id and the JSON entry of each server that the catalog has now. Only the previous
+    /// servers and the `changed` keys are looked up, so the catalog need not be scanned.
     fn servers_after(&self, catalog: &Catalog, changed: &ChangedKeys<'_>) -> Vec<(String, Arc<str>)> {
         let known = self.without_items.servers.iter().map(|(id, _)| CatalogKey::Server(id.clone()));
         let known: Vec<_> = known.collect();
         catalog.effective_servers(known.iter().chain(changed.iter().copied()))
     }
 
-    /// Returns the items of the system at position `at`, with their homes among the servers of the
-    /// `patched` config. A home is *dangling* if it names a server that is not in the system.
+    /// Returns the items of the system at position `at`, with their homes as positions among the
+    /// servers of `patched`. `patch` lists the items whose home has changed in the catalog.
+    ///
+    /// If the catalog names a home that is not among the system's servers, the item gets no home
+    /// for now, and `patched.has_dangling_homes` is set so that the next patch looks again. Unlike
+    /// the warnings with `is_dangling`, that flag does not prevent a patch.
     fn copy_items_with_new_homes(
         &self,
         patched: &mut Self,
@@ -126,14 +160,15 @@ impl ComposedConfig {
 
         let mut items = self.config.systems[at].items.clone();
         for item in &mut items {
-            // The item's stored home may be a server that was missing until now, and has just
-            // joined.
+            // An item without a home may have one in the catalog, on a server that was missing
+            // until now and has just joined.
             let may_get_home = item.home.is_none() && self.has_dangling_homes;
             let has_new_home = patch.is_some_and(|patch| patch.homes.contains_key(&item.id));
 
-            // In these cases the home is read from the catalog again. An item without automatic
-            // failback may also have a server on which it stays, which `update_home` reads too. For
-            // any other item, it is enough to translate the position of its home.
+            // `update_home` reads the home from the catalog again. An item that does not return to
+            // its home automatically (`failback`) needs that call even if its home is unchanged: it
+            // may hold a second position, of the server on which it stays, and the call renews that
+            // too. For any other item, it is enough to translate the position of its home.
             if may_get_home || has_new_home || item.policy.failback != Failback::Auto {
                 patched.has_dangling_homes |= patched.update_home(catalog, at, item) == StoredHome::Dangling;
             } else if let Some(home) = item.home {

@@ -1,11 +1,12 @@
-//! Merges the *full state* of another server: everything that it knows of the members, of their
-//! *facts* (which items each holds), and of the *flags* (drained servers and unreleased items,
-//! `marks` on the wire). Two servers exchange their states when their periodic hashes differ.
+//! Catches up on news that this node has missed, by merging the *full state* of another server.
+//! Servers periodically compare hashes of their knowledge of the cluster, and exchange their full
+//! states if the hashes differ.
 //!
-//! A *generation* is one incarnation of a server. A *verdict* is the vote of a quorum that a
-//! generation is down, and *flaps* are the recent verdicts on a server. On the wire, a server is
-//! named by a 16-bit short id. Entries whose id may mean another server in the sender's config are
-//! skipped.
+//! A full state has three parts, which `on_full_state` merges in this order: which servers are up,
+//! which items (such as floating IP addresses) each server holds, and the cluster-wide flags.
+//!
+//! Much of it refers to a *generation*, a number that a server raises when it restarts or learns
+//! that it was declared down. The number keeps old news from being applied to the new incarnation.
 
 use std::time::Duration;
 
@@ -19,21 +20,22 @@ impl NodeParts {
     /// Merges everything that the server `from` knows.
     pub(super) fn on_full_state(&mut self, from: usize, state: FullState) {
         let LowerLayers { cx, members, .. } = &mut self.base;
-        // The state may have come over TCP, which does not prove that datagrams pass. So it must
-        // not make this node count its sender, or a new generation of its sender, as up. In these
-        // cases the state is dropped, and the sender is pinged. The next differing hash starts
-        // another exchange.
+        // A server counts as up only if datagrams pass, and this state may have come over TCP. So
+        // if the sender, or this generation of it, is not known to be up yet, the state is dropped
+        // and the sender is pinged instead. The hashes will still differ, which starts another
+        // exchange.
         if !members.view.is_up(from) || state.generation > members.view.get(from).generation {
             return members.ping(cx, from, PingPurpose::Probe);
         }
-        // A sender is ignored if its generation is over, or if it may be unable to receive.
+        // The sender is up, but the state may be a late message from one of its earlier
+        // generations. `accept_sender` rejects such a message.
         if !self.accept_sender(from, state.generation) {
             return;
         }
         reached!("state: full state was exchanged over TCP");
 
-        // The same message also answers a request for the facts of one server. Such an answer has
-        // neither members nor flags.
+        // The same message type also answers a request for the items of a single server. Such an
+        // answer has neither members nor flags.
         let is_whole = !state.members.is_empty();
         // Within a batch, the placement of items is computed once instead of for each member.
         self.items.start_member_batch();
@@ -43,9 +45,17 @@ impl NodeParts {
         self.items.finish_member_batch(&mut self.base);
 
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
+        // A server's *facts* are its own numbered statement of which items it holds. `from` passes
+        // on those that it has received.
         for (id, facts) in state.facts {
-            // The lookup uses only the short id, so the generation is a placeholder.
+            // Messages name a server by a 16-bit *short id*. The lookup uses only that id, so the
+            // generation is a placeholder.
             let Some(server) = cx.server_of(MemberId { id, generation: 0 }) else { continue };
+            // Short ids can collide, and are reassigned when servers come or go. So if the sender
+            // runs another config, it may mean another server by `id`. Facts are skipped if the id
+            // was recently reassigned, or if it belongs to a third server and collides. The test is
+            // strict because a mix-up would go unnoticed, and each server can still send its own
+            // facts.
             if members.may_mix_up_facts(cx, from, id) {
                 continue;
             }
@@ -58,10 +68,13 @@ impl NodeParts {
             }
         }
 
+        // The *flags* (`marks` on the wire) say which servers an operator has drained, and which
+        // items a server has failed to release.
         gossip.on_flags(cx, members, from, state.marks);
         if is_whole && !gossip.sync.knows_flags {
-            // This node has all flags for the first time since its start. Takeovers may have waited
-            // for them, so every item is looked at again.
+            // This node has all flags for the first time since its start. It may have put off
+            // taking items from other servers, in case it was drained while it was away. So every
+            // item is looked at again.
             gossip.sync.knows_flags = true;
             cx.changes.step_all_items = true;
         }
@@ -71,13 +84,19 @@ impl NodeParts {
     fn on_member_snapshot(&mut self, from: usize, record: MemberSnapshot) {
         let LowerLayers { cx, members, .. } = &mut self.base;
         let Some(server) = cx.server_of(record.about) else { return };
+        // This is the milder form of `may_mix_up_facts`: it skips only a short id that was recently
+        // reassigned. A server that is declared down by mistake only has to begin a new generation.
         if members.is_ambiguous(cx, from, record.about.id) {
             return;
         }
 
+        // A *verdict* is the decision of the voting servers that a generation is down. *Flaps* are
+        // the recent verdicts on a server: the more it has, the longer it waits for items after it
+        // returns.
         members.merge_flaps(cx, server, &record.flaps);
-        // This node cannot check the ballots of voters that it has never known, as after it has
-        // joined. `accepts_unverifiable_verdict` decides whether it believes such a verdict.
+        // A verdict carries its votes as proof. A node that has just joined cannot check the votes
+        // of earlier voters that it has never known, so `accepts_unverifiable_verdict` decides
+        // whether it believes such a verdict anyway.
         if let Some(verdict) = record.verdict
             && (members.is_valid_verdict(cx, &verdict)
                 || members.accepts_unverifiable_verdict(cx, from, server, &verdict))
@@ -109,19 +128,24 @@ impl NodeParts {
     fn on_reported_up(&mut self, from: usize, server: usize, generation: u64, uptime: Duration) {
         let LowerLayers { cx, members, .. } = &mut self.base;
         if !members.view.is_up(server) {
-            // This node has only the word of `from` that the member is up. An earlier contact must
-            // not count as having heard the member itself.
+            // `note_alive` below marks the member as up, although this node has only the word of
+            // `from` for that. Some decisions, such as whether a voter counts towards a quorum,
+            // also ask whether this node has heard the member itself. A contact from before the
+            // member's return must not pass for that, so it is forgotten first.
             members.clear_last_heard(server, cx.now);
         }
         self.note_alive(server, generation);
 
         let LowerLayers { cx, members, .. } = &mut self.base;
         let since = cx.now - uptime;
-        // All nodes have to agree since when a server is up, because it gets items only some time
-        // after that. A third server's report is always merged. A server's report about itself may
-        // be too early, because the others may have heard it only later. So that report is merged
-        // only if the uptime began before this node first saw a quorum, when this node could not
-        // observe it.
+        // A server may have to be up for a while before it gets items, so all nodes should agree on
+        // when it came up. `merge_up_since` keeps the earlier of `since` and the time that this
+        // node has recorded.
+        //
+        // - If `from` reports on another server, it has observed that time, so it is merged.
+        // - If `from` reports on itself, it only estimates when the others first heard it, and may
+        //   be too early. So this node prefers its own observation, unless it was not yet in touch
+        //   with the cluster at that time: `since` is before it first saw a quorum.
         if server != from || since < members.first_quorum_at.unwrap_or(cx.now) {
             members.merge_up_since(cx, server, generation, since);
             self.items.apply_pending_changes(&mut self.base);

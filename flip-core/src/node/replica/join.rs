@@ -193,10 +193,11 @@ impl ReplicaManager {
     }
 }
 
-/// Returns whether all other members that are up are stopping, so that only a joining server could
-/// take over their votes. A stopping node normally refuses edits, but in that case it still admits
-/// a server. This applies only to clusters that remove absent members (`forget_after`), and only
-/// until this node sends its leave message.
+/// Returns whether this node, if it is stopping, should still admit a joining server, although a
+/// stopping node normally refuses edits of the catalog. That is so if all other members that are up
+/// are stopping too, because then only a joining server could take over their votes. It applies
+/// only to clusters that remove absent members (`forget_after`), and only until this node sends its
+/// leave message.
 pub(super) fn needs_successor(base: &LowerLayers) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
     let has_said_goodbye = members.leaving.as_ref().is_some_and(|leaving| leaving.unacknowledged.is_some());

@@ -1,11 +1,18 @@
-//! Finds out when a new voter set is *settled*: all leases that were granted under the former set
-//! are over, and the new voters have all edits of the config that the former set has acknowledged.
-//! Until then, a quorum needs a majority of both sets (rule V6 in `rules::voters`).
+//! Finds out when a change of the voters is complete. The *voters* are the servers whose majority
+//! grants leases and acknowledges edits of the *catalog*, the replicated config. After a change, a
+//! majority of both the former and the new set is needed, until the new set is *settled* (rule V6
+//! in `rules::voters`). That takes two things:
 //!
-//! Each server reports in its *status* that it has stored the new set, for how long its *promises*
-//! (the leases that it has granted) still run, and whether it has fetched the former voters'
-//! *catalogs* (the replicated config). This file passes those reports to `Settlement`, which
-//! decides.
+//! 1. The leases of the former set are over. Each former voter reports that it has stored the new
+//!    set, and for how long its *promises* (the leases that it has granted) still run. That time
+//!    has to pass for a majority of the former voters.
+//! 2. The new voters have all edits that the former set has acknowledged. A node has *fetched* one
+//!    server's catalog once it has everything that this catalog contained at the time of that
+//!    server's report. The node is *caught up* once it has fetched the catalogs of a majority of
+//!    the former voters. A majority of the new voters has to report that it is caught up.
+//!
+//! Servers send these reports in their `VoterStatus`. This file passes them to `self.settlement`,
+//! which keeps the tally and decides.
 
 use std::time::Duration;
 
@@ -23,12 +30,16 @@ impl VoterAgreement {
             return;
         }
 
+        // This node receives no status from itself, so it enters its own report here. That comes
+        // first, because its own catalog may be one of those that it needs to be caught up.
         self.count_towards_settlement(base, replica, base.cx.config.me, &self.status(base, replica));
-        // A server's catalog counts as fetched once this node has all that it contained at the time
-        // of that server's report. If this node does not, `ensure_pulled_since` schedules a pull.
+        // `mark_fetched` calls the closure for each reporting server whose catalog is not fetched
+        // yet, with the time of its report, and marks that catalog as fetched if the closure
+        // returns true. `ensure_pulled_since` returns true if a download from that server began at
+        // that time or later, and is on disk. It schedules the download if there was none.
         self.settlement.mark_fetched(|name, since| replica.ensure_pulled_since(base, name, since));
-        // This node's status is counted a second time, because it says whether this node has
-        // fetched the former voters' catalogs, and the line above may have changed that.
+        // The two steps above may have made this node caught up. The tally learns that only from a
+        // status, so a fresh one is counted. Counting a server twice does no harm.
         self.count_towards_settlement(base, replica, base.cx.config.me, &self.status(base, replica));
 
         if self.set().is_some_and(|set| self.settlement.is_settled(set, base.cx.now)) {
@@ -45,6 +56,8 @@ impl VoterAgreement {
         server: usize,
         status: &VoterStatus,
     ) {
+        // `source` says where the server takes its voters from. A report counts only if the server
+        // uses the same set as this node.
         if status.source.set().map(|set| set.id) != self.set().map(VoterSet::id) {
             return;
         }
@@ -56,8 +69,9 @@ impl VoterAgreement {
         let now = base.cx.now;
         // `promise_duration` adds an allowance for clock drift.
         let promises_end = now + promise_duration(Duration::from_millis(promises_ms.into()));
-        // A report names the server's disk, because a voter that has lost its disk does not count
-        // towards a majority.
+        // `disk` is the random id of the server's state directory. A voter that has lost that
+        // directory has forgotten its promises and edits. It returns with another id, and its
+        // report then does not count as that voter's.
         self.settlement.on_stored(name, status.disk, promises_end, now);
 
         if replica.catalog_digest().is_some_and(|own| own.records == status.catalog) {
@@ -65,13 +79,15 @@ impl VoterAgreement {
             self.settlement.mark_fetched(|reporter, _| reporter == name);
         }
 
-        // The server has fetched the catalogs of a quorum of the former voters.
+        // The reporting server says that it is caught up itself. That is independent of whether
+        // this node has fetched that server's catalog.
         if status.is_caught_up {
             self.settlement.on_caught_up(name, status.disk);
         }
     }
 
-    /// Records that the present set is settled.
+    /// Records that the present set is settled, by forgetting the former voters. Only the source
+    /// `Member` has a set.
     pub(super) fn mark_settled(&mut self) {
         self.update(|state| {
             if let VoterSource::Member(set) = &mut state.source {

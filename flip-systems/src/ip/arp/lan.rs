@@ -1,18 +1,25 @@
-//! Checks whether clients can reach this server's addresses, by sending ARP or NDP requests to
-//! hosts on their networks when [`LanWatch`] decides so. Problems are reported together with the
-//! state of the links.
+//! Checks whether clients can reach the floating addresses on this server. A link can have a
+//! carrier and still be useless, for example if its VLAN is missing on the switch. An *item* is one
+//! or more such addresses that move between servers together, and a *LAN* is one IP network on one
+//! link.
 //!
-//! A *LAN* here is one network on one link. A *witness* is another server that is asked to resolve
-//! the same hosts: if it gets replies and this server gets none, this server is cut off.
+//! This file keeps a [`LanWatch`] for each LAN that the items use. The watch decides when to ask
+//! and draws the conclusions, while this file sends its requests (`watch_lans`) and passes the
+//! replies back. `LanWatch::work` returns three kinds of request, each in its own field:
 //!
-//! Silence alone moves no item, because all hosts of that network may be off.
+//! 1. `questions`: this server *probes* other hosts on the LAN by ARP or NDP. The items' addresses
+//!    take turns as the source, because those are the addresses that clients use.
+//! 2. `look_for`: if no host replies, the hosts may simply be off. So other servers, the
+//!    *witnesses*, are asked to probe the same hosts.
+//! 3. `confirm`: if hosts reply to another address of this server, but not to an item's address,
+//!    the network may be filtering that address. So another server is asked to probe the address
+//!    itself. If that succeeds, the address is reachable after all.
 //!
-//! `LanWatch` in `flip-core` has the rules. This file keeps one watch for each LAN that has
-//! addresses of items, sends the requests, and feeds the replies back. The announcer task calls
-//! `watch_lans`. A watch can find these problems (`LanProblems`):
+//! From the replies, a watch derives these `LanProblems`. The first three are reported like a fault
+//! of the link (`lan_problem`), which keeps the affected items off this server.
 //!
-//! - `cut_off`: no host answers this server, but a host answers another server.
-//! - `dropped`: hosts answer this server's own address, but not an item's address.
+//! - `cut_off`: no host answers this server, but a host answers a witness.
+//! - `dropped`: probes from an item's address stay unanswered, and `confirm` has not succeeded.
 //! - `new`: the link has just come up, and no host has answered yet.
 //! - `silent`: no host answers any server. This is only logged.
 
@@ -37,7 +44,8 @@ use crate::system::bus::{Bus, topic};
 
 /// How many other servers are asked whether a host answers them.
 const MAX_WITNESSES: usize = 4;
-/// Set in the ids of these requests, so that they differ from those of the takeover check.
+/// Set in the ids of requests to witnesses. The check behind `confirm` (`takeover_check`) sends the
+/// same kind of message, and this bit tells the responses apart.
 const LAN_REQUEST_BIT: u32 = 1 << 31;
 /// The longest time until a new network is noticed.
 const NETWORK_SCAN_INTERVAL: Duration = Duration::from_secs(10);
@@ -113,12 +121,17 @@ impl IpManager {
             work.questions.iter().filter_map(|probe| state.lan_request(lan.ifindex, probe)).collect();
         self.send_requests(state, &requests, now);
 
-        // The watch wants other servers to resolve the hosts in `look_for`, and the item's address
-        // in `confirm`. The latter is left to the *takeover check*, which asks another server which
-        // MAC address answers for an address that this server has announced.
+        // The witnesses' responses arrive in `handle_witness_response`.
         if !work.look_for.is_empty() {
             lans.ask_witnesses(&work.look_for, &state.witnesses(), bus);
         }
+        // `confirm` reuses the *takeover check*, which normally runs after this server has taken
+        // over an address: another server probes the address, and reports which MAC address
+        // answers. A success arrives in `on_takeover_confirmed`.
+        //
+        // That check identifies an address by its index in `state.addresses`. The map from IP
+        // addresses to these indexes is kept by the detector of address conflicts, so this file
+        // uses `state.conflicts` for lookups that have nothing to do with conflicts.
         for address_index in work.confirm.into_iter().flat_map(|ip| state.conflicts.address_indexes_of(ip)) {
             if state.announcer.is_announcing(address_index)
                 && !state.announcer.takeover_checks.is_pending(address_index)
@@ -130,8 +143,11 @@ impl IpManager {
 }
 
 impl LanWatches {
-    /// Passes an ARP or NDP reply to all watches. A change of their problems is due at once.
+    /// Passes an ARP or NDP reply to all watches. If it changes the problems of a watch,
+    /// `watch_lans` becomes due at once to report that.
     pub(crate) fn handle_reply(&mut self, reply: &NeighbourReply, now: Time) {
+        // A reply is addressed to the source of the probe, so `to_ip` tells which address of this
+        // server got an answer. It is none for an overheard ARP request, which answers no probe.
         let Some(asker) = reply.to_ip else { return };
         for (lan, watch) in &mut self.watches {
             watch.answered(asker, reply.ip, reply.mac.0, now);
@@ -141,7 +157,8 @@ impl LanWatches {
         }
     }
 
-    /// Handles the result of another server's attempt to resolve a host.
+    /// Handles a witness's response to the latest `look_for` request. If `host` has replied to the
+    /// witness (`seen_elsewhere`), the host is running, so further silence here means `cut_off`.
     pub(crate) fn handle_witness_response(&mut self, request_id: u32, host: IpAddr, result: &ResolveResult) {
         let host_has_replied = matches!(result, ResolveResult::Responders(macs) if !macs.is_empty());
         if host_has_replied && request_id == self.last_request_id | LAN_REQUEST_BIT {
@@ -151,7 +168,8 @@ impl LanWatches {
         }
     }
 
-    /// Notes that another server can resolve an address that is here.
+    /// Handles a successful takeover check: another server has reached this item's address on this
+    /// server (`seen`), so the address does not count as `dropped`.
     pub(crate) fn on_takeover_confirmed(&mut self, address: IpAddr) {
         for watch in self.watches.values_mut() {
             watch.seen(address);
@@ -191,7 +209,7 @@ impl LanWatches {
         }
     }
 
-    /// Returns the networks of the items that can be here.
+    /// Returns the watched networks.
     pub(crate) fn networks(&self) -> impl Iterator<Item = IpNet> {
         self.watches.keys().map(|lan| lan.net)
     }
@@ -201,7 +219,7 @@ impl LanWatches {
         self.watches.keys().any(|lan| lan.net.addr().is_ipv6() == v6)
     }
 
-    /// Asks other servers to resolve these hosts.
+    /// Asks the first few witnesses to probe these hosts.
     fn ask_witnesses(&mut self, hosts: &[IpAddr], witnesses: &[usize], bus: &Bus) {
         self.last_request_id = self.last_request_id.wrapping_add(1);
         let messages = encode_request(self.last_request_id | LAN_REQUEST_BIT, hosts);
@@ -224,18 +242,22 @@ impl AddressState {
         Some(NeighbourRequest { unicast_to: probe.at.map(Mac), ..request })
     }
 
-    /// Returns the networks of this host's links, each once.
+    /// Returns the LANs in which this host has an address, each once.
     pub(crate) fn lan_networks(&mut self) -> BTreeSet<LinkNetwork> {
         let networks = self.connected_networks().iter();
         networks.map(|(ifindex, net)| LinkNetwork { ifindex: *ifindex, net: net.trunc() }).collect()
     }
 
-    /// Returns the networks of the items that can be here, each with the addresses that only this
-    /// server has there.
+    /// Returns the LANs to watch: those of all items that this server is configured to serve. Items
+    /// that another server holds now count too, so that none moves into a broken LAN.
+    ///
+    /// Each LAN comes with the addresses to use as sources of probes: those that this server holds
+    /// (`is_announcing`) and that no other server is meant to hold as well (`single_holder`).
     fn lans_of_items(&mut self) -> BTreeMap<LinkNetwork, Vec<IpAddr>> {
         let networks = self.lan_networks();
         let mut lans: BTreeMap<LinkNetwork, Vec<IpAddr>> = BTreeMap::new();
-        // A `vacant` entry is an unused slot, and an item in a `trial` is held by another tool.
+        // A `vacant` entry is an unused slot, and an item in a `trial` is still managed by another
+        // failover tool, such as keepalived.
         for managed in self.items.iter().filter(|managed| !managed.vacant && !managed.trial) {
             for address_index in managed.addresses.clone() {
                 let Some(lan) = self.lan_of(&self.addresses[address_index], &networks) else { continue };
@@ -253,8 +275,9 @@ impl AddressState {
         lans
     }
 
-    /// Returns the network on which the clients of an address are; `None` if it has no neighbours,
-    /// or if its link does not work anyway.
+    /// Returns the LAN on which the clients of an address are: the most specific of this host's
+    /// `networks` that contains the address, or else the network of the address's own prefix.
+    /// Returns `None` if there is neither, or if the link is down or does not use ARP.
     pub(crate) fn lan_of(
         &self,
         address: &ItemAddress,
@@ -343,6 +366,10 @@ impl AddressState {
         let problems = self.announcer.lan_watches.problems.get(&lan)?;
         let link = &self.links.get(&lan.ifindex)?.name;
 
+        // The two `cut_off` messages differ in their advice. If this host has an address in the LAN
+        // (`networks`), it is meant to be attached there, so the VLAN is the suspect. Otherwise the
+        // LAN is known only from the prefix of the item's address, and this server may also be in
+        // another network altogether, which needs routing.
         if problems.cut_off && networks.contains(&lan) {
             Some(format!(
                 "{link} has a carrier, but neighbours respond only to other servers: check its VLAN"

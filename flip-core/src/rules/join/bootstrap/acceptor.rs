@@ -17,7 +17,7 @@ use crate::wire::greeting::{Greeting, GreetingReply};
 use crate::wire::join::JoinDirection::{Answer, Question};
 use crate::wire::join::{JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal};
 
-impl Bootstrap<'_> {
+impl<'a> Bootstrap<'a> {
     /// Handles a request of another server. Returns `(response, vote to store)`, or none if the
     /// frame is invalid. The vote is empty unless this server has just voted. It must be on the
     /// disk before this or any later response leaves.

@@ -34,7 +34,7 @@ use crate::wire::voters::ProposalNumber;
 /// The responses of the seeds that wait, by address.
 type Responses = BTreeMap<SocketAddr, SeedMessage>;
 
-impl Bootstrap<'_> {
+impl<'a> Bootstrap<'a> {
     /// Begins a round with the present addresses of the seeds. Those of another address family do
     /// not count, because they cannot be in one cluster with this server.
     pub fn begin_round(&mut self, lookup: &[SocketAddr]) -> BootstrapStep {

@@ -115,7 +115,7 @@ impl FileChange {
     }
 }
 
-/// What to do if the files of two servers differ in the interface of a system.
+/// The advice for an operator if the files of two servers differ in the interface of a system.
 pub(crate) const PER_HOST_INTERFACE_HINT: &str =
     "to use a different interface on each host, set `servers.ID.config.interface`";
 

@@ -14,7 +14,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::leases::claims::Succession;
 use crate::wire::voters::{Reassembly, VOTER_MESSAGE_KIND, VoterMessage, VoterStatus};
 
-/// What this node knows of another server.
+/// This node's knowledge of another server.
 #[derive(Debug, Default)]
 pub(super) struct PeerRecord {
     /// The last status in its present session.

@@ -13,8 +13,8 @@
 //!
 //! - This server is *cut off*. After three silent rounds in a row, it asks the other servers for
 //!   an *indirect probe* of the silent neighbours. If one of them gets an answer, and that
-//!   neighbour stays silent here for two more rounds, the fault is here. Any answer ends this
-//!   state.
+//!   neighbour stays silent here for two more rounds, the fault is here. If probes were lost
+//!   recently, it takes 16 rounds. Any answer ends this state.
 //! - An item is *dropped* by the network. Probes from the item's address get no answer for 15 s,
 //!   although those from another address of this server do, and no other server reaches the item.
 //!
@@ -56,6 +56,11 @@ const LONG_SILENCE_ROUNDS: u32 = 3 * SILENT_ROUNDS;
 /// Number of further unanswered rounds, after a successful indirect probe, until this server counts
 /// as cut off.
 const CUT_OFF_ROUNDS: u32 = 2;
+/// The same on a link that has recently lost probes. If it loses 40 % in each direction, then
+/// so long a silence of one neighbour is less likely than 1 in 1,000.
+const LOSSY_CUT_OFF_ROUNDS: u32 = 16;
+/// Number of answered rounds in a row after which a link no longer counts as lossy.
+const LOSS_FREE_ROUNDS: u32 = 30;
 /// Number of neighbours per round while none is known to answer.
 const NEIGHBOURS_PER_ROUND: usize = 2;
 /// Number of neighbours in one indirect probe.
@@ -79,6 +84,8 @@ pub struct LanWatch {
     silent_rounds: u32,
     /// The neighbours that were probed in these rounds.
     silent_neighbours: Vec<IpAddr>,
+    /// How many more rounds have to be answered until the link no longer counts as lossy.
+    lossy_rounds_left: u32,
     /// The position of the next neighbour to probe.
     neighbour_cursor: usize,
     last_indirect_probe: Option<Time>,
@@ -185,8 +192,7 @@ impl LanWatch {
     #[must_use]
     pub fn problems(&self) -> LanProblems {
         let dropped = self.unanswered_items.iter().filter(|(_, state)| state.is_dropped);
-        let cut_off =
-            self.reached_by_peer.as_ref().is_some_and(|reached| reached.silent_rounds >= CUT_OFF_ROUNDS);
+        let cut_off = self.is_cut_off();
         let silent = self.silent_rounds > LONG_SILENCE_ROUNDS && self.reached_by_peer.is_none();
         let awaits_first_answer = !self.answered_since_link_up && !self.holds_items && self.silent_rounds > 0;
         let new = awaits_first_answer && !cut_off && !silent;
@@ -355,8 +361,7 @@ impl LanWatch {
     /// Returns how long a round waits for answers. The rounds slow down after a long silence,
     /// unless they are about to show whether this server is cut off.
     fn round_timeout(&self) -> Duration {
-        let is_testing_cut_off =
-            self.reached_by_peer.as_ref().is_some_and(|reached| reached.silent_rounds < CUT_OFF_ROUNDS);
+        let is_testing_cut_off = self.reached_by_peer.is_some() && !self.is_cut_off();
         let is_long_silence = self.silent_rounds > LONG_SILENCE_ROUNDS && !is_testing_cut_off;
         if is_long_silence { SILENT_PROBE_INTERVAL } else { PROBE_TIMEOUT }
     }
@@ -404,6 +409,7 @@ impl LanWatch {
             return None;
         }
 
+        self.track_loss();
         self.answered_since_link_up = true;
         self.silent_rounds = 0;
         self.last_indirect_probe = None;
@@ -433,6 +439,17 @@ impl LanWatch {
         (state.rounds == 1).then_some(item)
     }
 
+    /// Notes whether an answered round follows lost probes. The silence of a link that has just come
+    /// up is no loss, and neither is that of a server that was cut off.
+    fn track_loss(&mut self) {
+        let has_lost_probes = self.silent_rounds > 0 && self.answered_since_link_up && !self.is_cut_off();
+        if has_lost_probes {
+            self.lossy_rounds_left = LOSS_FREE_ROUNDS;
+        } else {
+            self.lossy_rounds_left = self.lossy_rounds_left.saturating_sub(1);
+        }
+    }
+
     /// Records that no neighbour of a round has answered.
     fn count_silent_round(&mut self, round: &LanProbeRound) {
         self.silent_rounds = self.silent_rounds.saturating_add(1);
@@ -449,6 +466,13 @@ impl LanWatch {
         {
             reached.silent_rounds = reached.silent_rounds.saturating_add(1);
         }
+    }
+
+    /// Returns whether a neighbour that answers another server has been silent here for longer than
+    /// packet loss explains.
+    fn is_cut_off(&self) -> bool {
+        let needed = if self.lossy_rounds_left > 0 { LOSSY_CUT_OFF_ROUNDS } else { CUT_OFF_ROUNDS };
+        self.reached_by_peer.as_ref().is_some_and(|reached| reached.silent_rounds >= needed)
     }
 
     const fn needs_indirect_probe(&self) -> bool {

@@ -1,3 +1,6 @@
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
 use super::*;
 
 /// A network with hosts that answer, and other servers that probe.
@@ -118,6 +121,41 @@ fn a_dead_vlan_is_found_by_an_indirect_probe() {
     assert_eq!(problem, Problem::CutOff);
     assert!(found < 60.0 + 6.0, "only after {found} s");
     assert!(lan.most() <= 4, "{} probes in a second", lan.most());
+}
+
+/// Returns whether a probe and its answer both pass a link that loses 40 % in each direction.
+fn passes_lossy_link((from, to, at): Probe) -> bool {
+    let mut rng = StdRng::seed_from_u64(at << 16 | u64::from(from) << 8 | u64::from(to));
+    rng.random_bool(0.6 * 0.6)
+}
+
+#[test]
+fn a_lossy_link_is_not_taken_for_a_dead_vlan() {
+    let mut lan = Lan { seen: true, ..Lan::new(|probe| probe.2 < 60_000 || passes_lossy_link(probe)) };
+
+    assert_eq!(lan.run(3600), None);
+    assert!(lan.most() <= 4, "{} probes in a second", lan.most());
+}
+
+#[test]
+fn a_dead_vlan_is_found_later_only_while_the_link_is_lossy() {
+    let lans: [(Answers, f32); 2] = [
+        (|probe| probe.2 < 60_000 || (probe.2 < 300_000 && passes_lossy_link(probe)), 13.0),
+        (
+            |probe @ (_, _, at)| {
+                at < 300_000 && (!(60_000..200_000).contains(&at) || passes_lossy_link(probe))
+            },
+            6.0,
+        ),
+    ];
+
+    for (answers, limit) in lans {
+        let mut lan = Lan { seen: true, ..Lan::new(answers) };
+        let (problem, found) = lan.run(400).expect("nobody answers from second 300 on");
+
+        assert_eq!(problem, Problem::CutOff);
+        assert!((300.0..=300.0 + limit).contains(&found), "after {found} s");
+    }
 }
 
 /// Each line is a network without a fault of this server.

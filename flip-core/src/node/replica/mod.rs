@@ -76,7 +76,7 @@ use crate::node::replica::apply::{ApplyUrgency, min_apply_interval};
 use crate::node::replica::exchange::{FullSyncProgress, PullSchedule};
 use crate::node::replica::join::JoinTable;
 use crate::node::replica::lookups::HostLookups;
-use crate::node::replica::push::{EntryPush, MAX_PUSH_ATTEMPTS};
+use crate::node::replica::push::EntryPush;
 use crate::node::replica::requesters::NO_REQUESTER;
 
 /// Manages the catalog replica, the config that follows from it, and servers that join.
@@ -438,8 +438,8 @@ impl ReplicaManager {
         let Some(replica) = &self.replica else { return };
 
         let pushes = replica.pushes.values().flat_map(|push| {
-            let retransmit_at = (push.attempts < MAX_PUSH_ATTEMPTS).then_some(push.retransmit_at);
-            push.waiters.iter().map(|waiter| waiter.deadline).chain(retransmit_at)
+            let deadlines = push.waiters.iter().map(|waiter| waiter.deadline);
+            deadlines.chain(push.next_attempt())
         });
         let others = [
             replica.apply_due(min_apply_interval(base)),

@@ -8,8 +8,8 @@
 //!    disk. If it has a later edit of the same entry, it answers that the push is *beaten* instead.
 //! 3. The *waiters*, the requesters of the edit, are answered once a majority of the voters has
 //!    acknowledged the push (`answer_if_acknowledged`), or when their deadline has passed.
-//! 4. The push is repeated until all servers have acknowledged it, or its attempts run out. A
-//!    server that has missed it pulls the entries later (`exchange`).
+//! 4. The push is repeated until all servers have acknowledged it, or until its attempts have run
+//!    out and nobody waits. A server that has missed it pulls the entries later (`exchange`).
 
 mod receive;
 
@@ -35,8 +35,8 @@ const PUSH_BACKOFF: Duration = Duration::from_millis(100);
 /// How much longer the receivers of a long push get for each entry, before it is repeated.
 const PER_ENTRY_PUSH_BACKOFF: Duration = Duration::from_micros(100);
 
-/// Number of times that a push is sent.
-pub(super) const MAX_PUSH_ATTEMPTS: u32 = 8;
+/// Number of times that a push is sent if nobody waits for it.
+const MAX_PUSH_ATTEMPTS: u32 = 8;
 
 /// How often a push goes to all servers of a large cluster. After that it goes only to the voters.
 const MAX_BROADCAST_ATTEMPTS: u32 = 2;
@@ -51,8 +51,16 @@ pub(crate) struct EntryPush {
     former_voters: Option<BTreeSet<ServerHash>>,
     pub(super) waiters: Vec<EditWaiter>,
     /// How often the push was sent.
-    pub(super) attempts: u32,
-    pub(super) retransmit_at: Time,
+    attempts: u32,
+    retransmit_at: Time,
+}
+
+impl EntryPush {
+    /// Returns when the push is sent again; none if it is over. It goes on while a requester waits,
+    /// because a voter that gets the entries by a pull does not acknowledge them.
+    pub(super) fn next_attempt(&self) -> Option<Time> {
+        (self.attempts < MAX_PUSH_ATTEMPTS || !self.waiters.is_empty()).then_some(self.retransmit_at)
+    }
 }
 
 /// How many voters have stored a push, and how many have to.
@@ -112,7 +120,7 @@ impl ReplicaManager {
             if push.waiters.iter().any(|waiter| waiter.deadline <= base.cx.now) {
                 late.push(*id);
             }
-            if push.attempts < MAX_PUSH_ATTEMPTS && push.retransmit_at <= base.cx.now {
+            if push.next_attempt().is_some_and(|at| at <= base.cx.now) {
                 push.attempts += 1;
                 push.retransmit_at = base.cx.now + push_backoff(base, push);
                 due.push(*id);
@@ -128,7 +136,7 @@ impl ReplicaManager {
         }
 
         let Some(replica) = &mut self.replica else { return };
-        replica.pushes.retain(|_, push| push.attempts < MAX_PUSH_ATTEMPTS || !push.waiters.is_empty());
+        replica.pushes.retain(|_, push| push.next_attempt().is_some());
     }
 
     /// Sends a push to the servers that are up and have not stored it.
@@ -320,7 +328,8 @@ impl ReplicaManager {
 /// Returns the pause after a push was sent. In a large cluster it doubles: an answer is more likely
 /// to be late there than lost.
 fn push_backoff(base: &LowerLayers, push: &EntryPush) -> Duration {
-    let factor = if base.cx.is_large_cluster() { 2 << push.attempts.min(3) } else { push.attempts };
+    let attempts = push.attempts.min(MAX_PUSH_ATTEMPTS);
+    let factor = if base.cx.is_large_cluster() { 2 << attempts.min(3) } else { attempts };
 
     let entries = push.entries.len();
     let long_entries = if entries > limits::MAX_SMALL_CONFIG_ITEMS { entries as u32 } else { 0 };

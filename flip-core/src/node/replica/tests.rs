@@ -473,6 +473,23 @@ fn without_a_majority_the_progress_is_reported() {
     assert_eq!(cluster.items(2), ["x", "y", "z", "l"], "it spreads on");
 }
 
+#[test]
+fn an_edit_is_confirmed_by_a_voter_that_returns_before_the_timeout() {
+    let mut cluster = ClusterWorld::new(2);
+    cluster.run(SECOND);
+    cluster.kill(1);
+    cluster.kill(2);
+    let edits = serde_json::from_str(r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("edits");
+    let asker = cluster.ask(0, Command::Edit { edits, local: false, force: false, timeout: SECOND * 60 });
+    cluster.run(SECOND * 20);
+
+    cluster.start(1);
+    cluster.run(SECOND * 5);
+
+    let answer = cluster.answers.get(&asker);
+    assert!(answer.is_some_and(Result::is_ok), "{answer:?}");
+}
+
 /// Nobody ever changed these clusters, so their disks had nothing to remember but that they count.
 #[test]
 fn the_last_server_continues_alone_after_a_power_cut() {

@@ -342,6 +342,28 @@ mod tests {
     }
 
     #[test]
+    fn many_waiting_items_that_need_nothing_take_several_turns() {
+        let many = 2 * limits::MAX_ITEMS_PER_TURN;
+        let mut single = SingleNode::new(many);
+        let waiting = |single: &SingleNode| single.node.parts.items.table.queue.waiting_count();
+        let mut turns = 0..10;
+        while waiting(&single) > 0 || single.node.poll_timeout() <= Some(single.now) {
+            turns.next().expect("the node comes to rest");
+            single.feed(Input::Timeout);
+            single.end();
+        }
+        for item in 0..many {
+            single.node.parts.items.table.queue.wait_for_announcement_slot(ItemRef { system: 0, item });
+        }
+
+        single.feed(Input::Timeout);
+        assert_eq!(waiting(&single), limits::MAX_ITEMS_PER_TURN);
+
+        single.feed(Input::Timeout);
+        assert_eq!(waiting(&single), 0);
+    }
+
+    #[test]
     fn a_report_of_a_member_is_an_event_and_shown_in_the_status() {
         let mut single = SingleNode::new(2);
         let shown = |single: &SingleNode| single.node.status(single.now).items[0].announced.clone();

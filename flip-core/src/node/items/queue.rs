@@ -8,7 +8,8 @@
 //! - A *sweep*, or round over all items, is under way. With many items, a sweep takes several
 //!   turns, and the next sweep begins only after a pause.
 //! - It has waited for a *slot*, and one is free now. A system runs only `parallel` hooks at once,
-//!   and a limited number of announcements.
+//!   and a limited number of announcements. Many waiting items may turn out to need no hook, so
+//!   they are spread over several turns too.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -34,6 +35,9 @@ pub(crate) struct StepQueue {
     sweep_remaining: VecDeque<ItemRef>,
     /// The next batch of a large sweep may run.
     is_next_batch_allowed: bool,
+    /// Number of items that have had their step in this turn because a slot was free. Once it has
+    /// reached the limit, only the next batch resets it.
+    dequeued: usize,
     /// The time of the present turn.
     now: Time,
     /// The earliest time for the next sweep.
@@ -86,12 +90,12 @@ impl Items {
         // Items that have waited for other hooks get the slots that are free now.
         for system in 0..base.cx.config.systems.len() {
             while self.has_free_hook_slot(base, system)
-                && let Some((_, at)) = self.table.queue.systems[system].waiting.pop_first()
+                && let Some(at) = self.table.queue.dequeue_for_hook(system)
             {
                 self.step(base, at);
             }
             while self.table.queue.has_free_announcement_slot(system)
-                && let Some(at) = self.table.queue.systems[system].waiting_to_announce.pop_first()
+                && let Some(at) = self.table.queue.dequeue_for_announcement(system)
             {
                 self.step(base, at);
             }
@@ -120,6 +124,9 @@ impl Items {
         if self.table.queue.is_due(base.cx.config.item_count()) {
             return true;
         }
+        if !self.table.queue.may_dequeue() {
+            return false;
+        }
 
         self.table.queue.systems.iter().enumerate().any(|(system, queue)| {
             let can_start_hook = !queue.waiting.is_empty() && self.has_free_hook_slot(base, system);
@@ -131,7 +138,8 @@ impl Items {
 
     /// Leaves the steps that are still needed to a later turn, so that other inputs come first.
     pub(crate) fn schedule_next_batch(&mut self, base: &mut LowerLayers) {
-        if self.table.queue.pending_step_count(base.cx.config.item_count()) > 0 {
+        let has_pending_steps = self.table.queue.pending_step_count(base.cx.config.item_count()) > 0;
+        if has_pending_steps || !self.table.queue.may_dequeue() {
             base.cx.timers.set_earlier(NodeTimer::ContinueSteps, base.cx.now);
         } else if let Some(at) = self.table.queue.postponed_sweep_start() {
             base.cx.timers.set_earlier(NodeTimer::ContinueSteps, at);
@@ -155,6 +163,7 @@ impl StepQueue {
             due,
             sweep_remaining,
             is_next_batch_allowed: _,
+            dequeued: _,
             now: _,
             next_sweep,
             systems: system_queues,
@@ -183,6 +192,9 @@ impl StepQueue {
 
     pub(crate) const fn begin_turn(&mut self, now: Time) {
         self.now = now;
+        if self.may_dequeue() {
+            self.dequeued = 0;
+        }
     }
 
     fn is_sweep_due(&self) -> bool {
@@ -194,9 +206,10 @@ impl StepQueue {
         (self.is_sweep_requested && self.now < self.next_sweep).then_some(self.next_sweep)
     }
 
-    /// Allows the next batch of a large sweep.
+    /// Allows the next batch of a large sweep, and of the waiting items.
     pub(crate) const fn allow_next_batch(&mut self) {
         self.is_next_batch_allowed = true;
+        self.dequeued = 0;
     }
 
     /// Returns the number of steps that are needed if there are this many items.
@@ -249,6 +262,32 @@ impl StepQueue {
 
     pub(crate) fn wait_for_slot(&mut self, at: ItemRef, priority: HookPriority) {
         self.systems[at.system].waiting.insert((priority, at));
+    }
+
+    const fn may_dequeue(&self) -> bool {
+        self.dequeued < limits::MAX_ITEMS_PER_TURN
+    }
+
+    /// Returns the next item that waits for a slot of its system, unless this turn has had enough.
+    fn dequeue_for_hook(&mut self, system: usize) -> Option<ItemRef> {
+        if !self.may_dequeue() {
+            return None;
+        }
+
+        let (_, at) = self.systems[system].waiting.pop_first()?;
+        self.dequeued += 1;
+        Some(at)
+    }
+
+    /// Returns the next item that waits to be announced, unless this turn has had enough.
+    fn dequeue_for_announcement(&mut self, system: usize) -> Option<ItemRef> {
+        if !self.may_dequeue() {
+            return None;
+        }
+
+        let at = self.systems[system].waiting_to_announce.pop_first()?;
+        self.dequeued += 1;
+        Some(at)
     }
 
     /// Returns whether hooks of a system run, or items wait for them.

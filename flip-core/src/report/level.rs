@@ -39,11 +39,20 @@ impl Status {
     }
 }
 
-/// Returns whether an item is active on a server where its checks do not fail, or is not for flip
-/// to serve: it is in a trial of flip beside another tool, no server may hold it (`parked`), it was
-/// removed from the config (`retired`), or a host has it outside of flip.
+impl ItemStatus {
+    /// Returns whether flip has to serve the item. It does not if the item is in a trial of flip
+    /// beside another tool, no server may hold it (`parked`), it was removed from the config
+    /// (`retired`), or a host has it outside of flip.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_holder(&self) -> bool {
+        !(self.trial || self.parked || self.retired || self.outside.is_some())
+    }
+}
+
+/// Returns whether an item is active on a server where its checks do not fail, or needs no holder.
 fn is_served_or_exempt(item: &ItemStatus) -> bool {
-    if item.trial || item.parked || item.retired || item.outside.is_some() {
+    if !item.needs_holder() {
         return true;
     }
 

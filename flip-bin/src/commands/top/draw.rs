@@ -78,7 +78,9 @@ fn clamp_lines(count: usize, max: u16) -> u16 {
 }
 
 fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
-    let nowhere = status.items.iter().filter(|item| active_servers(&item.holders).is_empty()).count();
+    let needed = status.items.iter().filter(|item| item.needs_holder());
+    let nowhere = needed.filter(|item| active_servers(&item.holders).is_empty()).count();
+
     // The worst condition wins. `Critical` means that an item is active nowhere, or only where its
     // checks fail. `healthy()` means that there is no fault, and the level `Ok` also requires that
     // a standby could take over each item.

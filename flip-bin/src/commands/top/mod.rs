@@ -95,9 +95,7 @@ fn run_event_loop(
         for message in first.into_iter().chain(inbox.try_iter()) {
             match message {
                 TopMessage::Status(status) => model.set_status(*status),
-                TopMessage::Event(record) => {
-                    model.push_event(inspect::format_time_of_day(record.wall_ms), record.line())
-                }
+                TopMessage::Event(record) => model.push_record(&record),
                 TopMessage::Disconnected(why) => model.connection_error = Some(why),
                 TopMessage::Why { title, text } => {
                     model.popup = Some(TopPopup::Text { title, text, scroll: 0 })

@@ -3,9 +3,11 @@
 
 use std::collections::VecDeque;
 
+use flip_core::record::Record;
 use flip_core::status::{ItemStatus, MemberStatus, Status};
 use ratatui::crossterm::event::KeyCode;
 
+use crate::commands::inspect::format_time_of_day;
 use crate::shared::status_queries::active_servers;
 
 /// The number of events that are kept for scrolling.
@@ -73,6 +75,9 @@ pub struct TopModel {
     pub status: Option<Status>,
     /// The events, newest last.
     pub events: VecDeque<EventLine>,
+    /// The sequence number and the time of the daemon's latest event.
+    latest_seq: u64,
+    latest_wall_ms: u64,
     /// The reason why the status is out of date; none while the daemon answers.
     pub connection_error: Option<String>,
     pub focus: TopPane,
@@ -89,6 +94,18 @@ impl TopModel {
         self.status = Some(status);
         self.connection_error = None;
         self.clamp_cursors();
+    }
+
+    /// Adds an event of the daemon, unless it is a repetition: each new connection begins with the
+    /// oldest event. A restarted daemon counts from 1 again, but its events are later.
+    pub fn push_record(&mut self, record: &Record) {
+        if record.seq <= self.latest_seq && record.wall_ms <= self.latest_wall_ms {
+            return;
+        }
+
+        self.latest_seq = record.seq;
+        self.latest_wall_ms = record.wall_ms;
+        self.push_event(format_time_of_day(record.wall_ms), record.line());
     }
 
     pub fn push_event(&mut self, time: String, text: String) {

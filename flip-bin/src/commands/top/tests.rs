@@ -5,6 +5,7 @@ use flip_core::status::{CaseStatus, FederationStatus, HolderStatus, MemberState,
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::KeyCode;
+use serde_json::json;
 
 use super::draw::draw;
 use super::model::{KeyEffect, TopModel, TopPane, TopPopup, TopRequest};
@@ -105,6 +106,32 @@ fn problems_come_first() {
     model.connection_error = Some("the daemon has exited".to_owned());
     assert!(picture(&model).starts_with(" NO ANSWER "));
     assert!(picture(&model).contains("the daemon has exited"));
+}
+
+#[test]
+fn an_item_that_needs_no_holder_is_no_alarm() {
+    let mut model = model();
+    let item = &mut model.status.as_mut().unwrap().items[0];
+    item.holders.clear();
+    item.parked = true;
+
+    assert!(!picture(&model).lines().next().unwrap().contains("NOWHERE"), "{}", picture(&model));
+}
+
+#[test]
+fn events_are_not_repeated_after_a_reconnect() {
+    let mut model = TopModel::default();
+    let first = [(1, 1000), (2, 1000)];
+    let again = [(1, 1000), (2, 1000), (3, 2000)];
+    let after_restart = [(1, 3000), (2, 3000)];
+
+    for (seq, wall_ms) in first.into_iter().chain(again).chain(after_restart) {
+        let record =
+            json!({"seq": seq, "wall_ms": wall_ms, "kind": "started", "level": "info", "text": "started"});
+        model.push_record(&serde_json::from_value(record).unwrap());
+    }
+
+    assert_eq!(model.events.len(), 5);
 }
 
 #[test]

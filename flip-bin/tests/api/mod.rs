@@ -190,6 +190,8 @@ fn what_is_asked_for_is_shown() {
     }
     assert_eq!(get("/v1/why/items/10.0.0.1/24").json()["item"], "10.0.0.1/24");
     assert_eq!(one.ask("GET", "/v1/items/10.0.0.1/25", None).refusal(), "not_found");
+    assert_eq!(get("/v1/items/10.0.0.1/24?holder=a").json()["item"], "10.0.0.1/24");
+    assert_eq!(one.ask("GET", "/v1/items/10.0.0.1/24?holder=b", None).refusal(), "not_found");
     let systems = get("/v1/systems").json();
     assert_eq!(
         (&systems["systems"][0]["items"], &systems["systems"][0]["servers"]),

@@ -197,8 +197,12 @@ pub struct ItemFilter {
 }
 
 impl ItemFilter {
-    fn items_of_system<'a>(&'a self, status: &'a Status) -> impl Iterator<Item = &'a ItemStatus> {
-        status.items.iter().filter(|item| self.system.as_ref().is_none_or(|system| item.system == *system))
+    fn select<'a>(&'a self, status: &'a Status) -> impl Iterator<Item = &'a ItemStatus> {
+        status.items.iter().filter(|item| self.matches_system(item) && self.matches_holder(item))
+    }
+
+    fn matches_system(&self, item: &ItemStatus) -> bool {
+        self.system.as_ref().is_none_or(|system| item.system == *system)
     }
 
     fn matches_holder(&self, item: &ItemStatus) -> bool {
@@ -225,8 +229,7 @@ pub async fn items(
     QueryParams(filter): QueryParams<ItemFilter>,
 ) -> ApiResult {
     respond_with_part(&api, role, move |status| {
-        let items = filter.items_of_system(status).filter(|item| filter.matches_holder(item));
-        Ok(ItemsResponse { items: items.cloned().collect() })
+        Ok(ItemsResponse { items: filter.select(status).cloned().collect() })
     })
     .await
 }
@@ -244,10 +247,13 @@ pub async fn item(
     QueryParams(filter): QueryParams<ItemFilter>,
 ) -> ApiResult {
     respond_with_part(&api, role, move |status| {
-        let mut found = filter.items_of_system(status).filter(|item| item.item == name);
+        let mut found = filter.select(status).filter(|item| item.item == name);
         match (found.next(), found.next()) {
             (Some(item), None) => Ok(item.clone()),
-            (None, _) => Err(ApiError::not_found(format!("item {name} not found")).hint("see GET /v1/items")),
+            (None, _) => {
+                let place = filter.holder.as_ref().map(|id| format!(" on {id}")).unwrap_or_default();
+                Err(ApiError::not_found(format!("item {name} not found{place}")).hint("see GET /v1/items"))
+            }
             (Some(one), Some(other)) => {
                 let message = format!("item {name} exists in systems {} and {}", one.system, other.system);
                 Err(ApiError::ambiguous(message))

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use flip_core::config::bounds;
 use ipnet::IpNet;
 
 /// Parses an address, and its prefix length if it has a prefix or a netmask. Returns `None` if no
@@ -71,15 +72,16 @@ pub fn parse_notify_target(word: &str) -> Option<String> {
 
 /// Keeps as many targets as flip's `notify` takes. Returns a note that names the others, if any.
 pub fn limit_notify_targets(targets: &mut Vec<serde_json::Value>) -> Option<String> {
-    const MAX_TARGETS: usize = 16;
-
-    if targets.len() <= MAX_TARGETS {
+    let limit = bounds::NOTIFY;
+    if targets.len() <= limit {
         return None;
     }
-    let omitted = targets.split_off(MAX_TARGETS);
+
+    let omitted = targets.split_off(limit);
     let omitted: Vec<_> = omitted.iter().filter_map(serde_json::Value::as_str).collect();
     Some(format!(
-        "`notify` takes at most {MAX_TARGETS} targets, so these are omitted: {}",
+        "`notify` takes at most {limit} targets, so these are omitted: {}; to include them, replace \
+         several hosts by their network",
         omitted.join(", ")
     ))
 }
@@ -118,7 +120,7 @@ mod tests {
 
         let note = limit_notify_targets(&mut targets).unwrap();
 
-        assert!(note.ends_with("omitted: 10.0.0.17, 10.0.0.18"), "{note}");
+        assert!(note.contains("omitted: 10.0.0.17, 10.0.0.18;"), "{note}");
         assert_eq!(targets.len(), 16);
         assert_eq!(limit_notify_targets(&mut targets), None);
     }

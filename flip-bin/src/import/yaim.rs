@@ -7,6 +7,7 @@
 mod settings;
 
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 
 use serde_json::{Value, json};
 
@@ -233,11 +234,7 @@ impl YaimHostSettings {
             interface: text(&["interface"]),
             etcd_endpoints: etcd_endpoints(&settings),
             password: text(&["etcd-password", "dcs-password"]),
-            check_host: text(&["http-url", "pgbouncer-address"]).map(|url| {
-                let host = authority(&url);
-                let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-                name.trim_matches(['[', ']']).to_owned()
-            }),
+            check_host: text(&["http-url", "pgbouncer-address"]).map(|url| host_of(&url).to_owned()),
         })
     }
 }
@@ -246,4 +243,33 @@ impl YaimHostSettings {
 pub fn authority(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     rest.split('/').next().unwrap_or(rest)
+}
+
+/// Returns the host of a URL or of an address, without brackets and port.
+fn host_of(url: &str) -> &str {
+    let authority = authority(url);
+    if authority.parse::<Ipv6Addr>().is_ok() {
+        return authority;
+    }
+
+    let host_and_rest = match authority.strip_prefix('[') {
+        Some(bracketed) => bracketed.split_once(']'),
+        None => authority.split_once(':'),
+    };
+    host_and_rest.map_or(authority, |(host, _)| host)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_host_of_a_check_may_be_an_ipv6_address() {
+        for url in ["fd00::5", "http://[fd00::5]/primary", "http://[fd00::5]:8008/primary"] {
+            assert_eq!(host_of(url), "fd00::5");
+        }
+        for url in ["db1", "http://db1/primary", "http://db1:8008/primary"] {
+            assert_eq!(host_of(url), "db1");
+        }
+    }
 }

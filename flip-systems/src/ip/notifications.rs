@@ -124,6 +124,7 @@ impl IpManager {
             }
         }
 
+        state.restore_sysctls();
         self.report_macs_if_changed(&mut state);
         self.check_links(&mut state);
         let has_read_addresses = self.check_addresses(&mut state);

@@ -42,25 +42,9 @@ pub(super) fn describe_error(error: &mlua::Error, context: &ApiContext) -> Strin
             }
             None => prefix_with_file(text, file),
         },
-        mlua::Error::CallbackError { traceback, cause } => {
-            locate_by_traceback(describe_error(cause, context), traceback, file)
-        }
+        mlua::Error::CallbackError { cause, .. } => describe_error(cause, context),
         other => prefix_with_file(&other.to_string(), file),
     }
-}
-
-/// Gives a message the place of the script's innermost frame, unless it begins with its file.
-fn locate_by_traceback(message: String, traceback: &str, file: &str) -> String {
-    let has_location = message.strip_prefix(file).is_some_and(|rest| rest.starts_with(':'));
-    if has_location {
-        return message;
-    }
-    let Some(frame) = traceback.lines().find(|line| line.starts_with(file)) else { return message };
-
-    // A frame begins with `FILE:LINE`, which ends at a colon or at a space.
-    let file_and_line = frame.split(':').take(2).collect::<Vec<_>>().join(":");
-    let location = file_and_line.split_whitespace().next().unwrap_or(file);
-    format!("{location}: {message}")
 }
 
 /// Returns the line of the script `file` that called a built-in module, if the error arose in that

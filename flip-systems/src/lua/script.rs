@@ -184,8 +184,7 @@ impl Script {
 
 fn decode(file: String, text: &[u8]) -> Result<Source, String> {
     if text.len() > MAX_SCRIPT_BYTES {
-        let size = text.len();
-        return Err(format!("{file}: the script is too large ({size} bytes, maximum {MAX_SCRIPT_BYTES})"));
+        return Err(format!("{file}: the script is too large (more than {MAX_SCRIPT_BYTES} bytes)"));
     }
 
     let text = std::str::from_utf8(text).map_err(|error| {

@@ -54,14 +54,13 @@ impl Secrets {
                     self.add(value);
                 }
             }
-            // The field `Authorization` begins with a scheme, as in `Bearer TOKEN`.
             Value::String(text) if name.to_lowercase().ends_with("authorization") => {
-                self.add(text.rsplit(' ').next().unwrap_or(text));
+                self.add(without_scheme(text));
             }
             Value::String(text) if is_secret_name(name) => {
                 self.add(text);
                 // Another field may have a scheme too, and then its token may also occur alone.
-                self.add(text.rsplit(' ').next().unwrap_or(text));
+                self.add(without_scheme(text));
             }
             Value::Object(fields) => {
                 for (field_name, field) in fields {
@@ -95,6 +94,11 @@ impl Secrets {
 fn is_secret_name(name: &str) -> bool {
     let name = name.to_lowercase();
     SECRET_NAMES.iter().any(|part| name.contains(part))
+}
+
+/// Returns the token of credentials that may begin with a scheme, as in `Bearer TOKEN`.
+fn without_scheme(credentials: &str) -> &str {
+    credentials.rsplit_once(' ').map_or(credentials, |(_, token)| token)
 }
 
 /// Returns the values in a `Cookie` or `Set-Cookie` header field, without those of its attributes.

@@ -36,6 +36,8 @@ pub struct Options {
 /// The number of edits in one request, if only their total matters.
 const AT_ONCE: usize = 5_000;
 const LIMIT: Duration = Duration::from_secs(120);
+/// The pause between two scrapes. With 100,000 items, each keeps the daemon busy for a moment.
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Measures and prints a Markdown table.
 ///
@@ -217,9 +219,9 @@ fn synced(items: usize, binary: &Path) -> anyhow::Result<Duration> {
         let names = (first..(first + AT_ONCE).min(items)).map(|n| format!("i{n}"));
         ask(&socket(&local, 0), "POST", "/v1/edit", Some(&set(names)))?;
     }
-    // A server with many items applies an edit a moment later.
+    // A server with many items applies an edit a moment later. Two items are from `started`.
     let end = Instant::now() + LIMIT;
-    while configured(&local, 0)? < items {
+    while configured(&local, 0)? < items + 2 {
         ensure!(Instant::now() < end, "it never runs all");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -227,14 +229,19 @@ fn synced(items: usize, binary: &Path) -> anyhow::Result<Duration> {
     // edits.
     while !(0..2).all(|n| is_idle(&local, n)) {
         ensure!(Instant::now() < end, "the first two never come to rest");
-        std::thread::sleep(Duration::from_millis(50));
+        std::thread::sleep(SCRAPE_INTERVAL);
     }
     let wanted = hash(&local, 0).context("no hash of the config")?;
+    let all = configured(&local, 0)?;
+
     let begin = Instant::now();
     local.start(2)?;
-    while hash(&local, 2).as_ref() != Some(&wanted) {
+    while configured(&local, 2).ok() != Some(all) {
         ensure!(begin.elapsed() < LIMIT, "it never has all");
         std::thread::sleep(Duration::from_millis(20));
     }
-    Ok(begin.elapsed())
+    let took = begin.elapsed();
+
+    ensure!(hash(&local, 2) == Some(wanted), "it has another config");
+    Ok(took)
 }

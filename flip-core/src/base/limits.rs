@@ -173,8 +173,8 @@ pub const USER_MESSAGE_RATE: u32 = 200;
 pub const USER_MESSAGE_BURST: u32 = 1_000;
 /// Number of servers in one list of script fact versions.
 pub const MAX_SCRIPT_FACT_VERSIONS: usize = 64;
-/// Time for which the list of items from a live server may be outdated. After that, nothing is
-/// taken that it may hold.
+/// Time for which the list of items from a live server may be outdated, unless
+/// `digest_interval` is longer. After that, nothing is taken that it may hold.
 pub const STALE_FACTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Items that one member may report.
 pub const MAX_FACTS_PER_MEMBER: usize = 100_000;

@@ -93,7 +93,7 @@ fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executabl
     let args: Vec<_> = words.collect();
     if args.iter().any(|arg| arg.contains('\0')) {
         let message = format!("an argument of {} contains a NUL character", abbreviate(&path));
-        problems.error_without_help(&node.at, message);
+        problems.error(&node.at, message, "remove \\u0000: no program can receive it in an argument");
         return None;
     }
     if args.len() > bounds::ARGS {

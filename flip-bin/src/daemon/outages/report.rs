@@ -107,6 +107,7 @@ impl OutageRecorder {
     /// Returns the key that the other servers accept. After `flip key remove`, that may not be the
     /// one in the config, and the node has stored it.
     fn active_key(&self, config: &Config) -> ClusterKey {
+        // `StateDir::load_keys` needs the lock that the node holds, and renames a damaged file.
         let bytes = std::fs::read(self.dir.join("keys")).ok();
         let stored = bytes.and_then(|bytes| StoredKeys::from_bytes(&bytes).ok());
         StoredKeys::ring_for(stored, &config.key).active_key().clone()

@@ -248,10 +248,14 @@ impl FlagStore {
 
     /// Merges a flag, unless a newer version is known. Returns true if this changes its value.
     pub(crate) fn merge(&mut self, flag: &Flag) -> bool {
-        let known = self.by_subject.entry(FlagSubject { server: flag.server, item: flag.item }).or_default();
-        let was_set = known.set;
-        *known = (*known).max(FlagValue { version: flag.version, set: flag.set });
-        if known.set == was_set {
+        if !self.is_newer(flag) {
+            return false;
+        }
+
+        let was_set = self.is_set(flag.server, flag.item);
+        let subject = FlagSubject { server: flag.server, item: flag.item };
+        self.by_subject.insert(subject, FlagValue { version: flag.version, set: flag.set });
+        if flag.set == was_set {
             return false;
         }
 

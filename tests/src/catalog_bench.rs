@@ -36,8 +36,6 @@ pub struct Options {
 /// The number of edits in one request, if only their total matters.
 const AT_ONCE: usize = 5_000;
 const LIMIT: Duration = Duration::from_secs(120);
-/// The pause between two scrapes. With 100,000 items, each keeps the daemon busy for a moment.
-const SCRAPE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Measures and prints a Markdown table.
 ///
@@ -196,13 +194,15 @@ fn hash(local: &Local, n: usize) -> Option<String> {
     text.lines().find(|line| line.starts_with("flip_config_info")).map(str::to_owned)
 }
 
-/// Returns whether a daemon runs no hooks, and all items that it knows are held.
-fn is_idle(local: &Local, n: usize) -> bool {
-    let busy = |line: &str| {
-        let counts = line.starts_with("flip_queue_depth") || line.starts_with("flip_items_wrong");
-        counts && !line.ends_with(" 0")
-    };
-    ask(&socket(local, n), "GET", "/metrics", None).is_ok_and(|text| !text.lines().any(busy))
+/// Returns whether the first two daemons log nothing for a while. Their metrics would tell more, but
+/// with 100,000 items a scrape stalls a daemon, which then announces its items again.
+fn are_idle(local: &Local) -> bool {
+    const QUIET_PERIOD: Duration = Duration::from_secs(3);
+
+    let logged = || local.log(0).len() + local.log(1).len();
+    let before = logged();
+    std::thread::sleep(QUIET_PERIOD);
+    logged() == before
 }
 
 /// Returns the number of items in the config that a daemon runs.
@@ -227,11 +227,9 @@ fn synced(items: usize, binary: &Path) -> anyhow::Result<Duration> {
     }
     // Only the new server is to be measured, and not the hooks that the others still run for the
     // edits.
-    while !(0..2).all(|n| is_idle(&local, n)) {
+    while !are_idle(&local) {
         ensure!(Instant::now() < end, "the first two never come to rest");
-        std::thread::sleep(SCRAPE_INTERVAL);
     }
-    let wanted = hash(&local, 0).context("no hash of the config")?;
     let all = configured(&local, 0)?;
 
     let begin = Instant::now();
@@ -242,6 +240,7 @@ fn synced(items: usize, binary: &Path) -> anyhow::Result<Duration> {
     }
     let took = begin.elapsed();
 
+    let wanted = hash(&local, 0).context("no hash of the config")?;
     ensure!(hash(&local, 2) == Some(wanted), "it has another config");
     Ok(took)
 }

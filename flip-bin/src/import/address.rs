@@ -65,7 +65,7 @@ pub fn parse_notify_target(word: &str) -> Option<String> {
     let host_bits = net.max_prefix_len() - net.prefix_len();
     match host_bits {
         0 => Some(ip.to_string()),
-        1..=12 => Some(net.trunc().to_string()),
+        1..=bounds::NOTIFY_BITS => Some(net.trunc().to_string()),
         _ => None,
     }
 }

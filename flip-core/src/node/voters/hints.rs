@@ -3,8 +3,9 @@
 //! The *voters* are the servers that grant leases. They agree among themselves on each new *voter
 //! set*, which names every voter together with the id of its *disk* (its state dir). The usual hint
 //! about a lost quorum (`membership::hints`) only counts the servers that are up. This file covers
-//! three cases that such a count misses:
+//! four cases that such a count misses:
 //!
+//! - There is no set yet, and the first one has to wait for a server that does not answer.
 //! - A voter is up, but has lost its disk, and so no longer counts as the voter that the set names.
 //! - A voter is up, but is in its *quarantine*, the time after its start in which it grants no
 //!   leases.
@@ -68,10 +69,10 @@ impl VoterAgreement {
     }
 
     /// Returns a hint if the voters that answer are no quorum, although their names suggest one:
-    /// some have lost their disks, or a change still needs former voters.
-    pub(crate) fn hint(&self, base: &LowerLayers) -> Option<OperatorHint> {
+    /// some have lost their disks, or a change still needs former voters, or there is no set yet.
+    pub(crate) fn hint(&self, base: &LowerLayers, replica: &ReplicaManager) -> Option<OperatorHint> {
         let cx = &base.cx;
-        let set = self.set()?;
+        let Some(set) = self.set() else { return self.bootstrap_hint(base, replica) };
         // The hint is about the present voters if they lack a quorum, or else about the former
         // ones.
         let voters = std::iter::once(&set.voters)
@@ -92,6 +93,30 @@ impl VoterAgreement {
             return None;
         }
         Some(unusable.into_hint(&cx.config, set.is_settled()))
+    }
+
+    /// Returns a hint if the first set has to wait for all members (rule V9 in `rules::voters`),
+    /// and some of them do not answer.
+    fn bootstrap_hint(&self, base: &LowerLayers, replica: &ReplicaManager) -> Option<OperatorHint> {
+        let LowerLayers { cx, members, .. } = base;
+        // After an upgrade, the config's voters grant leases meanwhile. And without a quorum, the
+        // usual hint applies.
+        if self.is_legacy() || !members.has_quorum || cx.now < self.earliest_founding() {
+            return None;
+        }
+
+        let mut silent = self.members_to_hear_before_founding(cx, replica);
+        silent.retain(|server| !members.is_up_and_responsive(*server));
+        if silent.is_empty() {
+            return None;
+        }
+
+        let ids: Vec<String> = cx.ids(&silent).into_iter().map(str::to_owned).collect();
+        let problem = "no leases are granted: the bootstrap needs all servers, because one was removed \
+                       or a vote was changed before it; ";
+        // An ordinary removal of a voter would wait for the first set.
+        let force = true;
+        Some(OperatorHint::unreachable_servers(problem, &ids).with_removal_step(&ids, force))
     }
 
     /// Sorts out the `voters` that cannot vote; none if the config lacks one of them.

@@ -41,7 +41,7 @@ impl Observer<'_> {
     /// Returns a hint with the likely cause and the remedy if this node has no quorum.
     fn no_quorum_hint(&self) -> Option<OperatorHint> {
         let LowerLayers { cx, members, .. } = self.base;
-        if let Some(hint) = self.voters.and_then(|voters| voters.hint(self.base)) {
+        if let Some(hint) = self.voters.and_then(|voters| voters.hint(self.base, self.cluster)) {
             return Some(hint);
         }
 

@@ -439,8 +439,8 @@ impl LanWatch {
         (state.rounds == 1).then_some(item)
     }
 
-    /// Notes whether an answered round follows lost probes. The silence of a link that has just come
-    /// up is no loss, and neither is that of a server that was cut off.
+    /// Notes whether an answered round follows lost probes. The silence of a link that has just
+    /// come up is no loss, and neither is that of a server that was cut off.
     fn track_loss(&mut self) {
         let has_lost_probes = self.silent_rounds > 0 && self.answered_since_link_up && !self.is_cut_off();
         if has_lost_probes {

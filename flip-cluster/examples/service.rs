@@ -1,6 +1,7 @@
 //! A sharded key-value service with axum. Any process takes a request, and forwards it to the owner
 //! of its key. The owner keeps its shards in memory, and saves them before they move, so a rolling
-//! update loses no request and no value. A crash loses what was written since the shard arrived.
+//! update loses no request and no value. A crash loses what was written since the shard arrived,
+//! and so does a pause or a partition that outlasts the lease of two seconds.
 //!
 //! Start it like `members.rs`, with `HTTP=127.0.0.1:8001`, and with a shared folder as `STORE`:
 //!
@@ -226,7 +227,9 @@ async fn join(http: SocketAddr) -> Result<Shop, Error> {
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    // flip logs on the thread that renews the leases. A slow disk or a full pipe must not block it.
+    let (log, _flush_on_drop) = tracing_appender::non_blocking(std::io::stderr());
+    tracing_subscriber::fmt().with_writer(log).init();
 
     let listener = TcpListener::bind(var("HTTP")?).await?;
     let http = listener.local_addr()?;

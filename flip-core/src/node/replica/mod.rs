@@ -120,6 +120,8 @@ pub(crate) struct Replica {
     appended_bytes: usize,
     /// The reason why the last write failed.
     pub(crate) write_error: Option<String>,
+    /// When to try again to store whether the catalog is complete, after a write has failed.
+    write_retry_due: Option<Time>,
 
     // Applying the stored catalog as the running config.
     /// The last config that was composed from the catalog.
@@ -429,11 +431,15 @@ impl ReplicaManager {
             self.broadcast_digest(base);
         }
 
+        // `write_next` repeats a failed write, so only its deadline has to be cleared.
+        if let Some(replica) = &mut self.replica {
+            replica.write_retry_due.take_if(|at| *at <= base.cx.now);
+        }
         self.write_next(base);
         self.schedule_catalog_timer(base);
     }
 
-    /// Sets the timer for the next retransmission, deadline, digest or config.
+    /// Sets the timer for the next retransmission, deadline, digest, write or config.
     pub(crate) fn schedule_catalog_timer(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &self.replica else { return };
 
@@ -447,6 +453,7 @@ impl ReplicaManager {
             replica.pulls.due(replica.is_busy()),
             replica.voter_changes.due(),
             replica.digest_due,
+            replica.write_retry_due,
             replica.rebalance_due,
             // A timer that is set in the past would be taken for a stall.
             replica.file_merge_due().map(|due| due.max(base.cx.now)),
@@ -486,6 +493,7 @@ impl Replica {
             needs_compaction: false,
             appended_bytes: 0,
             write_error: None,
+            write_retry_due: None,
             config_error,
             pushes: BTreeMap::new(),
             push_pending: false,

@@ -29,6 +29,9 @@ use crate::node::items::base::LowerLayers;
 /// Delay of the digest broadcast after a change, so that several changes share one.
 const DIGEST_DELAY: Duration = Duration::from_millis(100);
 
+/// The pause before a failed write of the catalog's completeness is repeated.
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// More entries than this keep each member busy for some milliseconds.
 const MAX_LIGHT_BATCH_LEN: usize = 1024;
 
@@ -177,9 +180,12 @@ impl ReplicaManager {
         self.write_next(base);
         // If the batch was to store whether the catalog is complete, a later write does that. The
         // flag is set after `write_next`, which would otherwise retry without end on a failing
-        // disk.
-        if let Some(replica) = &mut self.replica {
-            replica.completeness_unsaved |= batch.saves_completeness;
+        // disk. A server that hears no other has no further reason to write, so a timer is needed.
+        if let Some(replica) = &mut self.replica
+            && batch.saves_completeness
+        {
+            replica.completeness_unsaved = true;
+            replica.write_retry_due = Some(base.cx.now + WRITE_RETRY_DELAY);
         }
         self.schedule_catalog_timer(base);
     }

@@ -112,11 +112,15 @@ impl VoterAgreement {
         }
 
         let ids: Vec<String> = cx.ids(&silent).into_iter().map(str::to_owned).collect();
-        let problem = "no leases are granted: the bootstrap needs all servers, because one was removed \
-                       or a vote was changed before it; ";
+        let problem = "no leases are granted: the servers or their votes were changed before the \
+                       bootstrap had finished, so it waits for all servers; ";
         // An ordinary removal of a voter would wait for the first set.
         let force = true;
-        Some(OperatorHint::unreachable_servers(problem, &ids).with_removal_step(&ids, force))
+        let hint = OperatorHint::unreachable_servers(problem, &ids).with_removal_step(&ids, force);
+        Some(OperatorHint {
+            cost: Some("This discards changes that were saved only on the removed servers".into()),
+            ..hint
+        })
     }
 
     /// Sorts out the `voters` that cannot vote; none if the config lacks one of them.

@@ -99,6 +99,7 @@ fn an_addition_outlives_the_server_that_makes_it() {
         sites.kill(voice);
         drop(adding);
         sites.run(voice).unwrap();
+        until_ok("the server is back", TIMEOUT, || sites.status(voice).map(drop));
         let mut end = String::new();
         until_ok("both sites agree", 2 * TIMEOUT, || {
             let (ours, theirs) = (sites.status(asker)?, sites.status(3)?);

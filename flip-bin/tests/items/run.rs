@@ -488,7 +488,9 @@ fn output(cluster: &Cluster, line: &[&str]) -> (Option<i32>, String) {
 #[ignore = "system"]
 fn a_command_is_as_it_would_be_without_flip() {
     let spec = ClusterSpec { lease: Some(Duration::from_secs(3)), ..ClusterSpec::new(1, 0, "fast") };
-    let config = config(&spec, &json!(["job", { "name": "free", "isolated": "keep" }]));
+    let mut config = config(&spec, &json!(["job", { "name": "free", "isolated": "keep" }]));
+    // Many commands fail here. Each third would make the item leave, and stop the next command.
+    config["cluster"]["system"]["run"]["fall"] = json!(1000);
     let mut cluster = Cluster::prepare(spec, flip()).unwrap();
     cluster.set_config(&config).unwrap();
     cluster.restart(0).unwrap();

@@ -105,6 +105,13 @@ impl OperatorHint {
         self.run(StepPrecondition::Gone(ids.to_vec()), Command::from_edits(edits, force))
     }
 
+    /// Adds the step that removes these servers with `--force`, and warns of what that discards.
+    pub(crate) fn with_forced_removal_and_cost(self, ids: &[String]) -> Self {
+        let force = true;
+        let cost = "This discards changes that were saved only on the removed servers";
+        Self { cost: Some(cost.into()), ..self.with_removal_step(ids, force) }
+    }
+
     /// Makes the hint name these other servers as the place to run its edits. That is for a server
     /// whose copy of the cluster's config is incomplete: it refuses all edits but forced ones.
     pub(crate) fn redirect_edits(&mut self, servers: &[&str]) {

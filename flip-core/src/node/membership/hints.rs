@@ -47,11 +47,7 @@ impl Membership {
             hint = hint.run(StepPrecondition::Gone(ids.clone()), Command::from_edits(vec![vote], force));
         }
 
-        let hint = hint.with_removal_step(&ids, force);
-        Some(OperatorHint {
-            cost: Some("This discards changes that were saved only on the removed servers".into()),
-            ..hint
-        })
+        Some(hint.with_forced_removal_and_cost(&ids))
     }
 
     /// Returns why the voters cannot agree to a change of the voters at the moment; none if they

@@ -115,12 +115,7 @@ impl VoterAgreement {
         let problem = "no leases are granted: the servers or their votes were changed before the \
                        bootstrap had finished, so it waits for all servers; ";
         // An ordinary removal of a voter would wait for the first set.
-        let force = true;
-        let hint = OperatorHint::unreachable_servers(problem, &ids).with_removal_step(&ids, force);
-        Some(OperatorHint {
-            cost: Some("This discards changes that were saved only on the removed servers".into()),
-            ..hint
-        })
+        Some(OperatorHint::unreachable_servers(problem, &ids).with_forced_removal_and_cost(&ids))
     }
 
     /// Sorts out the `voters` that cannot vote; none if the config lacks one of them.

@@ -2,12 +2,13 @@
 //! the reasons lets an operator fix the problem before it causes an outage.
 //!
 //! The status and the metrics call `Observer::exposed_items`. A *standby* is another server that
-//! could take an item over now. Four groups are reported:
+//! could take an item over now. Five groups are reported:
 //!
 //! 1. Items without a standby, grouped by their reasons.
 //! 2. Items with a lease, while the voters change or some voter cannot grant leases.
 //! 3. Items whose health checks have no result yet on their holder.
 //! 4. All items, while `flip freeze` pauses the health checks.
+//! 5. All items, while a server counts as up only because another one says so.
 //!
 //! An item of the first group is not repeated in the others.
 
@@ -52,6 +53,7 @@ impl Observer<'_> {
             self.exposure_by_unready_voters(&already_reported),
             self.exposure_by_unproven_holder(&state, &already_reported),
             self.exposure_by_paused_checks(&already_reported),
+            self.exposure_by_unheard_servers(&already_reported, now),
         ];
         Some(without_standby.chain(uncertain.into_iter().flatten()).collect())
     }
@@ -231,8 +233,7 @@ impl Observer<'_> {
             return None;
         }
 
-        let others = config.item_refs().filter(|at| !already_reported.contains(at));
-        let items: Vec<_> = others.map(|at| config.item_at(at).name.clone()).collect();
+        let items = self.item_names_except(already_reported);
         if items.is_empty() {
             return None;
         }
@@ -240,5 +241,37 @@ impl Observer<'_> {
         let text = "health checks are paused until `flip unfreeze`, so an item may go to a server whose service \
                     is down";
         Some(ExposureStatus { by: ExposureCause::Operator, text: text.to_owned(), items })
+    }
+
+    /// Returns the items beyond those `already_reported`, while this node has only the word of
+    /// others that a server is up. That word may be old: servers without a quorum cannot declare a
+    /// dead one down, so they report it as up to a server that starts.
+    fn exposure_by_unheard_servers(
+        &self,
+        already_reported: &BTreeSet<ItemRef>,
+        now: Time,
+    ) -> Option<ExposureStatus> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let unheard = members.unheard_servers(cx, now);
+        if unheard.is_empty() {
+            return None;
+        }
+
+        let items = self.item_names_except(already_reported);
+        if items.is_empty() {
+            return None;
+        }
+
+        let text = format!(
+            "no answer from {} yet (normal right after a start), so a failover may not be possible",
+            join_first_names(&cx.ids(&unheard))
+        );
+        Some(ExposureStatus { by: ExposureCause::Trouble, text, items })
+    }
+
+    fn item_names_except(&self, excluded: &BTreeSet<ItemRef>) -> Vec<String> {
+        let config = &self.base.cx.config;
+        let others = config.item_refs().filter(|at| !excluded.contains(at));
+        others.map(|at| config.item_at(at).name.clone()).collect()
     }
 }

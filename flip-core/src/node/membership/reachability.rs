@@ -67,6 +67,22 @@ impl Membership {
         servers.map(|server| server == cx.config.me || !self.is_unreachable(server)).collect()
     }
 
+    /// Returns the servers that count as up, although this node has neither heard them nor tested
+    /// them yet. There are none in a cluster without a full mesh, where most are never heard.
+    pub(crate) fn unheard_servers(&self, cx: &Ctx, now: Time) -> Vec<usize> {
+        if !self.is_full_mesh(cx) {
+            return Vec::new();
+        }
+
+        let mut unheard = self.up_others(cx);
+        unheard.retain(|&server| {
+            self.last_heard(server).is_none()
+                && !self.is_unreachable(server)
+                && !self.is_heard_indirectly(cx, server, now)
+        });
+        unheard
+    }
+
     /// Records that a server was heard.
     pub(crate) fn note_heard(&mut self, server: usize, now: Time) {
         self.records.get_mut(server).last_heard = Some(now);

@@ -74,6 +74,8 @@ pub(super) struct InvariantChecker {
     /// Items that somebody deleted at a host whose daemon has not acted on it yet. Until then, the
     /// daemon says that it has them.
     pub(super) deleted: BTreeSet<(usize, usize)>,
+    /// When a daemon last acted on such an item. Its earlier reports may still be on their way then.
+    deletion_noticed: BTreeMap<(usize, usize), Time>,
     /// When each item belonged last to a host that had it by itself.
     pub(super) left_to_hosts: BTreeMap<usize, Time>,
     /// When the last alive hook of each item began at each host. Zero if the item was found there.
@@ -117,6 +119,7 @@ impl InvariantChecker {
             hook_patience: Duration::ZERO,
             given_up: BTreeSet::new(),
             deleted: BTreeSet::new(),
+            deletion_noticed: BTreeMap::new(),
             left_to_hosts: BTreeMap::new(),
             started: BTreeMap::new(),
             seen: BTreeMap::new(),
@@ -400,7 +403,9 @@ impl SimWorld {
         if self.hosts[index].hooks[item].is_some() {
             self.broken("P7", format!("two hooks of item {item} overlap on n{index}"));
         }
-        self.checker.deleted.remove(&(index, item));
+        if self.checker.deleted.remove(&(index, item)) {
+            self.checker.deletion_noticed.insert((index, item), self.now);
+        }
         let policy = self.things[item].policy;
         let urgent = policy == IsolationPolicy::Drop && call.action == HookAction::Down;
         if call.action != HookAction::Announce && !urgent {
@@ -641,7 +646,10 @@ impl SimWorld {
         let since = self.believed_since();
         let heard = &self.hosts[index].heard;
         let spoke = |host: &usize| heard.get(*host).is_none_or(|at| at.is_some_and(|at| at >= since));
-        self.checker.deleted.iter().any(|(host, deleted)| *host != index && *deleted == item && spoke(host))
+
+        let just_noticed = self.checker.deletion_noticed.iter().filter(|(_, at)| **at >= since);
+        let mut deletions = self.checker.deleted.iter().chain(just_noticed.map(|(deletion, _)| deletion));
+        deletions.any(|(host, deleted)| *host != index && *deleted == item && spoke(host))
     }
 
     /// Checks that tables and queues are within their limits.

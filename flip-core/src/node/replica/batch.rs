@@ -66,7 +66,7 @@ impl Replica {
         // acknowledgements to their senders (`acks`), and the note that this node has caught up
         // with those servers. With nothing to write, both are due now. The acknowledgements go back
         // into the queue, from which `write_next` sends them.
-        if !queued.has_changes() && !self.completeness_unsaved {
+        if !queued.has_changes() && !self.completeness_unsaved && !self.retries_write {
             self.queued.acks = queued.acks;
             self.record_caught_up(queued.caught_up_with, running);
             return refusals;
@@ -83,6 +83,7 @@ impl Replica {
             caught_up_with: queued.caught_up_with,
             acks: queued.acks,
             saves_completeness: std::mem::take(&mut self.completeness_unsaved),
+            is_retry: std::mem::take(&mut self.retries_write),
             ..WriteBatch::default()
         };
 

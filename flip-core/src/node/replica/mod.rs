@@ -120,8 +120,10 @@ pub(crate) struct Replica {
     appended_bytes: usize,
     /// The reason why the last write failed.
     pub(crate) write_error: Option<String>,
-    /// When to try again to store whether the catalog is complete, after a write has failed.
+    /// When to try the disk again, after a write has failed.
     write_retry_due: Option<Time>,
+    /// True if that time has come, so that the next batch is written even without a change.
+    retries_write: bool,
 
     // Applying the stored catalog as the running config.
     /// The last config that was composed from the catalog.
@@ -316,6 +318,8 @@ struct WriteBatch {
     waiters: Vec<EditWaiter>,
     /// True if this batch stores a change of [`Catalog::is_complete`].
     saves_completeness: bool,
+    /// True if this batch has to find out whether the disk works again.
+    is_retry: bool,
     /// True if an edit with `--force` may change the voters.
     forces_voters: bool,
     /// The config that follows, if the batch contains requests to this node.
@@ -335,6 +339,7 @@ impl WriteBatch {
             && self.waiters.is_empty()
             && self.composed.is_none()
             && !self.saves_completeness
+            && !self.is_retry
     }
 }
 
@@ -431,9 +436,8 @@ impl ReplicaManager {
             self.broadcast_digest(base);
         }
 
-        // `write_next` repeats a failed write, so only its deadline has to be cleared.
         if let Some(replica) = &mut self.replica {
-            replica.write_retry_due.take_if(|at| *at <= base.cx.now);
+            replica.poll_write_retry(base.cx.now);
         }
         self.write_next(base);
         self.schedule_catalog_timer(base);
@@ -494,6 +498,7 @@ impl Replica {
             appended_bytes: 0,
             write_error: None,
             write_retry_due: None,
+            retries_write: false,
             config_error,
             pushes: BTreeMap::new(),
             push_pending: false,

@@ -589,6 +589,27 @@ fn a_full_disk_refuses_edits_and_changes_nothing() {
 }
 
 #[test]
+fn the_status_recovers_from_a_full_disk_without_another_edit() {
+    let mut cluster = ClusterWorld::new(3);
+    cluster.run(SECOND);
+    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("room");
+    let refuses_edits = |cluster: &ClusterWorld| {
+        let status = cluster.node(0).status(cluster.now);
+        status.catalog.expect("it has a catalog").refuses.is_some()
+    };
+
+    cluster.disks[0].full = true;
+    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#).expect_err("no room");
+    cluster.run(SECOND * 3);
+    assert!(refuses_edits(&cluster));
+
+    cluster.disks[0].full = false;
+    cluster.run(SECOND * 2);
+    assert!(!refuses_edits(&cluster));
+    assert_eq!(cluster.items(0), ["x", "y", "z"]);
+}
+
+#[test]
 fn the_higher_file_counts_everywhere_and_equal_ones_are_named() {
     let mut cluster = ClusterWorld::new(4);
     cluster.run(SECOND);

@@ -29,8 +29,11 @@ use crate::node::items::base::LowerLayers;
 /// Delay of the digest broadcast after a change, so that several changes share one.
 const DIGEST_DELAY: Duration = Duration::from_millis(100);
 
-/// The pause before a failed write of the catalog's completeness is repeated.
+/// The shortest pause after a failed write, before the disk is tried again.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// That pause grows with the catalog, because each try writes all of it.
+const PER_ENTRY_WRITE_RETRY_DELAY: Duration = Duration::from_micros(100);
 
 /// More entries than this keep each member busy for some milliseconds.
 const MAX_LIGHT_BATCH_LEN: usize = 1024;
@@ -99,6 +102,7 @@ impl ReplicaManager {
         }
 
         replica.write_error = None;
+        replica.write_retry_due = None;
         replica.push_pending = true;
         replica.agreement.is_forced |= batch.forces_voters;
         replica.file_may_be_damaged = false;
@@ -166,6 +170,7 @@ impl ReplicaManager {
         replica.agreement.finished_pull_start.clear();
         replica.pulls.retry_after_failed_write(&base.cx);
         replica.queued.caught_up_with.clear();
+        replica.schedule_write_retry(base.cx.now);
 
         let message = format!("cannot write to the state dir: {why}; nothing was changed");
         let is_new_error = replica.write_error.as_deref() != Some(&message);
@@ -180,12 +185,11 @@ impl ReplicaManager {
         self.write_next(base);
         // If the batch was to store whether the catalog is complete, a later write does that. The
         // flag is set after `write_next`, which would otherwise retry without end on a failing
-        // disk. A server that hears no other has no further reason to write, so a timer is needed.
+        // disk.
         if let Some(replica) = &mut self.replica
             && batch.saves_completeness
         {
             replica.completeness_unsaved = true;
-            replica.write_retry_due = Some(base.cx.now + WRITE_RETRY_DELAY);
         }
         self.schedule_catalog_timer(base);
     }
@@ -204,6 +208,27 @@ impl ReplicaManager {
 }
 
 impl Replica {
+    fn schedule_write_retry(&mut self, now: Time) {
+        let pause = WRITE_RETRY_DELAY + PER_ENTRY_WRITE_RETRY_DELAY * self.catalog.len() as u32;
+        self.write_retry_due = Some(now + pause);
+    }
+
+    /// Asks for a write if it is time to try the disk again. Only a write that succeeds clears
+    /// `write_error`, and no other one may come for a long time.
+    pub(super) fn poll_write_retry(&mut self, now: Time) {
+        if self.write_retry_due.take_if(|due| *due <= now).is_none() || self.write_error.is_none() {
+            return;
+        }
+
+        // While other servers have more entries, the pulls try the disk. A write without those
+        // entries may fit where they do not, and would hide the error.
+        if self.out_of_sync.is_empty() {
+            self.retries_write = true;
+        } else {
+            self.schedule_write_retry(now);
+        }
+    }
+
     /// Returns the time until which the queued changes are held back; none if they need not wait.
     /// Only joins to a large cluster wait. Each batch costs a datagram between all members, so
     /// servers that join at the same time should share few batches.

@@ -184,7 +184,12 @@ impl ReplicaManager {
             return Some(hint);
         }
         // The server may be gone for good, so the hint also says how to remove it.
-        Some(hint.with_removal_step(std::slice::from_ref(id), !members.has_quorum))
+        let ids = std::slice::from_ref(id);
+        if !members.has_quorum {
+            return Some(hint.with_forced_removal_and_cost(ids));
+        }
+        let force = false;
+        Some(hint.with_removal_step(ids, force))
     }
 }
 

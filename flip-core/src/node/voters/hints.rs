@@ -163,9 +163,8 @@ impl UnusableVoters<'_> {
         let problem = format!("no leases are granted and the voters cannot change: {cause}; ");
         let hint = OperatorHint::unreachable_servers(&problem, &absent);
 
-        let force = true;
         if !removable.is_empty() {
-            return hint.with_removal_step(&removable, force);
+            return hint.with_forced_removal_and_cost(&removable);
         }
 
         // The config no longer names the absent voters, so there is nothing to remove. Any forced
@@ -173,6 +172,7 @@ impl UnusableVoters<'_> {
         // server.
         let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
         let vote = Edit::ChangeServer { id: config.my().id.clone(), change };
+        let force = true;
         hint.run(StepPrecondition::Gone(absent), Command::from_edits(vec![vote], force))
     }
 }

@@ -91,22 +91,43 @@ impl fmt::Display for Outcome {
 pub fn run(flip: &Path, options: Options) -> anyhow::Result<Outcome> {
     let end = Instant::now() + options.duration;
     let mut rng = StdRng::seed_from_u64(options.seed);
+    loop {
+        let outcome = test_new_cluster(flip, options, end, &mut rng)?;
+        // A run that passes before its time has met an ignored violation from which the cluster
+        // did not recover.
+        if !outcome.passed() || Instant::now() >= end {
+            return Ok(outcome);
+        }
+    }
+}
+
+/// Starts a cluster, and plays rounds until `end`, a violation, or a failure to converge.
+fn test_new_cluster(
+    flip: &Path,
+    options: Options,
+    end: Instant,
+    rng: &mut StdRng,
+) -> anyhow::Result<Outcome> {
     let founders = if rng.random() { 3 } else { 5 };
     let mut testbed = Testbed::start(flip, HOSTS, founders)?;
-    let (mut nemesis, mut rounds) = (Nemesis::default(), 0);
-    let mut agreed = testbed.converge(|_| true)?;
-    while let Some(voters) = agreed {
+    let mut nemesis = Nemesis::default();
+    let mut rounds = 0;
+
+    loop {
+        let agreed = testbed.converge(|_| true)?;
         testbed.violations.retain(|violation| options.only.is_none_or(|only| only == violation.checker));
+        let Some(voters) = agreed else { break };
         if !testbed.violations.is_empty() || rounds > 0 && Instant::now() >= end {
             break;
         }
+
         rounds += 1;
         testbed.fleet.history.record(format!("== round {rounds}"));
         nemesis.begin_round(voters);
-        play_round(&mut testbed, &mut nemesis, &mut rng)?;
+        play_round(&mut testbed, &mut nemesis, rng)?;
         testbed.fleet.heal()?;
-        agreed = testbed.converge(|_| true)?;
     }
+
     let figures = format!("{rounds} rounds, {}", nemesis.summary());
     Ok(testbed.finish(format!("seed {}", options.seed), &figures))
 }

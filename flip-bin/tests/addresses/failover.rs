@@ -38,10 +38,17 @@ fn state(status: &Status, server: usize) -> MemberState {
     status.members[server].state
 }
 
-/// Checks that no server declared another one down.
-fn assert_nobody_fell(cluster: &Cluster, hosts: usize) {
-    for n in 0..hosts {
-        assert!(!cluster.log(n).contains("member is down"), "h{n}:\n{}", cluster.log(n));
+/// Returns the present length of the logs of the first `hosts` servers.
+fn log_lengths(cluster: &Cluster, hosts: usize) -> Vec<usize> {
+    (0..hosts).map(|n| cluster.log(n).len()).collect()
+}
+
+/// Checks that none of those servers has declared another one down since then. On a busy machine,
+/// a daemon may stall for longer than `PING_TIMEOUT` while the cluster starts.
+fn assert_nobody_fell(cluster: &Cluster, log_lengths: &[usize]) {
+    for (n, length) in log_lengths.iter().enumerate() {
+        let log = cluster.log(n);
+        assert!(!log[*length..].contains("member is down"), "h{n}:\n{log}");
     }
 }
 
@@ -239,13 +246,14 @@ fn an_address_that_comes_with_a_restart_was_not_missed_before() {
 #[ignore = "system"]
 fn nothing_moves_when_everybody_is_alone() {
     let cluster = cluster(3, 2);
+    let healthy_at = log_lengths(&cluster, 3);
     let holders = Holders::start(cluster.lab()).unwrap();
     cluster.lab().partition(&[&[0], &[1], &[2]], 0).unwrap();
     for n in 0..3 {
         cluster.wait_for(n, TIMEOUT, |status| !status.has_quorum).unwrap();
     }
     std::thread::sleep(LONG);
-    assert_nobody_fell(&cluster, 3);
+    assert_nobody_fell(&cluster, &healthy_at);
     cluster.lab().heal().unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
     let held = holders.stop().unwrap();
@@ -291,6 +299,7 @@ fn only_the_majority_moves_and_the_views_meet_again() {
 #[ignore = "system"]
 fn one_accuser_removes_nobody() {
     let cluster = cluster(3, 2);
+    let healthy_at = log_lengths(&cluster, 3);
     let (probe, holders) =
         (Probe::start(cluster.lab(), vip(0), EACH).unwrap(), Holders::start(cluster.lab()).unwrap());
     let cut = probe.mark();
@@ -299,7 +308,7 @@ fn one_accuser_removes_nobody() {
     std::thread::sleep(LONG);
     let end = probe.mark();
     let (seen, held) = (probe.stop().unwrap(), holders.stop().unwrap());
-    assert_nobody_fell(&cluster, 3);
+    assert_nobody_fell(&cluster, &healthy_at);
     assert_eq!(held.timeline(vip(0)).len(), 1);
     assert_eq!(seen.outage(cut, end), Duration::ZERO);
     cluster.lab().heal().unwrap();
@@ -310,6 +319,7 @@ fn one_accuser_removes_nobody() {
 #[ignore = "system"]
 fn a_deaf_host_is_replaced_and_accuses_nobody() {
     let cluster = cluster(3, 2);
+    let healthy_at = log_lengths(&cluster, 1);
     cluster.lab().deafen(0).unwrap();
     cluster.wait_settled_among(&[1, 2], TIMEOUT).unwrap();
     std::thread::sleep(LONG / 2);
@@ -320,7 +330,7 @@ fn a_deaf_host_is_replaced_and_accuses_nobody() {
             "it can send, and serves nobody"
         );
     }
-    assert_nobody_fell(&cluster, 1);
+    assert_nobody_fell(&cluster, &healthy_at);
     cluster.lab().mend(0).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
 }
@@ -329,6 +339,7 @@ fn a_deaf_host_is_replaced_and_accuses_nobody() {
 #[ignore = "system"]
 fn a_frozen_daemon_comes_back_as_a_new_generation() {
     let mut cluster = cluster(3, 2);
+    let healthy_at = log_lengths(&cluster, 1);
     let before = cluster.status(0).unwrap().generation;
     cluster.stop(0).unwrap();
     cluster.wait_settled(TIMEOUT).unwrap();
@@ -340,13 +351,14 @@ fn a_frozen_daemon_comes_back_as_a_new_generation() {
     // The daemon was suspended, so it knows that the missing answers prove nothing about the
     // others.
     until_logged(&cluster, &[0], &["paused, suspended or starved of CPU time"], TIMEOUT);
-    assert_nobody_fell(&cluster, 1);
+    assert_nobody_fell(&cluster, &healthy_at);
 }
 
 #[test]
 #[ignore = "long"]
 fn a_fifth_of_all_datagrams_lost_for_a_minute_moves_nothing() {
     let cluster = cluster(3, 2);
+    let healthy_at = log_lengths(&cluster, 3);
     let holders = Holders::start(cluster.lab()).unwrap();
     cluster.lab().loss(20).unwrap();
     std::thread::sleep(Duration::from_secs(60));
@@ -355,7 +367,7 @@ fn a_fifth_of_all_datagrams_lost_for_a_minute_moves_nothing() {
     for k in 0..2 {
         assert_eq!(held.timeline(vip(k)).len(), 1, "{:?}", held.timeline(vip(k)));
     }
-    assert_nobody_fell(&cluster, 3);
+    assert_nobody_fell(&cluster, &healthy_at);
     cluster.wait_healthy(TIMEOUT).unwrap();
 }
 

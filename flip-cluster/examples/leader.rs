@@ -47,7 +47,9 @@ async fn bill(lease: &Lease<String>) -> Result<(), Error> {
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    // flip logs on the thread that renews the lease. A slow disk or a full pipe must not block it.
+    let (log, _flush_on_drop) = tracing_appender::non_blocking(std::io::stderr());
+    tracing_subscriber::fmt().with_writer(log).init();
 
     let cluster = Cluster::builder("billing", var("SECRET")?)
         .bind(var("ADDR")?)

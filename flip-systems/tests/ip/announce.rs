@@ -225,9 +225,13 @@ fn the_schedule_is_the_configs_and_an_items_own() {
             Some(json!({"announce": {"count": 3, "interval": 100}}).as_object().unwrap().clone());
         let mut wire = Wire::tap("v1");
         let systems = Systems::open(&own).unwrap();
+
+        // The schedule does not count from the first frame, which can be late on a busy machine.
+        let start = Instant::now();
         for item in 0..2 {
             alive(&systems, item).await.unwrap();
         }
+
         let all = frames(&mut wire, Duration::from_millis(1500)).await;
         let at = |text: &str| -> Vec<_> {
             let of = |(at, frame): &(Instant, Vec<u8>)| (announced(frame) == Some(addr(text))).then_some(*at);
@@ -235,9 +239,9 @@ fn the_schedule_is_the_configs_and_an_items_own() {
         };
         let (v4, v6) = (at(V4), at(V6));
         assert_eq!(v4.len(), 4, "two announcements of two frames, and no more");
-        assert_close(v4[2] - v4[0], Duration::from_millis(50));
+        assert_close(v4[2] - start, Duration::from_millis(50));
         assert_eq!(v6.len(), 3);
-        assert_close(v6[2] - v6[0], Duration::from_millis(200));
+        assert_close(v6[2] - start, Duration::from_millis(200));
     });
 }
 

@@ -100,6 +100,9 @@ fn an_addition_outlives_the_server_that_makes_it() {
         drop(adding);
         sites.run(voice).unwrap();
         until_ok("the server is back", TIMEOUT, || sites.status(voice).map(drop));
+        // It becomes the site's leader again, which would interrupt the commands below.
+        sites.held(vip(0), |held| *held == BTreeSet::from([voice])).unwrap();
+
         let mut end = String::new();
         until_ok("both sites agree", 2 * TIMEOUT, || {
             let (ours, theirs) = (sites.status(asker)?, sites.status(3)?);
@@ -114,7 +117,8 @@ fn an_addition_outlives_the_server_that_makes_it() {
                 "standalone" => ours_has.len() == 1 && ours["sites"].as_array().unwrap().len() == 1,
                 _ => false,
             };
-            if is_whole { Ok(()) } else { Err(format!("after {ms} ms: {ours}\n{theirs}")) }
+            let leads_again = ours["voice"] == format!("h{voice}");
+            if is_whole && leads_again { Ok(()) } else { Err(format!("after {ms} ms: {ours}\n{theirs}")) }
         });
         eprintln!("killed after {ms} ms: b is {end}");
         let change = |words: &[&str]| {

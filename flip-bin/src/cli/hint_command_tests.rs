@@ -13,7 +13,10 @@ use crate::commands::edit;
 
 /// Returns the command that the words of a command line mean.
 fn read(words: &[String]) -> Command {
-    let edits = |(edits, args): (Vec<Edit>, EditArgs)| {
+    let edits = |(mut edits, args): (Vec<Edit>, EditArgs)| {
+        for edit in &mut edits {
+            edit::key_path::expand(edit, None).expect("valid keys");
+        }
         let timeout = Duration::from_secs(args.timeout);
         Command::Edit { edits, local: args.local, force: args.force, timeout }
     };

@@ -6,6 +6,8 @@
 //! long, the response is the error `UNACKNOWLEDGED`: the edits are in effect nevertheless, and the
 //! exit code is `EXIT_PENDING`.
 
+pub mod key_path;
+
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -51,12 +53,12 @@ pub fn item(command: ItemCommand) -> Outcome {
         }
     }
 
-    submit_edits(&client, &args, &[edit])
+    submit_typed_edits(&client, &args, vec![edit])
 }
 
 pub fn server(command: ServerCommand) -> Outcome {
     let (edits, args) = server_edits(command);
-    submit_edits(&ApiClient::from_args(&args.daemon)?, &args, &edits)
+    submit_typed_edits(&ApiClient::from_args(&args.daemon)?, &args, edits)
 }
 
 pub fn leave(args: &EditArgs) -> Outcome {
@@ -67,7 +69,7 @@ pub fn leave(args: &EditArgs) -> Outcome {
 
 pub fn system(command: SystemCommand) -> Outcome {
     let (edit, args) = system_edit(command);
-    submit_edits(&ApiClient::from_args(&args.daemon)?, &args, &[edit])
+    submit_typed_edits(&ApiClient::from_args(&args.daemon)?, &args, vec![edit])
 }
 
 /// Returns the edit for a command line. The item name is not resolved yet, and the system is empty
@@ -136,24 +138,25 @@ fn handler_keys(name: &str) -> Map<String, Value> {
     Map::from_iter([("alive".to_owned(), alive.into()), ("down".to_owned(), down.into())])
 }
 
-/// Turns settings into a change of an entry: `config.interface=eth1` has the same effect as
-/// `config={"interface": "eth1"}`.
+/// Collects settings under their keys as typed. [`key_path::expand`] then nests those with dots.
 fn settings_to_change(settings: Vec<KeyValueArg>) -> Map<String, Value> {
-    let mut change = Map::new();
-    for KeyValueArg(key, value) in settings {
-        match key.strip_prefix("config.") {
-            Some(name) if !name.is_empty() => {
-                let config = change.entry("config").or_insert_with(|| Value::Object(Map::new()));
-                if let Value::Object(config) = config {
-                    config.insert(name.to_owned(), value);
-                }
-            }
-            Some(_) | None => {
-                change.insert(key, value);
-            }
+    settings.into_iter().map(|KeyValueArg(key, value)| (key, value)).collect()
+}
+
+/// Makes edits whose keys are still as they were typed, and prints the result.
+fn submit_typed_edits(client: &ApiClient, args: &EditArgs, mut edits: Vec<Edit>) -> Outcome {
+    let mut running = None;
+    if edits.iter_mut().any(key_path::depends_on_running_config) {
+        match client.get::<Listing>("/v1/catalog") {
+            Ok(listing) => running = Some(listing),
+            Err(error) => return report_refusal(args, error),
         }
     }
-    change
+
+    for edit in &mut edits {
+        key_path::expand(edit, running.as_ref())?;
+    }
+    submit_edits(client, args, &edits)
 }
 
 /// Returns the name of the only system.
@@ -234,16 +237,6 @@ pub(super) fn report_refusal(args: &EditArgs, error: ClientError) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn settings_of_config_may_be_named_one_by_one() {
-        let settings = ["isolated=drop", "config.interface=eth1", "config.secret_key=null"];
-        let change =
-            settings_to_change(settings.iter().map(|text| text.parse().expect("a setting")).collect());
-        let wanted =
-            serde_json::json!({ "isolated": "drop", "config": { "interface": "eth1", "secret_key": null } });
-        assert_eq!(Value::Object(change), wanted);
-    }
 
     #[test]
     fn a_word_names_both_handlers() {

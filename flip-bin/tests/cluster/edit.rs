@@ -605,3 +605,52 @@ fn a_program_that_is_new_under_notify_is_told_where_each_item_is() {
         });
     }
 }
+
+#[test]
+fn a_key_with_dots_is_a_path_unless_a_name_has_them() {
+    let mut local = Local::prepare(flip(), 1, 0, &["x"], Map::new()).unwrap();
+    local.start(0).unwrap();
+    local.until_all(1, TIMEOUT, Status::healthy);
+    let run = |line: &str| ask(&local, 0, &line.split(' ').collect::<Vec<_>>());
+    let exported = |pointer: &str| {
+        let out = ask(&local, 0, &["export", "--config", local.config().to_str().unwrap()]);
+        flip_core::config::to_json(&text(&out.stdout)).unwrap().pointer(pointer).cloned()
+    };
+
+    for (command, pointer) in [
+        ("system set items", "/cluster/system/items/config"),
+        ("server set a", "/servers/a/config"),
+        ("item set items x", "/cluster/system/items/data/0/config"),
+    ] {
+        for (settings, expected) in [
+            (
+                r#"config.dns.token=old config={"dns":{"zone":"z"}}"#,
+                json!({"dns": {"token": "old", "zone": "z"}}),
+            ),
+            ("config.dns.token=new", json!({"dns": {"token": "new", "zone": "z"}})),
+            (r"config.dns.token=null config.log\.level=1", json!({"dns": {"zone": "z"}, "log.level": 1})),
+            ("config.log.level=2 config.dns=null", json!({"log.level": 2})),
+            ("config.log.level=null config.ports=[1]", json!({"ports": [1]})),
+        ] {
+            let out = run(&format!("{command} {settings}"));
+            assert!(out.status.success(), "{command} {settings}: {out:?}");
+            assert_eq!(exported(pointer), Some(expected), "{command} {settings}");
+        }
+
+        for (settings, why) in [
+            ("config.ports.0=2", "config.ports is not an object"),
+            ("config.dns.=1", "a name is missing"),
+            ("config=null config.a=1", "use two commands"),
+        ] {
+            let out = run(&format!("{command} {settings}"));
+            assert!(
+                !out.status.success() && text(&out.stderr).contains(why),
+                "{command} {settings}: {out:?}"
+            );
+        }
+    }
+
+    let out = run("system add more --handler memory config.dns.token=new");
+    assert!(out.status.success(), "{out:?}");
+    assert_eq!(exported("/cluster/system/more/config"), Some(json!({"dns": {"token": "new"}})));
+}

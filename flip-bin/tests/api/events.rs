@@ -1,6 +1,6 @@
 //! The stream of events.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 
 use serde_json::Value;
 
@@ -8,13 +8,16 @@ use super::*;
 use crate::support::http::by_socket;
 
 /// A stream of events. Each has an id, a kind and data.
-struct Stream(BufReader<std::os::unix::net::UnixStream>);
+struct Stream(BufReader<Box<dyn Read>>);
 
 impl Stream {
     fn open(one: &One, path: &str, headers: &[(&str, &str)]) -> Self {
-        let mut stream = by_socket(&one.socket());
+        Self::over(by_socket(&one.socket()), path, headers)
+    }
+
+    fn over(mut stream: impl Read + Write + 'static, path: &str, headers: &[(&str, &str)]) -> Self {
         stream.write_all(&request("GET", path, headers, None)).unwrap();
-        let mut reader = BufReader::new(stream);
+        let mut reader = BufReader::new(Box::new(stream) as Box<dyn Read>);
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             assert!(reader.read_line(&mut head).unwrap() > 0, "{head}");
@@ -115,5 +118,34 @@ fn only_so_many_streams_are_served() {
     let end = std::time::Instant::now() + TIMEOUT;
     while one.ask("GET", "/v1/events?from=0&follow=false", None).code != 200 {
         assert!(std::time::Instant::now() < end);
+    }
+}
+
+#[test]
+fn a_reload_ends_the_streams_of_revoked_tokens_and_no_others() {
+    const DEMOTED: &str = "demoted-demoted-demoted";
+    let one = One::with_tokens();
+    let reload = |admins: &[&str], readers: &[&str]| {
+        secret(one.local.state_dir(), "token", &admins.join("\n"));
+        secret(one.local.state_dir(), "read", &readers.join("\n"));
+        assert_eq!(one.ask("POST", "/v1/reload", None).code, 200);
+    };
+
+    for (path, item) in [("/v1/events", "added-first"), ("/v1/status/watch", "added-second")] {
+        reload(&[ADMIN, DEMOTED], &[READ]);
+        let open = |token| Stream::over(by_tcp(one.port), path, &[("Flip-Token", token)]);
+        let [mut kept, removed, demoted] = [ADMIN, READ, DEMOTED].map(open);
+
+        reload(&[ADMIN], &[DEMOTED]);
+        let edit = json!({"edits": [{"set_item": {"system": "items", "value": item}}]});
+        assert_eq!(one.ask("POST", "/v1/edit", Some(&edit.to_string())).code, 200);
+
+        let has_item = |data: &Value| data.to_string().contains(item);
+        assert!(kept.any(|(_, _, data)| has_item(&data)), "{path}");
+        for mut stream in [removed, demoted] {
+            let (_, _, last) = stream.find(|(_, kind, data)| kind == "error" || has_item(data)).unwrap();
+            assert_eq!(last["error"]["code"], "unauthorized", "{path}: {last}");
+            assert!(stream.next().is_none(), "{path}");
+        }
     }
 }

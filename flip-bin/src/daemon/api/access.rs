@@ -20,6 +20,7 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
+use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use super::readers::Redact;
@@ -64,6 +65,8 @@ pub struct AccessControl {
     /// The folder of the config. Paths are relative to it.
     dir: PathBuf,
     credentials: RwLock<ApiCredentials>,
+    /// Signals each reload of the tokens.
+    reloads: watch::Sender<()>,
 }
 
 struct ApiCredentials {
@@ -90,14 +93,37 @@ impl AccessControl {
     /// Reads all files; paths are relative to `dir`.
     pub fn read(admin: &AdminConfig, dir: &Path) -> anyhow::Result<Self> {
         let credentials = ApiCredentials::read(admin, dir)?;
-        Ok(Self { admin: admin.clone(), dir: dir.to_owned(), credentials: RwLock::new(credentials) })
+        Ok(Self {
+            admin: admin.clone(),
+            dir: dir.to_owned(),
+            credentials: RwLock::new(credentials),
+            reloads: watch::Sender::new(()),
+        })
     }
 
     /// Reads all files again. If one cannot be used, nothing changes.
     pub fn reload(&self) -> anyhow::Result<()> {
         let credentials = ApiCredentials::read(&self.admin, &self.dir)?;
         *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = credentials;
+        self.reloads.send_replace(());
         Ok(())
+    }
+
+    /// Waits until the token in these headers no longer has the rights of `role`.
+    pub async fn wait_until_revoked(&self, headers: &HeaderMap, role: ClientRole) {
+        // Subscribe before the first check, so that no reload is missed.
+        let mut reloads = self.reloads.subscribe();
+        loop {
+            let has_rights = match self.authenticate(headers) {
+                AuthResult::Valid(_, present) => present == role || present == ClientRole::Admin,
+                AuthResult::Missing | AuthResult::Invalid => self.allows_anonymous_read(),
+            };
+            if !has_rights {
+                return;
+            }
+            // Cannot fail: `self` has the sender.
+            let _ = reloads.changed().await;
+        }
     }
 
     /// Returns whether requests without a token may read. The config allows that only on a loopback

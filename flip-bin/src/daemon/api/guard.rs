@@ -4,6 +4,7 @@
 //! 1. Check the client's rights (`authorize`). A refused request is logged, but not audited.
 //! 2. Run the handler. A reader's request first waits in a queue, so that it cannot overload flip.
 //! 3. If the request was a change, emit an audit event with its result.
+//! 4. If the response is a stream, end it when a reload revokes the client's token.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::sync::atomic::Ordering;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, USER_AGENT, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{CACHE_CONTROL, USER_AGENT, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -22,7 +23,7 @@ use super::authorize::authorize;
 use super::error::{ApiError, ApiResult};
 use super::listen::ConnectionSlot;
 use super::queue::RequestCost;
-use super::{ApiState, json, readers};
+use super::{ApiState, json, readers, stream};
 use crate::shared::api::FEDERATION_PREFIX;
 
 /// Refused requests beyond this number are logged only once per thousand.
@@ -72,6 +73,12 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
         }
     };
     request.extensions_mut().insert(role);
+    let revocation = match &peer {
+        ApiPeer::Remote { access, .. } => {
+            Some(revocation(Arc::clone(access), request.headers().clone(), role))
+        }
+        ApiPeer::Local { .. } | ApiPeer::ReadOnly { .. } => None,
+    };
 
     // A daemon that is stopping waits for this lock, so that the change still gets its response.
     let _in_flight = if is_change { Some(api.in_flight_changes.read().await) } else { None };
@@ -93,7 +100,19 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
         let result = take_audit_result(&mut response);
         api.node.emit_audit_event(client, describe_peer(&peer), method_and_path, result).await;
     }
+    if let Some(revocation) = revocation
+        && stream::is_stream(&response)
+    {
+        response = stream::close_on(response, revocation);
+    }
     with_security_headers(response)
+}
+
+/// Waits until the token of a request has lost its rights, and returns the error for the client.
+async fn revocation(access: Arc<AccessControl>, headers: HeaderMap, role: ClientRole) -> ApiError {
+    access.wait_until_revoked(&headers, role).await;
+    ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "stream closed: the token was revoked")
+        .hint("open the stream again with a valid token")
 }
 
 /// Returns the cost of a request that readers may send, which selects their queue; `None` if only
@@ -147,7 +166,7 @@ async fn run_reader_request(api: &ApiState, cost: RequestCost, request: Request,
     let extensions = head.extensions.clone();
     let response = api.queues.run(cost, next.run(Request::from_parts(head, Body::from(body)))).await?;
     // A stream is meant to stay open, and the number of streams has its own limit.
-    if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream") {
+    if stream::is_stream(&response) {
         ConnectionSlot::exempt_from_eviction(&extensions);
     }
     Ok(response)

@@ -92,8 +92,44 @@ impl SseWriter {
 
     /// Sets the `error` event that is sent last, after this writer is dropped.
     pub fn close_with_error(&self, why: &ApiError) {
-        let line = String::from_utf8(super::json::bytes(&why.body()).to_vec()).unwrap_or_default();
-        *lock(&self.final_chunk) = Some(format_event(None, Some("error"), line.trim_end()));
+        *lock(&self.final_chunk) = Some(error_event(why));
+    }
+}
+
+fn error_event(why: &ApiError) -> Bytes {
+    let line = String::from_utf8(super::json::bytes(&why.body()).to_vec()).unwrap_or_default();
+    format_event(None, Some("error"), line.trim_end())
+}
+
+pub fn is_stream(response: &Response) -> bool {
+    response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream")
+}
+
+/// Ends a stream with an `error` event as soon as `error` completes. Queued events are dropped.
+pub fn close_on(response: Response, error: impl Future<Output = ApiError> + Send + 'static) -> Response {
+    response.map(|events| Body::new(ClosableBody { events: Some(events), error: Box::pin(error) }))
+}
+
+struct ClosableBody {
+    /// `None` after the error.
+    events: Option<Body>,
+    error: Pin<Box<dyn Future<Output = ApiError> + Send>>,
+}
+
+impl hyper::body::Body for ClosableBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let this = self.get_mut();
+        let Some(events) = &mut this.events else { return Poll::Ready(None) };
+        let Poll::Ready(why) = this.error.as_mut().poll(cx) else { return Pin::new(events).poll_frame(cx) };
+
+        this.events = None;
+        Poll::Ready(Some(Ok(Frame::data(error_event(&why)))))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Connects the command line's client to a daemon over TCP (`--api URL`), with a token and TLS.
 
 use std::fmt;
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use tokio_rustls::TlsConnector;
 use super::{Connection, with_timeout};
 use crate::cli::ClientArgs;
 use crate::shared::certificates::read_certificates;
+use crate::shared::secret_file::{self, MAX_TOKEN_FILE_BYTES};
 
 /// The time limit for the TCP handshake, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,8 +87,9 @@ impl TcpTarget {
 /// Reads the first token of a file, as a header.
 fn read_token(file: &Path) -> Result<HeaderValue> {
     let shown = file.display();
-    let text = std::fs::read_to_string(file).with_context(|| format!("cannot read the token in {shown}"))?;
-    let text = zeroize::Zeroizing::new(text);
+    let text = File::open(file)
+        .and_then(|open| secret_file::read(open, MAX_TOKEN_FILE_BYTES))
+        .with_context(|| format!("cannot read the token in {shown}"))?;
     let line = text.lines().find(|line| !line.trim().is_empty() && !line.starts_with('#'));
     // As in the daemon's own file, a name may come before the token.
     let token = line.and_then(|line| line.split_whitespace().last());

@@ -1,12 +1,14 @@
 //! Keys of a cluster and their ids, as text.
 
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 
 use anyhow::{Context, anyhow};
 use flip_core::config::ClusterKey;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
+
+use super::secret_file;
 
 /// The largest key file, in bytes.
 const MAX_KEY_FILE_BYTES: u64 = 4096;
@@ -100,15 +102,13 @@ pub fn random() -> anyhow::Result<HexKey> {
 
 /// Reads the key from a file, or from standard input for `-`.
 pub fn read(file: &Path) -> anyhow::Result<HexKey> {
-    let mut text = String::new();
-    let read = if file == Path::new("-") {
-        io::stdin().take(MAX_KEY_FILE_BYTES).read_to_string(&mut text)
+    let text = if file == Path::new("-") {
+        secret_file::read(io::stdin(), MAX_KEY_FILE_BYTES)
     } else {
-        std::fs::File::open(file).and_then(|open| open.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text))
+        std::fs::File::open(file).and_then(|open| secret_file::read(open, MAX_KEY_FILE_BYTES))
     };
-    read.with_context(|| format!("cannot read the key in {}", file.display()))?;
+    let text = text.with_context(|| format!("cannot read the key in {}", file.display()))?;
     let key = HexKey::try_from(text.trim().to_owned());
-    text.zeroize();
     key.map_err(|error| anyhow!("{}: {error}", file.display()))
 }
 

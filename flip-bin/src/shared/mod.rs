@@ -9,6 +9,7 @@ pub mod keys;
 pub(crate) mod lint;
 pub mod outcome;
 pub mod programs;
+pub mod secret_file;
 pub mod service;
 pub mod status_queries;
 

@@ -497,6 +497,23 @@ fn load_balancers_may_probe_in_their_own_way() {
 }
 
 #[test]
+fn a_token_file_is_read_whole_or_refused() {
+    let one = One::with_tokens();
+    let reload = |padding: usize, token: &str| {
+        secret(one.local.state_dir(), "token", &format!("{ADMIN}\n{}\n{token}\n", "#".repeat(padding)));
+        one.ask("POST", "/v1/reload", None)
+    };
+    let code = |token| one.tcp("GET", "/v1/catalog", &[("Flip-Token", token)]).code;
+
+    assert_eq!(reload(100_000, "last-last-last-last").code, 200);
+    assert_eq!(code("last-last-last-last"), 200);
+
+    let refused = reload(1 << 20, "next-next-next-next");
+    assert!(refused.code == 409 && refused.body.contains("too large"), "{refused:?}");
+    assert_eq!(code("last-last-last-last"), 200, "the old tokens stay");
+}
+
+#[test]
 #[ignore = "system"]
 fn tokens_that_cannot_be_used_stop_the_start() {
     let flip = support::flip();

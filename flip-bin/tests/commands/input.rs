@@ -122,6 +122,16 @@ fn a_byte_order_mark_in_a_key_is_named_and_stays_a_part_of_it() {
 }
 
 #[test]
+fn a_file_with_a_token_or_a_key_that_is_too_large_is_refused() {
+    let content = format!("{KEY}{}more", "\n".repeat(1 << 20));
+    let api = format!("http://127.0.0.1:{}", flip_tests::local::free_port());
+    for args in [&["status", "--api", &api, "--token-file"][..], &["key", "add", "--api", &api, "--file"]] {
+        let out = run_on(args, &content);
+        assert!(!out.status.success() && text(&out.stderr).contains("is too large"), "{args:?}: {out:?}");
+    }
+}
+
+#[test]
 #[ignore = "system"]
 fn files_that_never_end_are_not_read_to_their_end() {
     let dir = tempfile::tempdir().unwrap();

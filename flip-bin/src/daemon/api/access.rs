@@ -2,7 +2,6 @@
 //! and on `flip reload`.
 
 use std::fmt;
-use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -25,8 +24,8 @@ use zeroize::Zeroizing;
 
 use super::readers::Redact;
 use crate::shared::certificates::read_certificates;
+use crate::shared::secret_file::{self, MAX_TOKEN_FILE_BYTES};
 
-const MAX_TOKEN_FILE_BYTES: u64 = 64 * 1024;
 /// The shortest token. A shorter one could be guessed.
 const MIN_TOKEN_LEN: usize = 16;
 
@@ -247,9 +246,7 @@ fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
         bail!("token file {shown} is world-accessible (mode {mode:03o}); run: chmod 600 {quoted}");
     }
 
-    let mut text = Zeroizing::new(String::new());
-    file.take(MAX_TOKEN_FILE_BYTES)
-        .read_to_string(&mut text)
+    let text = secret_file::read(file, MAX_TOKEN_FILE_BYTES)
         .with_context(|| format!("cannot read the tokens in {shown}"))?;
 
     let default_name = if role == ClientRole::Admin { "admin" } else { "read" };

@@ -19,7 +19,7 @@ use std::time::Duration;
 use flip_core::event::Event;
 use flip_core::hint::OperatorHint;
 use flip_core::record::Record;
-use flip_core::status::Status;
+use flip_core::status::{HealthLevel, Status};
 use flip_core::{Node, Time};
 use flip_systems::flip::{Program, ProgramRequest};
 use flip_systems::internal::clock;
@@ -76,9 +76,9 @@ pub struct OutdatedConfig {
 /// State that the hooks keep from one turn (iteration) of the event loop to the next.
 #[derive(Default)]
 pub struct TurnState {
-    /// The status that watchers got last, as [`without_volatile_fields`] leaves it, and its pool
-    /// hints.
-    last_published: Option<(Status, Vec<PoolHint>)>,
+    last_published: Option<StableStatus>,
+    /// The number of receivers of statuses in the last turn.
+    receiver_count: usize,
     throttle: StatusThrottle,
     log: EventLogger,
     /// The config has changed since `missing_privileges_hint` was computed.
@@ -88,6 +88,16 @@ pub struct TurnState {
     /// A freeze has paused the health checks.
     checks_paused: bool,
     shutdown_progress: ShutdownProgress,
+}
+
+/// The part of a status whose changes are sent to watchers.
+#[derive(PartialEq)]
+struct StableStatus {
+    /// As [`without_volatile_fields`] leaves it.
+    status: Status,
+    /// The level also depends on a counter: how often a check was inconclusive.
+    level: HealthLevel,
+    pool_hints: Vec<PoolHint>,
 }
 
 impl Program for DaemonHooks {
@@ -185,9 +195,17 @@ impl Program for DaemonHooks {
 impl DaemonHooks {
     /// Publishes the status if somebody watches it, and if the throttle allows that.
     fn update_watchers(&mut self, node: &Node, now: Time) {
+        // A new watcher starts from a status of its own, so the last published one does not tell
+        // what is a change for it.
+        let receiver_count = self.status_updates.receiver_count();
+        if receiver_count > self.state.receiver_count {
+            self.state.last_published = None;
+        }
+        self.state.receiver_count = receiver_count;
+
         // The API itself keeps one receiver, so a count of 1 means that nobody watches. Then skip
-        // the costly status, and forget the last one, so that the next watcher misses no change.
-        if self.status_updates.receiver_count() <= 1 {
+        // the costly status.
+        if receiver_count <= 1 {
             self.state.last_published = None;
             self.state.throttle = StatusThrottle::default();
             return;
@@ -205,7 +223,11 @@ impl DaemonHooks {
         let mut status = node.status(now);
         self.picture(&mut status);
         let pool_hints = self.pool_problems.hints();
-        let stable = (without_volatile_fields(status.clone()), pool_hints.clone());
+        let stable = StableStatus {
+            status: without_volatile_fields(status.clone()),
+            level: status.level(),
+            pool_hints: pool_hints.clone(),
+        };
 
         if self.state.last_published.as_ref() == Some(&stable) {
             return;
@@ -280,10 +302,12 @@ fn without_volatile_fields(mut status: Status) -> Status {
     status.refused.clear();
     status.sent_datagrams = 0;
     status.sent_bytes = 0;
+    status.grants_in_ms = status.grants_in_ms.map(|_| 0);
 
     for member in &mut status.members {
         member.since_ms = 0;
         member.loss = 0.0;
+        member.rtt_us = None;
         member.immature_ms = member.immature_ms.map(|_| 0);
         if let Some(case) = &mut member.case {
             case.since_ms = 0;
@@ -309,6 +333,13 @@ fn without_volatile_fields(mut status: Status) -> Status {
         }
         if let Some(failure) = &mut item.failure {
             failure.retry_ms = failure.retry_ms.map(|_| 0);
+        }
+        if let Some(unusable) = &mut item.unusable {
+            unusable.since_ms = 0;
+            unusable.returns_in_ms = unusable.returns_in_ms.map(|_| 0);
+        }
+        if let Some(announced) = &mut item.announced {
+            announced.since_ms = None;
         }
         for holder in &mut item.holders {
             holder.since_ms = 0;

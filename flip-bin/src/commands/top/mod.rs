@@ -1,7 +1,7 @@
 //! `flip top`: the cluster live on a terminal, with keys to drain, to move and to ask why.
 //!
-//! 1. Three threads read the daemon's status stream, its event stream and the keyboard. Each sends
-//!    `TopMessage`s into one channel.
+//! 1. Four threads read the daemon's status stream, its event stream, its estimates of the network
+//!    and the keyboard. Each sends `TopMessage`s into one channel.
 //! 2. The main thread applies the messages to the `TopModel`, and `draw` shows the model.
 //! 3. If a key asks for a request to the daemon, a new thread sends it, and puts the answer into
 //!    the same channel.
@@ -15,13 +15,14 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use flip_core::record::Record;
-use flip_core::status::Status;
+use flip_core::status::{MemberStatus, Status};
 use hyper::Method;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -37,9 +38,12 @@ use model::{CommandAnswer, KeyEffect, TopModel, TopPopup, TopRequest};
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long the answer of the daemon stays in the last line.
 const RESPONSE_DISPLAY_PERIOD: Duration = Duration::from_secs(8);
+/// How often the round-trip times and the packet loss are fetched.
+const ESTIMATES_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 enum TopMessage {
     Status(Box<Status>),
+    Estimates(Vec<MemberStatus>),
     Event(Box<Record>),
     /// The daemon does not answer, for this reason.
     Disconnected(String),
@@ -69,6 +73,7 @@ pub fn run(args: ClientArgs) -> Outcome {
     let (messages, inbox) = channel();
     spawn_stream_reader(&args, &messages, "/v1/status/watch", TopMessage::Status);
     spawn_stream_reader(&args, &messages, "/v1/events?from=1", TopMessage::Event);
+    spawn_estimates_poller(&args, &messages);
 
     spawn_terminal_reader(messages.clone());
 
@@ -86,15 +91,20 @@ fn run_event_loop(
 ) -> Outcome {
     let mut model = TopModel::default();
     let mut response_at = None;
+    let mut advanced_at = Instant::now();
     loop {
         terminal.draw(|frame| draw::draw(frame, &model))?;
 
         // The screen is drawn at least once a second, because ages grow and answers expire.
         let first = inbox.recv_timeout(Duration::from_secs(1)).ok();
+        model.advance(advanced_at.elapsed());
+        advanced_at = Instant::now();
+
         // All waiting messages are drawn together.
         for message in first.into_iter().chain(inbox.try_iter()) {
             match message {
                 TopMessage::Status(status) => model.set_status(*status),
+                TopMessage::Estimates(members) => model.set_estimates(&members),
                 TopMessage::Event(record) => model.push_record(&record),
                 TopMessage::Disconnected(why) => model.connection_error = Some(why),
                 TopMessage::Why { title, text } => {
@@ -102,7 +112,7 @@ fn run_event_loop(
                 }
                 TopMessage::Response(answer) => {
                     model.last_response = Some(answer);
-                    response_at = Some(std::time::Instant::now());
+                    response_at = Some(Instant::now());
                 }
                 TopMessage::TerminalClosed => return Ok(ExitCode::SUCCESS),
                 TopMessage::Terminal(Event::Key(key)) if key.kind != KeyEventKind::Release => {
@@ -170,6 +180,29 @@ fn spawn_stream_reader<T: DeserializeOwned + 'static>(
                 return;
             }
             std::thread::sleep(RECONNECT_DELAY);
+        }
+    });
+}
+
+/// Polls the members in a thread of its own, because new estimates alone cause no status.
+fn spawn_estimates_poller(args: &Arc<ClientArgs>, to: &Sender<TopMessage>) {
+    #[derive(Deserialize)]
+    struct Members {
+        members: Vec<MemberStatus>,
+    }
+
+    let args = Arc::clone(args);
+    let to = to.clone();
+    std::thread::spawn(move || {
+        loop {
+            std::thread::sleep(ESTIMATES_POLL_INTERVAL);
+            let response = ApiClient::from_args(&args).and_then(|client| client.get("/v1/members"));
+            // The readers of the streams report a daemon that does not answer.
+            if let Ok(Members { members }) = response
+                && to.send(TopMessage::Estimates(members)).is_err()
+            {
+                return;
+            }
         }
     });
 }

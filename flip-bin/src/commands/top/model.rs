@@ -2,6 +2,7 @@
 //! it. It does no I/O: `handle_key` returns the request that the caller has to send to the daemon.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use flip_core::record::Record;
 use flip_core::status::{ItemStatus, MemberStatus, Status};
@@ -94,6 +95,35 @@ impl TopModel {
         self.status = Some(status);
         self.connection_error = None;
         self.clamp_cursors();
+    }
+
+    /// Advances the ages and countdowns on the screen. The daemon sends no status for them.
+    pub fn advance(&mut self, elapsed: Duration) {
+        let Some(status) = &mut self.status else { return };
+        let ms = elapsed.as_millis() as u64;
+
+        for member in &mut status.members {
+            member.since_ms += ms;
+            member.immature_ms = member.immature_ms.map(|left| left.saturating_sub(ms));
+            if let Some(case) = &mut member.case {
+                case.since_ms += ms;
+            }
+        }
+        for site in status.federation.iter_mut().flat_map(|federation| &mut federation.sites) {
+            site.since_ms += ms;
+        }
+        for holder in status.items.iter_mut().flat_map(|item| &mut item.holders) {
+            holder.since_ms += ms;
+        }
+    }
+
+    /// Takes the round-trip times and the packet loss from a newer list of members.
+    pub fn set_estimates(&mut self, newer: &[MemberStatus]) {
+        let members = self.status.iter_mut().flat_map(|status| &mut status.members);
+        for (member, newer) in members.zip(newer).filter(|(member, newer)| member.id == newer.id) {
+            member.rtt_us = newer.rtt_us;
+            member.loss = newer.loss;
+        }
     }
 
     /// Adds an event of the daemon, unless it is a repetition: each new connection begins with the

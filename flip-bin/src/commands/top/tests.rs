@@ -60,6 +60,18 @@ fn all_parts_fit_into_80_by_24() {
 }
 
 #[test]
+fn ages_and_estimates_change_without_a_new_status() {
+    let mut model = model();
+    let mut members = status().members;
+    members[1].rtt_us = Some(770);
+    model.set_estimates(&members);
+    model.advance(std::time::Duration::from_secs(60));
+
+    let picture = picture(&model);
+    assert!(picture.contains("0.77 ms") && picture.contains("2 min 5 s"), "{picture}");
+}
+
+#[test]
 fn a_server_failure_is_not_pushed_out_by_item_events() {
     let mut model = model();
     model.push_event("12:00:02.000Z".to_owned(), "member is down server=c".to_owned());

@@ -117,7 +117,8 @@ pub async fn status(State(api): State<ApiState>, Extension(role): Extension<Clie
 /// The whole status, at once and after every change.
 ///
 /// Server-sent events: the data of each is a status as from `/v1/status`. Changes are coalesced
-/// while the client has not read the previous event.
+/// while the client has not read the previous event. Ages, countdowns, counters, `rtt_us` and
+/// `loss` change all the time, and cause no event.
 #[utoipa::path(
     get, path = "/v1/status/watch", tag = "look",
     responses(

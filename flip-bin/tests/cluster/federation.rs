@@ -213,3 +213,33 @@ fn a_site_leaves_without_its_global_items() {
         if seen["state"] == "standalone" { Ok(()) } else { Err(seen.to_string()) }
     });
 }
+
+#[test]
+#[ignore = "system"]
+fn a_site_that_is_alone_can_join_another_federation() {
+    let item = format!("{}/24", vip(GLOBAL));
+    let sites = Sites::start(flip(), &[json!({ "ip": item, "global": true })], &json!({})).unwrap();
+    let add = |host: usize, name: &str, at: usize| {
+        sites.flip(host, &["dc", "add", &format!("{name},{},9610", vip(at))])
+    };
+
+    // The site's own name, another site under a wrong name, and an address that nobody has.
+    for (name, at) in [("c", 1), ("x", 1), ("b", 9)] {
+        add(6, name, at).unwrap_err();
+        assert_eq!(sites.status(6).unwrap()["state"], "standalone", "{name}");
+    }
+    sites.held(vip(GLOBAL), BTreeSet::is_empty).unwrap();
+
+    // Site c becomes the only member of a federation, which has the global item.
+    assert_eq!(add(6, "b", 1).unwrap(), "site b joined c");
+    assert!(add(0, "c", 2).unwrap_err().contains("already belongs to a federation"));
+    sites.held(vip(GLOBAL), |held| held.len() == 1).unwrap();
+    sites.flip(6, &["dc", "remove", "b"]).unwrap();
+    sites.held(vip(GLOBAL), of(2)).unwrap();
+    assert!(add(0, "c", 2).unwrap_err().contains("flip item remove --global"));
+
+    sites.flip(6, &["item", "remove", "--global", &item]).unwrap();
+    sites.held(vip(GLOBAL), BTreeSet::is_empty).unwrap();
+    until_ok("site c joins", TIMEOUT, || add(0, "c", 2).map(drop));
+    assert_eq!(sites.status(0).unwrap()["sites"].as_array().unwrap().len(), 2);
+}

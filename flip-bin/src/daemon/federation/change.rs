@@ -11,6 +11,8 @@
 //! 4. `Arrive`: wait until the candidate is up. If it does not come up, `Remove` it again.
 //! 5. `Tell` every member that the addition is over. After a failure, also `Dismiss` the candidate.
 //!
+//! A standalone site founds a federation before these steps, and leaves it again if they fail.
+//!
 //! `remove_site` tells the site that it is leaving, drains it so that its global items move away,
 //! and then removes it from the catalog.
 //!
@@ -26,7 +28,7 @@ use flip_core::catalog::Edit;
 use flip_core::config::{Config, Server};
 use flip_core::hint::shell_operand;
 use flip_core::internal::FailureKind;
-use flip_core::internal::federation::{AdditionAction, SiteAddition, SiteTransition};
+use flip_core::internal::federation::{AdditionAction, SiteAddition, SiteMembership, SiteTransition};
 use flip_core::status::Status;
 use flip_systems::Handle;
 use flip_systems::flip::CommandError;
@@ -56,8 +58,18 @@ impl SiteLeader {
     pub async fn add_site(&self, name: &str, address: SocketAddr) -> Result<String, String> {
         let _guard = self.change_lock.try_lock().map_err(|_| "another site change is in progress")?;
         // A standalone site first founds a federation of which it is the only member.
+        let was_standalone = self.store.get().site.at(clock::wall_millis()) == SiteMembership::Standalone;
         self.apply_transition(&SiteTransition::Found).await?;
 
+        let result = self.run_addition(name, address).await;
+        if result.is_err() && was_standalone && self.is_only_site() && !self.has_global_items() {
+            // Ignore an error: the only site of a federation accepts an invitation too.
+            let _ = self.apply_transition(&SiteTransition::Left).await;
+        }
+        result
+    }
+
+    async fn run_addition(&self, name: &str, address: SocketAddr) -> Result<String, String> {
         let node = self.site_node.clone();
         let config = node.config();
         if config.servers.iter().any(|site| site.id == name && !site.retired) {
@@ -123,7 +135,10 @@ impl SiteLeader {
             return Err(format!("site {name} does not exist; available sites: {}", known.join(", ")));
         };
         if sites.len() == 1 {
-            return Err(format!("{name} is the only site and cannot be removed"));
+            return Err(format!(
+                "{name} is the only site and cannot be removed; to join another federation, run `flip dc add` \
+                 on one of its sites"
+            ));
         }
 
         let index = config.servers.iter().position(|other| other.id == name);

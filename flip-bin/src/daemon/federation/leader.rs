@@ -49,8 +49,9 @@ pub struct SiteLeader {
     pub(super) site_node: Handle,
     /// Notified to restart `site_node` from the stored state.
     pub(super) restart: Notify,
-    /// The system and name of each item that was published since `site_node` started. An item is
-    /// published only once, so that it stays removed if an operator removes it from the federation.
+    /// The system and name of each item that was published, or found to be, since `site_node`
+    /// started. An item is published only once, so that it stays removed if an operator removes it
+    /// from the federation.
     published_items: AsyncMutex<BTreeSet<(String, String)>>,
     /// Held while a site is added or removed.
     pub(super) change_lock: AsyncMutex<()>,
@@ -103,6 +104,8 @@ impl SiteLeader {
             SiteMembership::Member if self.store.maybe_removed.load(Ordering::Relaxed) => {
                 self.leave_if_removed().await
             }
+            // A federation that was just founded must stay empty, so that it can be rolled back.
+            SiteMembership::Member if self.is_changing_sites() => {}
             SiteMembership::Member => self.publish_global_items().await,
             SiteMembership::Standalone | SiteMembership::CandidateReview { .. } | SiteMembership::Leaving => {
             }
@@ -172,12 +175,9 @@ impl SiteLeader {
             let value = with_default_name(value);
             let Some(name) = value["name"].as_str().map(str::to_owned) else { continue };
 
-            if has_item(&config, &system, &name) {
-                continue;
-            }
             let key = (system.clone(), name.clone());
             let is_first_attempt = self.published_items.lock().await.insert(key.clone());
-            if !is_first_attempt {
+            if !is_first_attempt || has_item(&config, &system, &name) {
                 continue;
             }
 
@@ -208,7 +208,11 @@ impl SiteLeader {
     /// Applies a transition to the site's membership state, and stores it.
     pub(super) async fn apply_transition(&self, step: &SiteTransition) -> Result<(), String> {
         let before = self.store.get().site;
-        let site = before.clone().after(step, &self.federation.0.settings.site, clock::wall_millis())?;
+        let site = self.state_for(step, &before)?.after(
+            step,
+            &self.federation.0.settings.site,
+            clock::wall_millis(),
+        )?;
         if site == before {
             return Ok(());
         }
@@ -219,6 +223,41 @@ impl SiteLeader {
         let founds_federation = before == SiteMembership::Standalone && site == SiteMembership::Member;
         let catalog = if founds_federation { self.site_node.catalog().await.ok() } else { None };
         self.store.set_site(site, catalog.as_ref()).await
+    }
+
+    /// Returns the state to which a transition applies. For an invitation, the only site of a
+    /// federation counts as standalone, unless it would lose global items.
+    fn state_for(&self, step: &SiteTransition, stored: &SiteMembership) -> Result<SiteMembership, String> {
+        let state = stored.clone().at(clock::wall_millis());
+        let invites_member = matches!(step, SiteTransition::Invite { .. }) && state == SiteMembership::Member;
+        if !invites_member || !self.is_only_site() || self.is_changing_sites() {
+            return Ok(state);
+        }
+
+        if self.has_global_items() {
+            let own = &self.federation.0.settings.site;
+            return Err(format!(
+                "site {own} is the only site of a federation that has global items: remove them there \
+                 with `flip item remove --global ITEM`, and try again"
+            ));
+        }
+        Ok(SiteMembership::Standalone)
+    }
+
+    /// Returns whether the federation has no other site.
+    pub(super) fn is_only_site(&self) -> bool {
+        // A site that has just joined still runs its standalone node.
+        !self.store.is_node_obsolete()
+            && self.site_node.config().servers.iter().filter(|site| !site.retired).count() == 1
+    }
+
+    /// Returns whether the federation has an item, even a removed one that is not released yet.
+    pub(super) fn has_global_items(&self) -> bool {
+        self.site_node.config().systems.iter().any(|system| !system.items.is_empty())
+    }
+
+    fn is_changing_sites(&self) -> bool {
+        self.change_lock.try_lock().is_err()
     }
 
     /// Serves an API request.

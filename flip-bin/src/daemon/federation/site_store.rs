@@ -59,6 +59,10 @@ impl SiteStore {
         lock(&self.stored).clone()
     }
 
+    pub fn is_node_obsolete(&self) -> bool {
+        self.is_node_obsolete.load(Ordering::Relaxed)
+    }
+
     pub async fn update(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
         change(&mut lock(&self.stored));
         self.save().await
@@ -103,7 +107,7 @@ impl SiteNodeHooks {
     /// founds a federation.
     fn persist(&self, change: impl FnOnce(&mut StoredSiteState), done: StoreCallback) {
         let mut stored = lock(&self.store.stored);
-        if self.store.is_node_obsolete.load(Ordering::Relaxed) {
+        if self.store.is_node_obsolete() {
             return done(Err("the site has joined or left a federation".to_owned()));
         }
 

@@ -155,6 +155,48 @@ fn links_announcements_and_repeated_scripts_keep_their_meaning() {
     assert!(config.contains("garp_master_delay 3: not recognized"), "{config}");
 }
 
+/// The start of a file, and whether keepalived refuses it for a missing value.
+const INVALID_LINES: [(&str, bool); 14] = [
+    ("vrrp_instance a {\n priority", true),
+    ("vrrp_instance a {\n priority high", false),
+    ("vrrp_instance a {\n priority \"\"", false),
+    ("vrrp_instance a {\n unicast_src_ip", true),
+    ("vrrp_instance a {\n unicast_src_ip here", false),
+    ("vrrp_instance a {\n mcast_src_ip", true),
+    ("vrrp_instance a {\n state", true),
+    ("vrrp_instance a {\n notify_master", true),
+    ("vrrp_instance a {\n notify /bin/true\n notify", true),
+    ("vrrp_script a {\n interval", true),
+    ("vrrp_script a {\n script", false),
+    ("vrrp_track_process a {\n process", true),
+    ("vrrp_track_process a {\n process a\n weight 2\n weight", false),
+    ("global_defs {\n vrrp_garp_master_delay", true),
+];
+
+#[test]
+fn a_line_that_keepalived_refuses_is_not_called_ignored() {
+    for (start, is_refused) in INVALID_LINES {
+        let file = format!("{start}\n}}\nvrrp_instance b {{\n virtual_ipaddress {{\n 10.0.0.9\n }}\n}}\n");
+        let (code, _, said) = import_bytes("a.conf", file.as_bytes());
+        assert_eq!(code, Some(0), "{start}: {said}");
+        assert_eq!(said.contains("keepalived refuses this file"), is_refused, "{start}: {said}");
+        assert_eq!(said.contains("ignored, as by keepalived"), !is_refused, "{start}: {said}");
+    }
+}
+
+#[test]
+#[ignore = "interop"]
+fn keepalived_refuses_the_lines_of_which_the_import_says_so() {
+    // It exits with another code for lines that it only warns about.
+    const EXIT_CONFIG: i32 = 2;
+    for (start, is_refused) in INVALID_LINES {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("{start}\n}}\n")).unwrap();
+        let out = Command::new("keepalived").args(["-t", "-f"]).arg(file.path()).output().unwrap();
+        assert_eq!(out.status.code() == Some(EXIT_CONFIG), is_refused, "{start}: {out:?}");
+    }
+}
+
 #[test]
 fn a_placeholder_in_braces_is_a_lost_address() {
     let (code, _, said) = import_bytes("a.conf", b"vrrp_instance a {\nvirtual_ipaddress {\n{{ vip }}\n}\n}");

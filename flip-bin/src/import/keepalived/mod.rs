@@ -18,6 +18,7 @@ mod instance;
 mod items;
 mod lines;
 mod merge;
+mod missing_values;
 mod notify;
 mod repeat;
 mod routing;
@@ -82,7 +83,8 @@ fn hosts_of_file(file: &SourceFile, named: Vec<String>, file_count: usize) -> Ve
 /// Reads a file as the host with this name does.
 fn read_host(file: &SourceFile, name: Option<String>, report: &mut ImportMessages) -> Result<KeepalivedHost> {
     let mut lines = lines::read(file, name.as_deref().unwrap_or_default())?;
-    let blocks = blocks::parse(&lines.lines, &mut lines.problems);
+    let mut blocks = blocks::parse(&lines.lines, &mut lines.problems);
+    missing_values::remove(&mut blocks, report);
     let mut host = host::read(&blocks, file.path.display().to_string(), report);
     strays::report_stray_addresses(&blocks, &mut host, report);
 

@@ -13,6 +13,9 @@ local LEAST_TIMEOUT = 60000
 local SWITCHES_PER_HOUR = 50
 -- For so many seconds a refusal is remembered, and the list of the account's addresses.
 local MEMORY_SECONDS = 600
+-- The wait after a switch that got no answer doubles up to so many pauses. With the default pause, that
+-- stays within the limit of switches.
+local MAX_BACKOFF_PAUSES = 8
 
 local LIMIT_KEY = "hetzner_failover: the limit is used up"
 local LIMIT_REASON = `Hetzner's limit of {SWITCHES_PER_HOUR} switches an hour is used up`
@@ -39,18 +42,20 @@ local function is_own_address(config: Settings, server: any): boolean
   return type(server) == "string" and ip_range.canonical(server) == ip_range.canonical(own_address(config))
 end
 
--- Returns the status, and the answer's JSON.
-local function robot(config: Settings, method: string, path: string, body: string?): (number, any)
+-- Returns the status, and the answer's JSON. `retry` is as in api.request.
+local function robot(config: Settings, method: string, path: string, body: string?, retry: boolean?): (number, any)
   local user = api.secret(config, "user", "HETZNER_USER")
   local login = `{user}:{api.secret(config, "password", "HETZNER_PASSWORD")}`
   local login_key = `hetzner_failover: login {flip.sha256(login)}`
   local refusal = `Hetzner refuses user {user} with this password; flip asks again with another, or after 10 minutes`
 
-  -- Only one request tries a login that may be wrong.
-  local login_state = if flip.state.add(login_key, "on trial", 5) then "new" else flip.state.get(login_key)
+  -- Only one hook tries a login that may be wrong. If it gets no answer, its next call tries again.
+  local own_trial = `on trial by {flip.action} of {address_of(config)}`
+  flip.state.add(login_key, own_trial, 5)
+  local login_state = flip.state.get(login_key)
   if login_state == "refused" then
     error(refusal, 0)
-  elseif login_state == "on trial" then
+  elseif login_state ~= "accepted" and login_state ~= own_trial then
     flip.later(200, "waiting for Hetzner to accept the login")
   end
 
@@ -64,7 +69,7 @@ local function robot(config: Settings, method: string, path: string, body: strin
     body = body,
     timeout = if body then LONGEST_SWITCH else nil,
     proxy = config.proxy,
-  }, { 500 })
+  }, { 500 }, retry)
 
   flip.state.set(login_key, if answer.status == 401 then "refused" else "accepted", MEMORY_SECONDS)
   if answer.status == 401 then
@@ -152,28 +157,41 @@ local function switch(config: Settings, former: string, pause: number): (boolean
   local ip, own = failover_ip(config), own_address(config)
   local busy_key = `hetzner_failover: {ip} is leaving {former}`
   local refusal_key = `hetzner_failover: {ip} cannot go to {own}`
+  local failures_key = `hetzner_failover: failed switches of {ip}`
 
   local refusal = flip.state.get(refusal_key)
   if refusal then
     return false, refusal
   end
-  -- Several addresses of one subnet need one switch.
-  if not flip.state.add(busy_key, true, LONGEST_SWITCH / 1000) then
-    flip.later(pause, BUSY_REASON)
+  -- Several addresses of one subnet need one switch. The value says why the others wait.
+  if not flip.state.add(busy_key, BUSY_REASON, LONGEST_SWITCH / 1000) then
+    flip.later(pause, flip.state.get(busy_key) or BUSY_REASON)
   elseif not api.spend("Hetzner's switches", SWITCHES_PER_HOUR, 3600) then
     flip.state.set(busy_key, nil)
     flip.later(6 * pause, LIMIT_REASON)
   end
 
-  local status, answer = robot(config, "POST", `/failover/{ip}`, encode.form({ active_server_ip = own }))
+  -- The library's retry would end the call with `busy_key` set, and its short pauses would use up the
+  -- switches. A lasting error, such as a refused login, is raised by the query of the next call.
+  local body = encode.form({ active_server_ip = own })
+  local has_answer, status, answer = pcall(robot, config, "POST", `/failover/{ip}`, body, false)
+  if not has_answer then
+    local why = tostring(status)
+    local failures = flip.state.incr(failures_key, 1, 3600)
+    local backoff = pause * math.min(2 ^ (failures - 1), MAX_BACKOFF_PAUSES)
+    flip.state.set(busy_key, why, backoff / 1000)
+    flip.later(backoff, why)
+  end
+
   local code = error_code(answer)
   flip.state.set(busy_key, nil)
+  flip.state.set(failures_key, nil)
 
   if status == 200 or code == "FAILOVER_ALREADY_ROUTED" then
     return true, nil
   elseif code == "FAILOVER_LOCKED" then
     -- A query tells when that one has ended, and does not count as a switch.
-    flip.state.set(busy_key, true, 4 * pause / 1000)
+    flip.state.set(busy_key, BUSY_REASON, 4 * pause / 1000)
     flip.later(pause, BUSY_REASON)
   elseif code == "RATE_LIMIT_EXCEEDED" then
     flip.state.set(LIMIT_KEY, true, MEMORY_SECONDS)

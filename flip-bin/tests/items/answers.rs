@@ -85,6 +85,21 @@ fn the_built_in_scripts_handle_each_kind_of_answer() {
 }
 
 #[test]
+fn a_temporary_error_of_hetzners_robot_leaves_no_lock_behind() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/answers");
+    let args = "hetzner_failover alive 203.0.113.9 --answers hetzner_failover/unavailable.json";
+    let (ended, told) = hook_run(&dir, args);
+    assert_eq!(ended, 0, "{told}");
+
+    // One wait for each error, and none for a lock.
+    let waits: Vec<_> = told.lines().filter(|line| line.contains("calling it again")).collect();
+    assert_eq!(waits.len(), 3, "{told}");
+    // An account has 50 switches an hour, so they are repeated slowly.
+    assert!(waits[1].contains("503: maintenance; calling it again in 10000 ms"), "{told}");
+    assert!(waits[2].contains("502: Bad Gateway; calling it again in 20000 ms"), "{told}");
+}
+
+#[test]
 fn aws_finds_its_keys_in_each_source_and_its_endpoint_in_another_partition() {
     let identity = [
         ("AWS_WEB_IDENTITY_TOKEN_FILE", "aws/credentials"),

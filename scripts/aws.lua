@@ -8,10 +8,11 @@
 
 local api = require("api")
 local aws = require("aws_api")
+local ip_range = require("ip_range")
 local xml = require("xml")
 
--- EC2 refuses a request with `DryRun` by this status if it would have been allowed.
-local DRY_RUN_SUCCEEDED = 412
+-- EC2 refuses a request with `DryRun` by this code if it would have been allowed.
+local DRY_RUN_SUCCEEDED = "DryRunOperation"
 -- An assignment that has not shown in the metadata after so many seconds is requested again.
 local ASSIGN_TIMEOUT = 10
 
@@ -65,14 +66,20 @@ function secondary.alive(config: Settings)
 end
 
 -- This action has no `DryRun`. So it asks for an address that the interface has already, which changes
--- nothing. Without the right, EC2 answers 401 or 403.
+-- nothing. EC2 objects to that address only after it has accepted the keys and their rights.
 function secondary.preflight(config: Settings)
   local id = interface_id(config)
   flip.cached(`aws: {flip.system} may assign to {id}`, 60, function()
     local fields = { ["PrivateIpAddress.1"] = private_addresses(config)[1], NetworkInterfaceId = id }
-    aws.ec2(config, "AssignPrivateIpAddresses", fields, { 400 })
+    aws.ec2(config, "AssignPrivateIpAddresses", fields, { "InvalidParameterValue" })
     return true
   end)
+
+  local subnet = aws.fact(config, interface_path(config) .. "subnet-ipv4-cidr-block")
+  if subnet and not ip_range.contains(subnet, address_of(config)) then
+    local remedy = "put the servers into its subnet, or use an address outside the VPC with `route_tables`"
+    error(`{address_of(config)} is not in {subnet}, the subnet of {id}: {remedy}`, 0)
+  end
 end
 
 -- Routes ---------------------------------------------------------------------------------------------------

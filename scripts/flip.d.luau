@@ -166,9 +166,9 @@ export type AwsApiModule = {
 	metadata: (config: Settings, path: string, retry: boolean?) -> string?,
 	fact: (config: Settings, path: string) -> any,
 	request: (
-		config: Settings, name: string, service: string, region: string, request: Request, accept: { number }?
+		config: Settings, name: string, service: string, region: string, request: Request, accept: { any }?
 	) -> (string, number),
-	ec2: (config: Settings, action: string, fields: Settings, accept: { number }?) -> string,
+	ec2: (config: Settings, action: string, fields: Settings, accept: { any }?) -> string,
 }
 
 export type ListOptions = { summarize: ((any) -> any)?, summarize_row: (({ any }) -> any)?, is_optional: boolean? }

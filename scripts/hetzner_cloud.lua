@@ -18,8 +18,9 @@ type Action = { id: number, is_last: boolean }
 local TURN = "hetzner_cloud: whose turn it is"
 -- A call that was cut short loses its turn after so many seconds.
 local TURN_TTL = 30
--- The statuses `conflict` and `locked`.
-local BUSY: { any } = { 409, 423 }
+-- The error codes that mean "another action is running". Lasting errors have their statuses too.
+local BUSY_CODES = { "conflict", "locked" }
+local BUSY_STATUSES: { any } = { 409, 423 }
 
 local function address_of(config: Settings): string
   return config.ip or flip.item
@@ -31,6 +32,19 @@ local function cloud(config: Settings, method: string, path: string, body: any?,
 
   local url = (config.endpoint or "https://api.hetzner.cloud/v1") .. path
   return api.json(method, url, body, { name = "Hetzner", token = token, proxy = config.proxy, accept = accept })
+end
+
+-- Returns whether an answer says that another action is running. Raises any other error in it.
+local function is_busy(answer: any, status: number): boolean
+  if status < 300 then
+    return false
+  end
+
+  local problem = answer and answer.error or {}
+  if not table.find(BUSY_CODES, problem.code or "") then
+    error(`Hetzner answered {status}: {problem.message or problem.code}`, 0)
+  end
+  return true
 end
 
 local function own_id(config: Settings): number
@@ -85,7 +99,7 @@ end
 
 -- Like follow_action, for the answer to a request that starts one.
 local function begin_action(answer: any, status: number, is_last: boolean): boolean
-  if table.find(BUSY, status) then
+  if is_busy(answer, status) then
     outdate_lists()
     flip.later(1000, "Hetzner is busy with another action on the address or the server")
   end
@@ -138,10 +152,8 @@ function floating.advance(config: Settings): boolean
     if floating_ip(config, 0).server == own_id(config) then
       return true
     end
-    answer, status = cloud(config, "POST", `{path}/unassign`, nil, BUSY)
+    answer, status = cloud(config, "POST", `{path}/unassign`, nil, BUSY_STATUSES)
     return begin_action(answer, status, false)
-  elseif status == 404 or status == 422 then
-    error(`Hetzner answered {status}: {answer and answer.error.message}`, 0)
   end
   return begin_action(answer, status, true)
 end
@@ -195,7 +207,7 @@ function alias.advance(config: Settings): boolean
   end
 
   local body = { network = tonumber(config.network), alias_ips = flip.json.array(changed.aliases) }
-  local answer, status = cloud(config, "POST", `/servers/{changed.server}/actions/change_alias_ips`, body, BUSY)
+  local answer, status = cloud(config, "POST", `/servers/{changed.server}/actions/change_alias_ips`, body, BUSY_STATUSES)
   return begin_action(answer, status, holder == nil)
 end
 
@@ -245,7 +257,9 @@ end
 local function preflight(_: any, config: Settings)
   local path = kind_of(config).preflight(config)
   flip.cached(`hetzner_cloud: {flip.system} may write`, 30, function()
-    cloud(config, "PUT", path, {}, BUSY)
+    -- A busy object passes, because Hetzner has accepted the token by then.
+    local answer, status = cloud(config, "PUT", path, {}, BUSY_STATUSES)
+    is_busy(answer, status)
     return true
   end)
 end

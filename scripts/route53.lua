@@ -16,7 +16,7 @@ local POLL_INTERVAL = 2000
 local UNPLANNED = { "start", "member_down", "drift", "adopted", "health_check" }
 
 -- Returns the body and the status.
-local function route53(config: Settings, method: string, path: string, body: string?, accept: { number }?): (string, number)
+local function route53(config: Settings, method: string, path: string, body: string?, accept: { any }?): (string, number)
   -- A host with keys of its own may have no metadata service.
   local region = config.region or flip.env("AWS_REGION")
   if not region and aws.source(config) == "instance" then
@@ -59,8 +59,8 @@ local function upsert(config: Settings): string?
 end
 
 local function is_pending(config: Settings, change: string): boolean
-  local answer, status = route53(config, "GET", `/change/{change}`, nil, { 403 })
-  if status == 403 then
+  local answer, status = route53(config, "GET", `/change/{change}`, nil, { "AccessDenied" })
+  if status ~= 200 then
     flip.log.warn("cannot wait until the name servers have the change: allow route53:GetChange")
   end
   return xml.find(answer, "Status") == "PENDING"

@@ -375,7 +375,7 @@ This module sends requests to AWS. [Clouds](clouds.md#aws) says where it finds i
 
 | function | meaning |
 | --- | --- |
-| `request(config, name, service, region, request, accept)` | Signs a request for this service and region, sends it as `api.request` does, and returns the body and the status. An error that is not temporary is raised, unless `accept` lists its status. Build the URL's query with `encode.form`. |
+| `request(config, name, service, region, request, accept)` | Signs a request for this service and region, sends it as `api.request` does, and returns the body and the status. An error that is not temporary is raised, unless `accept` lists its code, such as `DryRunOperation`, or its status. Prefer the code: AWS has one status for many errors. Build the URL's query with `encode.form`. |
 | `ec2(config, action, fields, accept)` | Like `request`, for an action of EC2 with the parameters `fields`. Returns the XML of the response. The region is `config.region`, or else that of the instance. |
 | `metadata(config, path, retry)` | Returns an entry of the instance's metadata, such as `placement/region`, or nil if there is none. |
 | `fact(config, path)` | Like `metadata`, but caches the entry, so use it for those that never change. It is unrelated to `flip.set_fact`. |

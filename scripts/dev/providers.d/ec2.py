@@ -65,6 +65,7 @@ def metadata(request: dict[str, Any]) -> tuple[str, str]:
         "placement/region": REGION,
         "network/interfaces/macs/0a:01/interface-id": interface,
         "network/interfaces/macs/0a:01/local-ipv4s": "\n".join([request["REMOTE_ADDR"], *secondary_addresses(interface)]),
+        "network/interfaces/macs/0a:01/subnet-ipv4-cidr-block": "10.77.0.0/16",
         "iam/security-credentials/": "flip",
         "iam/security-credentials/flip": json.dumps(keys | ({"SecretAccessKey": "x"} if (LAB / "wrong-key").exists() else {})),
     }.get(request["PATH_INFO"].removeprefix("/latest/meta-data/"))

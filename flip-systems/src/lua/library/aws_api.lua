@@ -250,15 +250,15 @@ local function signed_headers(request: Request, service: string, region: string,
   return headers
 end
 
--- Signs and sends a request. Returns the body and the status, which is 200 unless `accept` lists another.
--- The query of its URL must come from encode.form.
+-- Signs and sends a request. Returns the body and the status, which is 200 unless `accept` lists the
+-- code or the status of an error. The query of its URL must come from encode.form.
 function aws.request(
   config: Settings,
   name: string,
   service: string,
   region: string,
   request: Request,
-  accept: { number }?
+  accept: { any }?
 ): (string, number)
   request.headers = signed_headers(request, service, region, credentials(config))
   request.proxy = config.proxy
@@ -270,16 +270,18 @@ function aws.request(
   local code = xml.find(answer.body, "Code")
   local message = xml.find(answer.body, "Message") or string.sub(answer.body, 1, 200)
   local why = `{name} answered {answer.status}: {message}`
+  local accepted: { any } = accept or {}
+  local is_accepted = table.find(accepted, code or "") or table.find(accepted, answer.status)
   if TRANSIENT[code or ""] then
     api.back_off(request.url, why)
-  elseif not (accept and table.find(accept, answer.status :: number)) then
+  elseif not is_accepted then
     error(if code then `{why} ({code})` else why, 0)
   end
   return answer.body, answer.status
 end
 
 -- Calls an action of EC2 in this instance's region.
-function aws.ec2(config: Settings, action: string, fields: Settings, accept: { number }?): string
+function aws.ec2(config: Settings, action: string, fields: Settings, accept: { any }?): string
   local region = config.region or aws.fact(config, "placement/region")
   local endpoint = config.endpoint or `https://ec2.{region}.{aws.partition(region).domain}`
   fields.Action, fields.Version = action, "2016-11-15"

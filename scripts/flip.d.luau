@@ -41,7 +41,7 @@ declare flip: {
 	later: (ms: number, reason: string?) -> never,
 	--- Waits for `ms`, and then continues the script.
 	sleep: (ms: number) -> (),
-	--- Sends one request, and follows no redirect. Raises an error if there is no response, but not for a status such as 500. Header names in the response are in lower case.
+	--- Sends one request, and follows no redirect. If an address of the host is silent for 250 ms, its next one is tried as well. Raises an error if there is no response, but not for a status such as 500. Header names in the response are in lower case.
 	http: (request: Request) -> Response,
 	--- Like `http`, but instead of raising an error, it returns nil, the message and the kind of the error. The kinds are listed under [Types](#types).
 	try_http: (request: Request) -> (Response?, string?, HttpErrorKind?),

@@ -9,7 +9,7 @@ pub use crate::linux::{host, interfaces};
 pub use crate::net::etcd;
 #[cfg(feature = "tls")]
 pub use crate::net::tls;
-pub use crate::net::{join, lookup, udp, witness};
+pub use crate::net::{join, lookup, tcp, udp, witness};
 pub use crate::process::{children, spawn_error, trust};
 
 /// ARP and neighbour discovery.

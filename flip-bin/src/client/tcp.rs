@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use flip_systems::internal::tls;
 use flip_systems::internal::tls::describe_pem_error;
+use flip_systems::internal::{tcp, tls};
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::{Connection, with_timeout};
@@ -69,10 +68,9 @@ impl TcpTarget {
 
     /// Opens a connection, with a TLS handshake for `https`.
     pub(super) async fn connect(&self) -> Result<Box<dyn Connection>> {
-        let connect = TcpStream::connect((self.host.as_str(), self.port));
+        let connect = tcp::connect(&self.host, self.port);
         let stream = with_timeout(CONNECT_TIMEOUT, async { Ok(connect.await?) }).await;
         let stream = stream.with_context(|| format!("no daemon at {self}"))?;
-        let _ = stream.set_nodelay(true);
         let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
 
         let name = ServerName::try_from(self.host.clone())

@@ -4,14 +4,16 @@
 //! `CheckFault::NotAsked`, which means inconclusive. All others are `CheckFault::Failed`.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use flip_core::CheckFault;
 use flip_core::config::checks::CheckEndpoint;
 use rustix::io::Errno;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 
 use flip_runtime::os::describe_os_error;
+
+use crate::net::tcp::{self, ConnectError};
 
 /// Connects to an endpoint. A name is resolved, and all its addresses are tried.
 pub(super) async fn connect(to: &CheckEndpoint) -> Result<TcpStream, CheckFault> {
@@ -24,39 +26,23 @@ pub(super) async fn connect_from(
     to: &CheckEndpoint,
     source: Option<IpAddr>,
 ) -> Result<TcpStream, CheckFault> {
-    let addresses = tokio::net::lookup_host((to.host.as_str(), to.port)).await;
-    // A failed lookup says nothing about the service.
-    let addresses = addresses.map_err(|error| CheckFault::NotAsked(describe_os_error(&error)))?;
-
-    let mut last_fault = None;
-    for address in addresses.filter(|address| source.is_none_or(|own| own.is_ipv4() == address.is_ipv4())) {
-        let connected = match source {
-            None => TcpStream::connect(address).await,
-            Some(source) => {
-                let socket = bind_socket(source).map_err(|error| {
-                    classify_error(&error).map(|why| format!("cannot connect from {source}: {why}"))
-                })?;
-                socket.connect(address).await
-            }
-        };
-        match connected {
-            Ok(stream) => {
-                // Without this, Nagle's algorithm would delay a request that is written in parts.
-                let _ = stream.set_nodelay(true);
-                return Ok(stream);
-            }
-            Err(error) => last_fault = Some(classify_error(&error)),
+    let connected = tcp::connect_from(&to.host, to.port, source).await;
+    connected.map_err(|error| match (error, source) {
+        // A failed lookup says nothing about the service.
+        (ConnectError::Lookup(error), _) => CheckFault::NotAsked(describe_os_error(&error)),
+        (ConnectError::NoAddress, None) => {
+            CheckFault::NotAsked(format!("{} does not resolve to any address", to.host))
         }
-    }
-
-    // Without a fault, no address was tried: the name has none, or none in the family of `source`.
-    Err(match (last_fault, source) {
-        (Some(fault), None) => fault,
-        (Some(fault), Some(source)) => fault.map(|why| format!("{why} (from {source})")),
-        (None, None) => CheckFault::NotAsked(format!("{} does not resolve to any address", to.host)),
-        (None, Some(source)) => CheckFault::Failed(format!(
+        (ConnectError::NoAddress, Some(source)) => CheckFault::Failed(format!(
             "{to} cannot be reached from {source}: address family mismatch (IPv4 and IPv6)"
         )),
+        (ConnectError::Bind(error), Some(source)) => {
+            classify_error(&error).map(|why| format!("cannot connect from {source}: {why}"))
+        }
+        (ConnectError::Connect(error), Some(source)) => {
+            classify_error(&error).map(|why| format!("{why} (from {source})"))
+        }
+        (ConnectError::Bind(error) | ConnectError::Connect(error), None) => classify_error(&error),
     })
 }
 
@@ -68,10 +54,4 @@ fn classify_error(error: &io::Error) -> CheckFault {
         Some(errno) if local_limits.contains(&errno) => CheckFault::NotAsked(describe_os_error(error)),
         _ => CheckFault::Failed(describe_os_error(error)),
     }
-}
-
-fn bind_socket(source: IpAddr) -> io::Result<TcpSocket> {
-    let socket = if source.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.bind(SocketAddr::new(source, 0))?;
-    Ok(socket)
 }

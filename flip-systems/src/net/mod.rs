@@ -5,6 +5,7 @@ pub(crate) mod checksum;
 pub mod etcd;
 #[cfg(feature = "http")]
 pub(crate) mod http;
+pub mod tcp;
 #[cfg(feature = "tls")]
 pub mod tls;
 pub mod udp;

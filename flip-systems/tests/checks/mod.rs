@@ -4,6 +4,7 @@ mod databases;
 
 use std::convert::Infallible;
 use std::future::Future;
+use std::net::Ipv6Addr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
-use crate::support::{TIMEOUT, tls};
+use crate::support::{TIMEOUT, net, tls};
 
 fn on_runtime(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -77,6 +78,32 @@ fn tcp_is_well_where_somebody_listens() {
         drop(listener);
         let expected = format!("cannot connect to 127.0.0.1:{port}: Connection refused");
         assert_eq!(run(CheckKind::Tcp(local(port))).await, Err(expected));
+    });
+}
+
+#[test]
+#[ignore = "system"]
+fn a_check_tries_the_second_address_of_a_name_while_the_first_is_silent() {
+    net::in_namespace(|| async {
+        net::set_hosts("::1 web.test\n127.0.0.1 web.test\n");
+        let port = http_server(None).await;
+        let _silent = net::silence((Ipv6Addr::LOCALHOST, port).into());
+
+        let to = CheckEndpoint { host: "web.test".into(), port };
+        assert_eq!(run_patiently(CheckKind::Tcp(to.clone())).await, Ok(()));
+        let http = HttpCheck { to, ..http(port, "/health") };
+        assert_eq!(run_patiently(CheckKind::Http(Box::new(http))).await, Ok(()));
+    });
+}
+
+#[test]
+#[ignore = "system"]
+fn an_address_without_a_route_does_not_hide_the_answer_of_another() {
+    net::in_namespace(|| async {
+        net::set_hosts("2001:db8::1 web.test\n127.0.0.1 web.test\n");
+        let to = CheckEndpoint { host: "web.test".into(), port: 80 };
+        let expected = "cannot connect to web.test:80: Connection refused".to_owned();
+        assert_eq!(run_patiently(CheckKind::Tcp(to)).await, Err(expected));
     });
 }
 

@@ -59,7 +59,7 @@ const API: &[(&str, &str, &str)] = &[
     (
         "http",
         "(request: Request) -> Response",
-        "Sends one request, and follows no redirect. Raises an error if there is no response, but not for a status such as 500. Header names in the response are in lower case.",
+        "Sends one request, and follows no redirect. If an address of the host is silent for 250 ms, its next one is tried as well. Raises an error if there is no response, but not for a status such as 500. Header names in the response are in lower case.",
     ),
     (
         "try_http",

@@ -1,7 +1,7 @@
 //! The shipped scripts, with a server that simulates the cloud's API and records the requests.
 
 use std::io::Write;
-use std::net::TcpListener;
+use std::net::{Ipv6Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -279,6 +279,24 @@ fn hetzner_is_not_asked_again_with_a_wrong_password() {
         Ok(ScriptOutcome::Yes),
         "another password is tried at once"
     );
+}
+
+#[test]
+#[ignore = "system"]
+fn an_api_is_reached_at_its_second_address_while_the_first_is_silent() {
+    net::unshared(|| {
+        ip("link set lo up");
+        net::set_hosts("::1 robot.test\n127.0.0.1 robot.test\n");
+        let robot = Robot::new(RobotState { active: "192.0.2.1".to_owned(), ..RobotState::default() });
+        let port: u16 = robot.url.rsplit_once(':').unwrap().1.parse().unwrap();
+        let _silent = net::silence((Ipv6Addr::LOCALHOST, port).into());
+
+        let endpoint = format!("http://robot.test:{port}");
+        let config =
+            json!({"endpoint": endpoint, "server_ip": "192.0.2.1", "user": "user", "password": "right"});
+        let observed = run(&engine(), "hetzner_failover", ScriptHook::Observe, "203.0.113.9", &config);
+        assert_eq!(observed, Ok(ScriptOutcome::Yes));
+    });
 }
 
 #[test]

@@ -1,8 +1,6 @@
 //! Parses the URL of a server or a proxy, and opens a TCP connection to it: directly, or through a
 //! proxy's tunnel.
 
-use std::io::ErrorKind;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Uri;
@@ -11,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::error::{HttpError, HttpErrorKind, connection_error};
+use crate::net::tcp;
 
 const MAX_PROXY_RESPONSE_LEN: usize = 16 * 1024;
 
@@ -52,17 +51,11 @@ impl Target {
     }
 
     pub(super) async fn connect(&self) -> Result<TcpStream, HttpError> {
-        let stream = TcpStream::connect((self.host.as_str(), self.port)).await.map_err(|error| {
-            // This host has no route, or its own firewall forbids the connection.
-            let is_local =
-                matches!(error.kind(), ErrorKind::NetworkUnreachable | ErrorKind::PermissionDenied);
+        tcp::connect(&self.host, self.port).await.map_err(|error| {
+            let is_local = tcp::is_local_error(&error);
             let kind = if is_local { HttpErrorKind::Local } else { HttpErrorKind::Connection };
             kind.with(format!("cannot connect: {error}"))
-        })?;
-
-        // Otherwise the request waits for the delayed ACK of the TLS handshake's last message.
-        let _ = stream.set_nodelay(true);
-        Ok(stream)
+        })
     }
 
     /// Asks this proxy for a tunnel to `target` (RFC 9110, CONNECT).

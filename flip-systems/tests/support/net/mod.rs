@@ -2,7 +2,7 @@
 
 use std::future::Future;
 use std::mem::zeroed;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -47,6 +47,31 @@ pub fn unshared(test: impl FnOnce() + Send + 'static) {
     if let Err(panic) = thread.join() {
         std::panic::resume_unwind(panic);
     }
+}
+
+/// Gives the calling thread, and the threads that it starts, this text as `/etc/hosts`. Call it
+/// within [`unshared`].
+pub fn set_hosts(text: &str) {
+    // SAFETY: unshare concerns the calling thread only, and takes no pointer.
+    let result = unsafe { libc::unshare(libc::CLONE_NEWNS) };
+    assert_eq!(result, 0, "unshare: {}", std::io::Error::last_os_error());
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let mount =
+        |arguments: &[&str]| assert!(Command::new("mount").args(arguments).status().unwrap().success());
+    mount(&["--make-rprivate", "/"]);
+    mount(&["--bind", file.path().to_str().unwrap(), "/etc/hosts"]);
+}
+
+/// Makes an address drop the packets of new connections while the result lives: it is a listener
+/// whose queue is full, and the connection that fills it.
+pub fn silence(address: SocketAddr) -> (socket2::Socket, TcpStream) {
+    use socket2::{Domain, Socket, Type};
+    let listener = Socket::new(Domain::for_address(address), Type::STREAM, None).unwrap();
+    listener.bind(&address.into()).unwrap();
+    listener.listen(0).unwrap();
+    (listener, TcpStream::connect(address).unwrap())
 }
 
 pub fn cable() {

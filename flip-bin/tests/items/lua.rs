@@ -311,6 +311,21 @@ fn plugins_hear_intentions_and_results_and_may_make_a_node_unfit() {
 }
 
 #[test]
+fn a_plugin_may_use_the_cluster_in_its_first_line() {
+    let plugin = "flip.set_fact('servers', #flip.members())";
+    // The start waits for `observe`, so a plugin that is loaded at once finds no running node.
+    let hook =
+        "return { alive = print, down = print, observe = function() flip.sleep(500) return false end }";
+    let (_dir, local) = cluster(
+        &[("count", plugin), ("job", hook)],
+        json!({"plugins": ["count"], "cluster": {"system": {"items": {"alive": "job", "down": "job", "data": ["x"]}}}}),
+    );
+    local.until_all(1, TIMEOUT, |status| {
+        status.members.iter().all(|member| member.facts.get("servers").is_some_and(|count| count == "3"))
+    });
+}
+
+#[test]
 #[ignore = "system"]
 fn hooks_by_hand_have_an_exit_code() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,6 @@
 //! Connects a node's scripts to its event loop: [`Handle`] implements their [`Host`].
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -19,7 +20,8 @@ impl Handle {
         request: impl Future<Output = Result<T, CommandError>> + Send + 'static,
     ) -> HostFuture<T> {
         if !self.is_running.load(Ordering::Acquire) {
-            return Box::pin(std::future::ready(Err("the daemon is still starting".to_owned())));
+            let why = "the daemon is still starting; in `observe` and `preflight`, call this with pcall";
+            return Box::pin(std::future::ready(Err(why.to_owned())));
         }
         Box::pin(async move { request.await.map_err(|error| error.to_string()) })
     }
@@ -44,5 +46,12 @@ impl Host for Handle {
 
     fn set_active(&self, active: bool, reason: String) -> HostFuture<()> {
         self.script_command(Command::SetActive { active, reason })
+    }
+
+    fn started(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async {
+            // A node that has ended is not starting either.
+            self.is_responsive().await;
+        })
     }
 }

@@ -25,6 +25,13 @@ pub trait Host: Send + Sync {
     /// Declares whether this node is fit for items, with a named reason. It gets no items while it
     /// is declared unfit for any reason.
     fn set_active(&self, active: bool, reason: String) -> HostFuture<()>;
+
+    /// Waits until the host's start is over, so that the other functions no longer fail for that
+    /// reason.
+    #[doc(hidden)]
+    fn started(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(std::future::ready(()))
+    }
 }
 
 /// Receives the lines that scripts write to the log.

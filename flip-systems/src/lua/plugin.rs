@@ -121,8 +121,8 @@ impl RunningPlugin {
 }
 
 impl Plugins {
-    /// Loads the plugins of these names and starts them. Errors in a plugin go to the log.
-    /// `timeout` limits each call of a handler or timer.
+    /// Loads the plugins of these names and starts them, as soon as the engine's node runs. Errors
+    /// in a plugin go to the log. `timeout` limits each call of a handler or timer.
     ///
     /// # Errors
     /// The name for which the engine has no script.
@@ -178,9 +178,16 @@ async fn run_plugin(
     shared: Arc<EngineContext>,
     script: Arc<Script>,
     timeout: Duration,
-    inbox: PluginInbox,
+    mut inbox: PluginInbox,
     loaded: Option<oneshot::Sender<Result<(), LoadFailure>>>,
 ) {
+    // The script's first line may use the cluster. Events wait in the inbox meanwhile.
+    tokio::select! {
+        biased;
+        () = shared.host.started() => {}
+        _ = &mut inbox.stop_request => return,
+    }
+
     match Plugin::load(shared, &script, timeout).await {
         Ok(plugin) => {
             if let Some(loaded) = loaded {

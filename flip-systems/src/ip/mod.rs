@@ -154,6 +154,8 @@ impl IpManager {
             state.reconcile_leftovers(remove_leftovers).map_err(kernel_error("list the addresses"))?;
         state.start_fence();
         state.enable_nonlocal_bind();
+        // The macvlans of an earlier run were not watched since it ended.
+        state.restore_sysctls();
 
         let listeners = FrameListener::for_conflicts(state.conflicts.addresses())
             .map_err(kernel_error("listen for conflicts"))?;

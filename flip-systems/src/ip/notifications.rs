@@ -124,6 +124,7 @@ impl IpManager {
             }
         }
 
+        state.announcer.invalidate_networks();
         state.restore_sysctls();
         self.report_macs_if_changed(&mut state);
         self.check_links(&mut state);

@@ -153,9 +153,8 @@ impl IpManager {
 
         let mut tasks = lock(&self.tasks);
         if let Some(monitor) = monitor {
-            // This replaces the monitor that ignored routes. The new one is already listening, so
-            // no change is missed.
-            tasks.monitor = Some(BackgroundTask::spawn(monitor.run(Arc::downgrade(self))));
+            // This replaces the monitor that ignored routes.
+            tasks.monitor = Some(BackgroundTask::spawn(monitor.resync_and_run(Arc::downgrade(self))));
             tasks.monitors_routes = true;
         }
         // The new sockets are already receiving, so no frame is missed.

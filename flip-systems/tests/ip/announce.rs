@@ -118,6 +118,29 @@ fn neighbours_in_its_subnet_are_told_each() {
 
 #[test]
 #[ignore = "system"]
+fn neighbours_in_a_new_subnet_are_told_though_its_notice_was_lost() {
+    in_namespace(|| async {
+        const IN_NEW_SUBNET: &str = "10.8.0.5";
+        ip("addr add 10.9.0.1/24 dev v0");
+        neighbour("10.9.0.99", 0x99);
+        neighbour("10.8.0.98", 0x98);
+        let mut wire = Wire::tap("v1");
+        let systems = systems(&[V4, IN_NEW_SUBNET], json!({}));
+        let tell =
+            |vip, to, last| frames::unicast_announcement(addr(vip), my_mac(), false, addr(to), mac(last));
+        alive(&systems, 0).await.unwrap();
+        seen(&mut wire, &tell(V4, "10.9.0.99", 0x99)).await;
+
+        // The report of the lost address shows that the kernel's lists were read again.
+        overrun(&format!("addr add 10.8.0.1/24 dev v0\naddr del {V4}/32 dev v0\n"));
+        assert_eq!(systems.drift().await, (item(0), false));
+        alive(&systems, 1).await.unwrap();
+        seen(&mut wire, &tell(IN_NEW_SUBNET, "10.8.0.98", 0x98)).await;
+    });
+}
+
+#[test]
+#[ignore = "system"]
 fn nobody_is_told_each_where_the_config_says_so() {
     in_namespace(|| async {
         ip("addr add 10.9.0.1/24 dev v0");

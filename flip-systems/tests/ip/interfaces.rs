@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use flip_core::config::{Config, IpItem, Ipv4Scope};
+use flip_systems::Registry;
 use flip_systems::internal::Systems;
 use tokio::time::timeout;
 
@@ -171,12 +172,69 @@ fn the_settings_of_its_link_are_kept_against_sysctl_files() {
     in_namespace(|| async {
         let systems = Systems::open(&with_mac(config("v0", &["10.9.0.5"]))).unwrap();
         alive(&systems, 0).await.unwrap();
-        let path = format!("/proc/sys/net/ipv4/conf/{}/rp_filter", own_links()[0]);
-        std::fs::write(&path, "1").unwrap();
-        while std::fs::read_to_string(&path).unwrap().trim() != "2" {
-            tokio::task::yield_now().await;
-        }
+        make_rp_filter_strict();
+        until_rp_filter_is_loose().await;
     });
+}
+
+#[test]
+#[ignore = "system"]
+fn the_settings_of_its_link_are_restored_though_the_notice_was_lost() {
+    in_namespace(|| async {
+        let systems = Systems::open(&with_mac(config("v0", &[V4]))).unwrap();
+        alive(&systems, 0).await.unwrap();
+        overrun("");
+        make_rp_filter_strict();
+        until_rp_filter_is_loose().await;
+    });
+}
+
+#[test]
+#[ignore = "system"]
+fn the_settings_of_its_link_are_restored_though_the_first_route_replaces_the_subscription() {
+    in_namespace(|| async {
+        let mut config = with_mac(config("v0", &[V4]));
+        let mut systems = Systems::open(&config).unwrap();
+        alive(&systems, 0).await.unwrap();
+
+        // The notice is still unread when the config changes.
+        make_rp_filter_strict();
+        config.systems[0].items.push(routed().systems[0].items[1].clone());
+        assert!(systems.adopt(&Registry::default(), &config).is_empty());
+        until_rp_filter_is_loose().await;
+    });
+}
+
+#[test]
+#[ignore = "system"]
+fn the_settings_of_a_link_that_an_earlier_run_left_are_restored() {
+    in_namespace(|| async {
+        let config = with_mac(config("v0", &[V4]));
+        let systems = Systems::open(&config).unwrap();
+        alive(&systems, 0).await.unwrap();
+        drop(systems);
+
+        make_rp_filter_strict();
+        let _systems = Systems::open(&config).unwrap();
+        until_rp_filter_is_loose().await;
+    });
+}
+
+fn rp_filter_path() -> String {
+    format!("/proc/sys/net/ipv4/conf/{}/rp_filter", own_links()[0])
+}
+
+fn make_rp_filter_strict() {
+    // The larger of the two values counts, and a new network may inherit that of the host.
+    std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "0").unwrap();
+    std::fs::write(rp_filter_path(), "1").unwrap();
+}
+
+async fn until_rp_filter_is_loose() {
+    let path = rp_filter_path();
+    while std::fs::read_to_string(&path).unwrap().trim() != "2" {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }
 
 #[test]

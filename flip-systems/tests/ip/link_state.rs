@@ -1,7 +1,6 @@
 //! The effects of link changes on the addresses on them, in separate network namespaces.
 
-use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use flip_core::id::ItemRef;
@@ -9,7 +8,9 @@ use flip_systems::internal::Systems;
 use flip_systems::system::SystemReport;
 use tokio::time::timeout;
 
-use crate::support::net::{V4, V6, Wire, alive, bound, cable, config, down, here, in_namespace, ip, item};
+use crate::support::net::{
+    V4, V6, Wire, alive, bound, cable, config, down, dropped, here, in_namespace, ip, item, overrun,
+};
 
 fn trouble(text: &str) -> SystemReport {
     SystemReport::Usable(Some(text.to_owned()))
@@ -106,26 +107,6 @@ fn what_is_wrong_at_the_start_is_told_before_anything_else() {
         assert_eq!(systems.try_next_report(), Some((item(1), trouble("v0 has no carrier"))));
         assert_eq!(systems.try_next_report(), None);
     });
-}
-
-/// Returns the number of messages that the kernel dropped for lack of room in a netlink socket of
-/// this network.
-fn dropped() -> u64 {
-    let text = std::fs::read_to_string("/proc/thread-self/net/netlink").unwrap();
-    text.lines().skip(1).filter_map(|line| line.split_whitespace().nth(8)?.parse::<u64>().ok()).sum()
-}
-
-/// Sends more notices than the socket can hold, with `last` at the end.
-fn overrun(last: &str) {
-    // Nobody reads them meanwhile: this is the only thread, and it waits for iproute2.
-    let mut batch = Command::new("ip").args(["-batch", "-"]).stdin(Stdio::piped()).spawn().unwrap();
-    let mut lines = String::new();
-    for n in 0..8_000 {
-        lines += &format!("addr add 10.1.{}.{}/32 dev lo\n", n / 250, n % 250);
-    }
-    batch.stdin.take().unwrap().write_all((lines + last).as_bytes()).unwrap();
-    assert!(batch.wait().unwrap().success());
-    assert!(dropped() > 0, "the test must overrun the socket");
 }
 
 #[test]

@@ -102,8 +102,12 @@ impl AnnouncerState {
     /// Invalidates the cached networks if an address with a prefix was added or deleted.
     pub(crate) fn on_address_change(&mut self, net: IpNet) {
         if has_subnet(net) {
-            self.networks = None;
+            self.invalidate_networks();
         }
+    }
+
+    pub(crate) fn invalidate_networks(&mut self) {
+        self.networks = None;
     }
 
     pub(crate) fn is_announcing(&self, address_index: usize) -> bool {

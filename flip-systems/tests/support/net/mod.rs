@@ -1,10 +1,11 @@
 //! A separate network for each test, and the ip system in it.
 
 use std::future::Future;
+use std::io::Write as _;
 use std::mem::zeroed;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use flip_core::config::{Config, Interface, IpItem, Item, Server, System};
@@ -99,6 +100,26 @@ pub fn bound(interface: &str, address: &str) -> Vec<Value> {
     let all = ip_json(&format!("-d addr show dev {interface}"));
     let addresses = all[0]["addr_info"].as_array().unwrap();
     addresses.iter().filter(|a| a["local"] == address).cloned().collect()
+}
+
+/// Returns the number of messages that the kernel dropped for lack of room in a netlink socket of
+/// this network.
+pub fn dropped() -> u64 {
+    let text = std::fs::read_to_string("/proc/thread-self/net/netlink").unwrap();
+    text.lines().skip(1).filter_map(|line| line.split_whitespace().nth(8)?.parse::<u64>().ok()).sum()
+}
+
+/// Sends more notices than the socket can hold, with `last` at the end.
+pub fn overrun(last: &str) {
+    // Nobody reads them meanwhile: this is the only thread, and it waits for iproute2.
+    let mut batch = Command::new("ip").args(["-batch", "-"]).stdin(Stdio::piped()).spawn().unwrap();
+    let mut lines = String::new();
+    for n in 0..8_000 {
+        lines += &format!("addr add 10.1.{}.{}/32 dev lo\n", n / 250, n % 250);
+    }
+    batch.stdin.take().unwrap().write_all((lines + last).as_bytes()).unwrap();
+    assert!(batch.wait().unwrap().success());
+    assert!(dropped() > 0, "the test must overrun the socket");
 }
 
 pub fn give_up(capability: CapabilitySet) {

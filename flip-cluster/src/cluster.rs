@@ -159,9 +159,10 @@ impl Cluster {
     /// port is free afterwards. If the future is dropped, the process still leaves.
     ///
     /// # Errors
-    /// If a handler has failed or was dropped before it had finished, the handover took too long,
-    /// or this member had stopped before because of an error. It is no member afterwards in any
-    /// case.
+    /// If the handover took too long, or this member had stopped before because of an error. Also
+    /// if a handler of [`SystemBuilder::run`](crate::SystemBuilder::run) has failed or was dropped
+    /// before it had finished; for other handlers, that is only logged. This process is no member
+    /// afterwards in any case.
     pub async fn leave(&self) -> Result<(), Error> {
         self.0.leave().await
     }

@@ -30,7 +30,8 @@ pub enum ErrorKind {
     TimedOut,
     /// This process is no longer a member.
     Stopped,
-    /// This process has left, but a handler has failed or was dropped before it had finished.
+    /// This process has left, but a handler of [`SystemBuilder::run`](crate::SystemBuilder::run)
+    /// has failed or was dropped before it had finished.
     Unfinished,
 }
 

@@ -125,37 +125,38 @@ impl<T: Item> SystemBuilder<T> {
     /// item. This one tries again after 30 s, and then doubles that pause up to 8 minutes. If no
     /// other member can take the item, the pause grows from 1 s to 30 s.
     ///
+    /// [`Cluster::leave`] fails if a handler that it revokes fails, or does not return within its
+    /// [`grace`](Self::grace).
+    ///
     /// # Errors
     /// As [`Cluster::shards`] and [`Cluster::spread`], if a time is longer than a day, and if this
     /// process runs another [version](Self::replaces) of the system.
     pub async fn run<F, E>(
-        self,
+        mut self,
         handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
     ) -> Result<System<T>, Error>
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Display,
     {
-        let handler: Handler = Arc::new(move |item, grant| {
-            let run = handler(Lease { item: item.parse().ok()?, grant });
-            Some(Box::pin(async { run.await.map_err(|error| error.to_string()) }))
-        });
-        self.declare(Some(handler)).await
+        self.limits.must_finish = true;
+        self.declare(Some(erase_types(handler))).await
     }
 
-    /// Like [`Self::run`], for a handler that returns no error.
+    /// Like [`Self::run`], for a handler that returns no error, and may leave its end to flip: to
+    /// drop it does not fail [`Cluster::leave`].
     pub(crate) async fn run_infallible<F: Future<Output = ()> + Send + 'static>(
         self,
         handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
     ) -> Result<System<T>, Error> {
-        self.run(move |lease| {
+        let handler = erase_types(move |lease| {
             let run = handler(lease);
             async {
                 run.await;
                 Ok::<(), std::convert::Infallible>(())
             }
-        })
-        .await
+        });
+        self.declare(Some(handler)).await
     }
 
     /// Lets this member know the owners without getting any item, as a gateway needs. It adds
@@ -188,6 +189,18 @@ impl<T: Item> SystemBuilder<T> {
 
         System::declare(&agent, &name, kind, items, handler, limits, replaces.as_deref()).await
     }
+}
+
+/// Wraps the program's handler for the agent, which knows items and errors only as text.
+fn erase_types<T: Item, F, E>(handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static) -> Handler
+where
+    F: Future<Output = Result<(), E>> + Send + 'static,
+    E: Display,
+{
+    Arc::new(move |item, grant| {
+        let run = handler(Lease { item: item.parse().ok()?, grant });
+        Some(Box::pin(async { run.await.map_err(|error| error.to_string()) }))
+    })
 }
 
 impl<T> fmt::Debug for SystemBuilder<T> {

@@ -1,5 +1,6 @@
 //! Handlers that fail, resign, or do not finish.
 
+use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -158,6 +159,30 @@ async fn a_flush_that_fails_fails_the_leave() {
 
     let error = cluster.leave().await.unwrap_err();
     assert_eq!(error.to_string(), "the handler of billing/billing has failed: no space left");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_handler_of_run_fails_the_leave_by_ignoring_its_revocation() {
+    for has_run in [false, true] {
+        let (net, warnings) = (network(8), Warnings::collect());
+        let cluster = member(&net, 1).seeds([""]).join().await.unwrap();
+        let _billing = cluster.singleton("billing", |_| pending()).await.unwrap();
+        let _carts = cluster.shards("carts", 2, |_| pending()).await.unwrap();
+        let _feeds = cluster.spread("feeds", ["news".to_owned()], |_| pending()).await.unwrap();
+        if has_run {
+            cluster.system("mail").run(|_| pending::<Result<(), String>>()).await.unwrap();
+        }
+        until(secs(30), "it serves all items", || cluster.health().is_ready).await;
+
+        let error = cluster.leave().await.err().map(|error| error.to_string());
+
+        let dropped = "was dropped 10s after its lease was revoked";
+        assert!(warnings.contains(dropped), "{warnings:?}");
+        assert_eq!(error.is_some(), has_run, "{error:?}");
+        if let Some(error) = error {
+            assert!(error.starts_with(&format!("the handler of mail/mail {dropped}")), "{error}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
-use flip::{Cluster, ErrorKind, Lease, Shard, Token};
+use flip::{Cluster, Lease, Shard, Token};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -52,8 +52,7 @@ async fn a_leader_may_flush_for_longer_than_a_lease_but_not_for_ever() {
         let mut steps = elect(&all, secs(flush)).await;
         let (leader, _, token) = next(&mut steps).await;
         assert!(timeout(secs(20), steps.recv()).await.is_err(), "the leader stays");
-        let left = all[leader].leave().await;
-        assert_eq!(left.err().map(|error| error.kind()), (flush > 10).then_some(ErrorKind::Unfinished));
+        all[leader].leave().await.unwrap();
         for step in expected {
             assert_eq!(next(&mut steps).await, (leader, *step, token));
         }

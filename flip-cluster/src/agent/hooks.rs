@@ -20,9 +20,9 @@ use flip_core::internal::{NodeInput, is_shard_of};
 use flip_core::{HookAction, HookCall, Node, Time};
 use flip_runtime::driver::Driver;
 
-use super::Agent;
 use super::task::HandlerTask;
 use super::warm_ups::WarmUp;
+use super::{Agent, HandlerLimits};
 use crate::error::{Error, ErrorKind, HandlerError};
 use crate::lease::{HandlerEvent, HandlerReport};
 
@@ -41,6 +41,7 @@ pub(crate) struct Release {
     item: ItemId,
     hook: u64,
     result: Result<(), HandlerError>,
+    must_finish: bool,
 }
 
 impl Agent {
@@ -98,11 +99,12 @@ impl Agent {
         let Some(task) = self.handlers.get_mut(item) else { return HookProgress::Done(Ok(())) };
 
         let declared = self.systems.get(&config.systems[call.item.system].name);
-        let grace = declared.and_then(|declared| declared.limits.grace).unwrap_or(call.timeout);
-        let ended = task.revoke(may_finish.then_some(grace));
+        let HandlerLimits { grace, must_finish, .. } =
+            declared.map(|declared| declared.limits).unwrap_or_default();
+        let ended = task.revoke(may_finish.then_some(grace.unwrap_or(call.timeout)));
 
         let hook = call.id;
-        self.releases.spawn(async move { Release { item, hook, result: ended.await } });
+        self.releases.spawn(async move { Release { item, hook, result: ended.await, must_finish } });
         HookProgress::Pending
     }
 
@@ -113,13 +115,13 @@ impl Agent {
         let releases: Vec<_> = std::iter::once(first).chain(others).take(MAX_RESULTS_PER_TURN).collect();
 
         let mut unfinished = UnfinishedHandlers::default();
-        for Release { item, hook, result } in releases {
+        for Release { item, hook, result, must_finish } in releases {
             if let Err(error) = result {
                 let name = full_name(&driver.node, item);
                 unfinished.add(&name, &error);
                 // The local summary is only logged. The agent's own summary collects the failures
-                // since this member began to leave.
-                if driver.node.is_leaving() {
+                // that `leave` returns.
+                if must_finish && driver.node.is_leaving() {
                     self.unfinished.add(&name, &error);
                 }
             }

@@ -46,11 +46,13 @@ impl SystemView {
     }
 }
 
-/// How long the handlers of a system may take to stop and to start, if the program has said so.
+/// What the program demands of a system's handlers when they stop and start.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct HandlerLimits {
     pub(crate) grace: Option<Duration>,
     pub(crate) warm_up: Option<Duration>,
+    /// True if `leave` fails when a handler fails or is dropped. Otherwise that is only logged.
+    pub(crate) must_finish: bool,
 }
 
 /// The agent's state of one system.

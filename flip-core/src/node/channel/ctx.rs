@@ -160,6 +160,12 @@ impl Ctx {
         (self.config.timing.window() * 3).max(Duration::from_secs(1))
     }
 
+    /// Returns an estimate of the seconds since 1970. The generation is at least the wall clock at
+    /// the start, in milliseconds, so adding the uptime gives the present time.
+    pub(crate) fn wall_clock_seconds(&self) -> u64 {
+        self.generation / 1000 + self.now.since(self.started).as_secs()
+    }
+
     pub(crate) fn is_large_cluster(&self) -> bool {
         self.config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS
     }

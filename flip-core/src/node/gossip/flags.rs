@@ -9,6 +9,10 @@
 //! where it overrides older copies. A change is sent to all servers three times, and the periodic
 //! comparison of digests repairs what is still lost.
 //!
+//! The version of a drained flag is at least the wall clock in seconds. So of two commands on
+//! servers that have not heard of each other's, the later one wins. An unclean flag only counts its
+//! changes, because a confirmation must not clear a failure that the operator has not seen.
+//!
 //! A flag names its server by the *short id*, 16 bits of a hash, which may change with the config.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +73,9 @@ impl Gossip {
         let item = item.map(|id| id.0);
         let version =
             self.flags.by_subject.get(&FlagSubject { server, item }).map_or(0, |value| value.version);
-        let flag = Flag { server, item, version: version.saturating_add(1), set };
+        // A clock that does not fit is ignored, because no version could follow the highest one.
+        let clock = if item.is_none() { u32::try_from(cx.wall_clock_seconds()).unwrap_or(0) } else { 0 };
+        let flag = Flag { server, item, version: version.saturating_add(1).max(clock), set };
 
         self.flags.retransmits_left = 2;
         self.merge_flags(cx, &[flag]);
@@ -176,12 +182,13 @@ impl Gossip {
     /// Sets the drained flag of a server. Returns the answer for the operator.
     pub(crate) fn drain(&mut self, cx: &mut Ctx, members: &Membership, id: &str) -> Result<String, String> {
         let server = cx.config.server_called(id)?;
-        if self.is_drained(cx, server) {
-            return Ok(format!("{id} is already drained"));
-        }
+        let was_drained = self.is_drained(cx, server);
 
+        // As in `undrain`, the version is raised even if the value stays.
         self.set_flag(cx, members, server, None, true);
-        if cx.config.rules.drained_as_last_resort {
+        if was_drained {
+            Ok(format!("{id} is already drained"))
+        } else if cx.config.rules.drained_as_last_resort {
             Ok(format!(
                 "{id} is drained: until you run `flip undrain {id}`, it holds only items that no other \
                  server can"
@@ -200,7 +207,7 @@ impl Gossip {
         let was_drained = self.is_drained(cx, server);
 
         // A server that is down may have "drained" on its disk, so an undrain always raises the
-        // version. A drain of the same version, which this server has never heard of, still wins.
+        // version.
         self.set_flag(cx, members, server, None, false);
         if was_drained {
             Ok(format!("{id} is eligible for items again"))
@@ -343,6 +350,7 @@ mod tests {
     use crate::io::{Command, Input, Output};
     use crate::node::{Node, Start};
     use crate::testing;
+    use crate::testing::cluster::{MS, TestCluster};
 
     fn config(ids: &[&str]) -> Config {
         let mut config = testing::config("a", "a");
@@ -385,6 +393,35 @@ mod tests {
         flags.merge(&flag);
 
         assert!(!flags.is_set(second.my().short.0, None));
+    }
+
+    #[test]
+    fn the_later_command_wins_although_its_server_has_missed_the_earlier_one() {
+        let set_drained = |cluster: &mut TestCluster, node: usize, is_drained: bool| {
+            let server = "c".to_owned();
+            let command = if is_drained { Command::Drain { server } } else { Command::Undrain { server } };
+            cluster.feed(node, Input::Command { asker: 1, command });
+            cluster.run(MS(3000));
+        };
+
+        for (at_first, later) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+            cluster.run(MS(1000));
+            if at_first {
+                set_drained(&mut cluster, 0, true);
+            }
+
+            cluster.cut[2] = true;
+            set_drained(&mut cluster, 2, !later);
+            set_drained(&mut cluster, 0, later);
+            cluster.cut[2] = false;
+            cluster.run(MS(20_000));
+
+            for node in &cluster.nodes {
+                let base = &node.parts.base;
+                assert_eq!(base.gossip.is_drained(&base.cx, 2), later, "drained at first: {at_first}");
+            }
+        }
     }
 
     #[test]

@@ -241,7 +241,5 @@ impl VoterAgreement {
 
 /// Returns the seconds since 1970, as far as they can be the number of a set.
 pub(super) fn wall_clock_seconds(cx: &Ctx) -> u64 {
-    // The generation, which identifies this run of the daemon, is at least the wall clock at its
-    // start, in milliseconds. Adding the uptime gives the present time.
-    (cx.generation / 1000 + cx.now.since(cx.started).as_secs()).min(MAX_FOUNDING_NUMBER)
+    cx.wall_clock_seconds().min(MAX_FOUNDING_NUMBER)
 }

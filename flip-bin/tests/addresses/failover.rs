@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 
 use flip_core::event::ItemState;
 use flip_core::internal::outages::{Outage, OutageReport};
+use flip_core::record::Record;
 use flip_core::status::{ItemStatus, MemberState, Status};
-use flip_tests::cluster::{Cluster, ClusterSpec};
+use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::lab::{Lab, Who, vip};
 use flip_tests::probe::{Holders, Probe, wait_held};
 use flip_tests::until::{until, until_logged};
 use serde_json::json;
 
-use crate::support::{TIMEOUT, flip};
+use crate::support::{TIMEOUT, flip, http};
 
 /// Longer than any rule of profile `fast` waits, for tests in which nothing must happen.
 const LONG: Duration = Duration::from_secs(4);
@@ -38,17 +39,80 @@ fn state(status: &Status, server: usize) -> MemberState {
     status.members[server].state
 }
 
-/// Returns the present length of the logs of the first `hosts` servers.
-fn log_lengths(cluster: &Cluster, hosts: usize) -> Vec<usize> {
-    (0..hosts).map(|n| cluster.log(n).len()).collect()
+/// Returns all events of a daemon since its start. Its log would leave out repeated stalls.
+fn events(cluster: &Cluster, n: usize) -> Vec<Record> {
+    let request = http::request("GET", "/v1/events?from=0&follow=false", &[], None);
+    let answer = http::exchange(http::by_socket(&cluster.socket(n)), &request);
+    assert_eq!(answer.code, 200, "{}", answer.body);
+
+    let records = answer.body.lines().filter_map(|line| line.strip_prefix("data: "));
+    records.map(|json| serde_json::from_str(json).expect(json)).collect()
 }
 
-/// Checks that none of those servers has declared another one down since then. On a busy machine,
-/// a daemon may stall for longer than `PING_TIMEOUT` while the cluster starts.
-fn assert_nobody_fell(cluster: &Cluster, log_lengths: &[usize]) {
-    for (n, length) in log_lengths.iter().enumerate() {
-        let log = cluster.log(n);
-        assert!(!log[*length..].contains("member is down"), "h{n}:\n{log}");
+/// Returns whether an event of a daemon shows that it did not run shortly before a verdict on it.
+fn explains_verdict(event: &Record, verdict: &Record) -> bool {
+    let absent_since = match &*event.kind {
+        "stalled" => event.wall_ms - event.late_ms.unwrap() as u64,
+        // A server that was never seen has the generation 0.
+        "started" if verdict.generation == Some(0) => 0,
+        _ => return false,
+    };
+    // A verdict needs silence for `PING_TIMEOUT`. As much again allows for slow voters.
+    let silent_since = verdict.wall_ms - 2 * PING_TIMEOUT.as_millis() as u64;
+    absent_since <= verdict.wall_ms && silent_since <= event.wall_ms
+}
+
+/// Returns the verdicts, known to the first `hosts` servers, on daemons that were running at the
+/// time. `events` has those of each daemon.
+fn verdicts_on_running_daemons(events: &[Vec<Record>], hosts: usize) -> Vec<&Record> {
+    let is_verdict = |event: &&Record| event.kind == "member_down";
+    let mut found = Vec::new();
+    for verdict in events[..hosts].iter().flatten().filter(is_verdict) {
+        // This server may have heard of it late.
+        let copies = events.iter().flatten().filter(is_verdict);
+        let first = copies
+            .filter(|copy| copy.server == verdict.server && copy.generation == verdict.generation)
+            .min_by_key(|copy| copy.wall_ms)
+            .unwrap();
+
+        let subject = (0..events.len()).find(|n| verdict.server == Some(name(*n))).unwrap();
+        if !events[subject].iter().any(|event| explains_verdict(event, first)) {
+            found.push(verdict);
+        }
+    }
+    found
+}
+
+/// Checks that the first `hosts` servers know of no false verdict since their start. On a busy
+/// machine a daemon may start late or stall, and is then rightly declared down.
+fn assert_no_false_verdict(cluster: &Cluster, hosts: usize) {
+    let all = 0..cluster.lab().hosts();
+    let events: Vec<_> = all.clone().map(|n| events(cluster, n)).collect();
+
+    let found: Vec<_> = verdicts_on_running_daemons(&events, hosts).into_iter().map(Record::line).collect();
+    let logs: Vec<_> = all.map(|n| cluster.log(n)).collect();
+    assert!(found.is_empty(), "{found:?}\n{}", logs.join("\n---\n"));
+}
+
+#[test]
+fn only_a_stall_or_a_late_start_at_that_time_explains_a_verdict() {
+    let event = |kind: &'static str, wall_ms| Record { kind: kind.into(), wall_ms, ..Record::default() };
+    let stall =
+        |from: u32, to: u32| Record { late_ms: Some((to - from).into()), ..event("stalled", to.into()) };
+
+    for (generation, evidence, is_explained) in [
+        (7, stall(9_800, 10_300), true),
+        (7, stall(9_700, 9_990), true),
+        (7, stall(5_000, 5_500), false),
+        (7, stall(10_100, 10_500), false),
+        (0, event("started", 10_500), true),
+        (0, event("started", 9_000), false),
+        (7, event("started", 9_900), false),
+    ] {
+        let verdict =
+            |at| Record { server: Some(name(2)), generation: Some(generation), ..event("member_down", at) };
+        let events = [vec![verdict(12_000)], vec![verdict(10_000)], vec![evidence]];
+        assert_eq!(verdicts_on_running_daemons(&events, 1).is_empty(), is_explained, "{:?}", events[2]);
     }
 }
 
@@ -246,14 +310,13 @@ fn an_address_that_comes_with_a_restart_was_not_missed_before() {
 #[ignore = "system"]
 fn nothing_moves_when_everybody_is_alone() {
     let cluster = cluster(3, 2);
-    let healthy_at = log_lengths(&cluster, 3);
     let holders = Holders::start(cluster.lab()).unwrap();
     cluster.lab().partition(&[&[0], &[1], &[2]], 0).unwrap();
     for n in 0..3 {
         cluster.wait_for(n, TIMEOUT, |status| !status.has_quorum).unwrap();
     }
     std::thread::sleep(LONG);
-    assert_nobody_fell(&cluster, &healthy_at);
+    assert_no_false_verdict(&cluster, 3);
     cluster.lab().heal().unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
     let held = holders.stop().unwrap();
@@ -299,7 +362,6 @@ fn only_the_majority_moves_and_the_views_meet_again() {
 #[ignore = "system"]
 fn one_accuser_removes_nobody() {
     let cluster = cluster(3, 2);
-    let healthy_at = log_lengths(&cluster, 3);
     let (probe, holders) =
         (Probe::start(cluster.lab(), vip(0), EACH).unwrap(), Holders::start(cluster.lab()).unwrap());
     let cut = probe.mark();
@@ -308,7 +370,7 @@ fn one_accuser_removes_nobody() {
     std::thread::sleep(LONG);
     let end = probe.mark();
     let (seen, held) = (probe.stop().unwrap(), holders.stop().unwrap());
-    assert_nobody_fell(&cluster, &healthy_at);
+    assert_no_false_verdict(&cluster, 3);
     assert_eq!(held.timeline(vip(0)).len(), 1);
     assert_eq!(seen.outage(cut, end), Duration::ZERO);
     cluster.lab().heal().unwrap();
@@ -319,7 +381,6 @@ fn one_accuser_removes_nobody() {
 #[ignore = "system"]
 fn a_deaf_host_is_replaced_and_accuses_nobody() {
     let cluster = cluster(3, 2);
-    let healthy_at = log_lengths(&cluster, 1);
     cluster.lab().deafen(0).unwrap();
     cluster.wait_settled_among(&[1, 2], TIMEOUT).unwrap();
     std::thread::sleep(LONG / 2);
@@ -330,7 +391,7 @@ fn a_deaf_host_is_replaced_and_accuses_nobody() {
             "it can send, and serves nobody"
         );
     }
-    assert_nobody_fell(&cluster, &healthy_at);
+    assert_no_false_verdict(&cluster, 1);
     cluster.lab().mend(0).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
 }
@@ -339,7 +400,6 @@ fn a_deaf_host_is_replaced_and_accuses_nobody() {
 #[ignore = "system"]
 fn a_frozen_daemon_comes_back_as_a_new_generation() {
     let mut cluster = cluster(3, 2);
-    let healthy_at = log_lengths(&cluster, 1);
     let before = cluster.status(0).unwrap().generation;
     cluster.stop(0).unwrap();
     cluster.wait_settled(TIMEOUT).unwrap();
@@ -351,14 +411,13 @@ fn a_frozen_daemon_comes_back_as_a_new_generation() {
     // The daemon was suspended, so it knows that the missing answers prove nothing about the
     // others.
     until_logged(&cluster, &[0], &["paused, suspended or starved of CPU time"], TIMEOUT);
-    assert_nobody_fell(&cluster, &healthy_at);
+    assert_no_false_verdict(&cluster, 3);
 }
 
 #[test]
 #[ignore = "long"]
 fn a_fifth_of_all_datagrams_lost_for_a_minute_moves_nothing() {
     let cluster = cluster(3, 2);
-    let healthy_at = log_lengths(&cluster, 3);
     let holders = Holders::start(cluster.lab()).unwrap();
     cluster.lab().loss(20).unwrap();
     std::thread::sleep(Duration::from_secs(60));
@@ -367,7 +426,7 @@ fn a_fifth_of_all_datagrams_lost_for_a_minute_moves_nothing() {
     for k in 0..2 {
         assert_eq!(held.timeline(vip(k)).len(), 1, "{:?}", held.timeline(vip(k)));
     }
-    assert_nobody_fell(&cluster, &healthy_at);
+    assert_no_false_verdict(&cluster, 3);
     cluster.wait_healthy(TIMEOUT).unwrap();
 }
 

@@ -181,6 +181,10 @@ fn who_cannot_join_is_told_why() {
     let said = refused(&local, &d, &["--join", &nobody, "--join-timeout", "3"]);
     assert!(said.contains("If the cluster does not exist yet, bootstrap it"), "{said}");
     assert!(said.contains("only on its own address, not on a virtual one"), "{said}");
+    let port = free_port();
+    let lonely = file(&local, "l", json!({ "port": port }));
+    let said = refused(&local, &lonely, &["--join", &format!("127.0.0.1:{port}"), "--join-timeout", "1"]);
+    assert!(said.contains("That is this server itself") && !said.contains("virtual"), "{said}");
     let unknown = file(&local, "u", json!({ "systems": ["itemz"] }));
     let said = refused(&local, &unknown, &["--join", &by_a, "--join-timeout", "1"]);
     assert!(said.contains("did you mean \"items\"?"), "{said}");

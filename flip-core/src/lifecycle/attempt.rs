@@ -27,7 +27,7 @@ const TIMEOUT_MESSAGE: &str = "timed out waiting for the member to add this serv
 
 pub(super) struct Attempt {
     joiner: Joiner,
-    member: SocketAddr,
+    pub(super) member: SocketAddr,
     started_at: Time,
     /// A member that is still working on the request is not asked again after this time.
     deadline: Option<Time>,

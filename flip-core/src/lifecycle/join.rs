@@ -26,6 +26,10 @@ const NO_CLUSTER_HINT: &str = ". If the cluster does not exist yet, bootstrap it
 /// Added if a host refuses the connection, as the holder of a virtual address does.
 const REFUSED_HINT: &str = ". A member listens only on its own address, not on a virtual one";
 
+/// Added instead if that host is this one.
+const OWN_ADDRESS_HINT: &str = ". That is this server itself, and it has found no other address: start a \
+ member, or correct `join`";
+
 /// The end of a phase that gets a catalog.
 pub(super) type JoinResult = Result<Box<Catalog>, JoinError>;
 
@@ -98,7 +102,8 @@ impl JoinRounds {
             }
             (State::Attempting(attempt), input) => {
                 let end = attempt.handle(cx, input)?;
-                self.on_attempt_end(cx, end)
+                let member = attempt.member;
+                self.on_attempt_end(cx, member, end)
             }
             _ => None,
         }
@@ -150,7 +155,12 @@ impl JoinRounds {
         None
     }
 
-    fn on_attempt_end(&mut self, cx: &mut Context, end: AttemptEnd) -> Option<JoinResult> {
+    fn on_attempt_end(
+        &mut self,
+        cx: &mut Context,
+        member: SocketAddr,
+        end: AttemptEnd,
+    ) -> Option<JoinResult> {
         match end {
             AttemptEnd::Joined(catalog) => Some(Ok(catalog)),
             AttemptEnd::Refused(why) => Some(Err(JoinError::Failed(why))),
@@ -162,7 +172,8 @@ impl JoinRounds {
             AttemptEnd::Unreachable { mut why, is_refused } => {
                 // The hints are worded for the daemon, not for a program that embeds flip.
                 if is_refused && !cx.is_library {
-                    why.push_str(REFUSED_HINT);
+                    let is_own = member == self.target.config.my().addr;
+                    why.push_str(if is_own { OWN_ADDRESS_HINT } else { REFUSED_HINT });
                 }
                 if self.last_round_was_silent && !cx.is_library {
                     why.push_str(NO_CLUSTER_HINT);

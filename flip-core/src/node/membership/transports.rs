@@ -146,11 +146,15 @@ impl Membership {
 
     /// Returns which protocol is blocked between this node and a server.
     pub(crate) fn blocked_transport(&self, cx: &Ctx, server: usize) -> Option<Transport> {
+        let heard = self.are_datagrams_arriving(cx, server);
+        // Refused datagrams have hints of their own.
+        if !heard && cx.channel.refused.has_any_from(server) {
+            return None;
+        }
         if let Some(blocked) = cx.channel.paths.udp_diagnosis(cx.addr_of(server), cx.now) {
             return Some(blocked);
         }
 
-        let heard = self.are_datagrams_arriving(cx, server);
         // TCP uses the first network, whose failure has a hint of its own.
         if heard && cx.channel.paths.uses_secondary(cx.addr_of(server)) {
             return None;
@@ -159,12 +163,19 @@ impl Membership {
         if heard && self.pings.loss(server) >= limits::HIGH_LOSS_THRESHOLD {
             return None;
         }
-        // Refused datagrams have hints of their own.
-        if !heard && (cx.channel.refused.has_any_from(server) || self.has_left(server)) {
+        if !heard && self.has_left(server) {
             return None;
         }
 
         cx.channel.transports.get(&server)?.blocked(heard)
+    }
+
+    /// Returns whether a server is not heard, although a daemon has accepted the latest streams to
+    /// it.
+    pub(crate) fn accepts_only_streams(&self, cx: &Ctx, server: usize) -> bool {
+        let heard = self.are_datagrams_arriving(cx, server);
+        let by_streams = cx.channel.transports.get(&server).and_then(|state| state.blocked(heard));
+        by_streams == Some(Transport::UdpOrRefused) && self.blocked_transport(cx, server).is_some()
     }
 
     /// Reports the path to a server if it has become blocked, or passes again.

@@ -141,7 +141,11 @@ impl Accident {
         let living: Vec<_> = wanted.members.iter().copied().filter(|at| !machines.is_gone(*at)).collect();
         let is_there = |at: &usize| living.contains(at);
         match self {
-            Self::Burns(at) if is_there(at) && living.len() > 1 => {
+            // Nothing could bring back a cluster whose config has burnt with its last machine.
+            Self::Burns(at)
+                if is_there(at)
+                    && living.iter().any(|other| other != at && machines.knows_cluster(*other)) =>
+            {
                 machines.fleet.power_off(*at);
                 machines.fleet.machines[*at].is_gone = true;
                 format!("{} burns down", MACHINE_IDS[*at])

@@ -96,6 +96,11 @@ impl AdminCluster {
         self.fleet.machines[at].is_gone
     }
 
+    /// Returns whether a machine has the cluster's config. The spare's file has only a seed.
+    pub(super) fn knows_cluster(&self, at: usize) -> bool {
+        at != SPARE_MACHINE || self.fleet.machines[at].disk.catalog().is_some()
+    }
+
     /// Switches a machine off and on.
     pub(super) fn reboot(&mut self, at: usize) {
         self.fleet.power_off(at);

@@ -117,10 +117,12 @@ impl Observer<'_> {
             Liveness::Up | Liveness::Left => return false,
         };
 
-        // A server whose datagrams are refused has a hint of its own.
+        // A server runs if its datagrams are refused, or if it accepts streams. Both have hints of
+        // their own.
         !cx.config.servers[server].retired
             && now.since(since) >= MISSING_SERVER_HINT_DELAY
             && !cx.channel.refused.has_recent_from(server, now)
+            && !members.accepts_only_streams(cx, server)
     }
 
     /// Returns a hint if a server was never heard, and its address and this one's cannot reach each

@@ -1,0 +1,47 @@
+//! Accidents after which the simulated admin once got a wrong hint, or none.
+
+use std::time::Duration;
+
+use flip_core::catalog::Edit;
+use flip_core::sim::{Accident, AdminCase};
+
+/// Plays accidents, each with its pause in milliseconds. Returns the story of the repair.
+fn repair<const N: usize>(seed: u64, accidents: [(Accident, u64); N]) -> String {
+    let accidents = accidents.map(|(accident, pause)| (accident, Duration::from_millis(pause))).into();
+    let outcome = AdminCase { seed, accidents }.run();
+
+    let story = outcome.story.join("\n");
+    assert!(outcome.violations.is_empty(), "{:?}\n{story}", outcome.violations);
+    story
+}
+
+/// A reload undoes the move of a. So b refuses its datagrams, but accepts its TCP connections.
+#[test]
+fn no_hint_suggests_to_remove_a_server_that_accepts_connections() {
+    let remove = |at, id: &str| Accident::Edited(at, Edit::RemoveServer { id: id.into() });
+    let accidents = [
+        (remove(1, "b"), 1375),
+        (Accident::Moves(0, 54), 1116),
+        (remove(2, "c"), 392),
+        (Accident::Reloads(0, vec!["x", "y", "w"]), 3909),
+        (Accident::Burns(2), 995),
+    ];
+
+    let story = repair(5534, accidents);
+    assert!(story.contains("run `flip server set a ip=10.0.0.54`"), "{story}");
+}
+
+/// The spare cannot join without a quorum, so b has the only copy of the config, and must not burn.
+#[test]
+fn hints_lead_from_the_last_member_and_a_waiting_spare_to_a_cluster() {
+    let accidents = [
+        (Accident::Burns(2), 753),
+        (Accident::Burns(0), 3296),
+        (Accident::Grows(1), 3508),
+        (Accident::Burns(1), 3394),
+    ];
+
+    let story = repair(4509, accidents);
+    assert!(story.contains("server d added") && story.contains("--force"), "{story}");
+    assert!(!story.contains("b burns down"), "{story}");
+}

@@ -297,13 +297,17 @@ impl Builder {
     /// # Panics
     /// When [`Builder::generation`] was zero, which is reserved for "never seen".
     pub async fn start(self) -> Result<Flip, Error> {
-        let builder = self.bind().await?;
+        self.bind().await?.open()
+    }
+
+    /// Opens the systems of a bound node. The caller's crate would compile an `async fn` again.
+    fn open(self) -> Result<Flip, Error> {
         let Self { config, mut registry, checks: mut check_scripts, program, ports, handle, inbox, .. } =
-            builder;
+            self;
 
         // With the validator, the node asks the scripts whether they accept an edit of the config.
-        let validator = builder.engine.as_ref().map(|engine| engine.validator());
-        if let Some(engine) = builder.engine {
+        let validator = self.engine.as_ref().map(|engine| engine.validator());
+        if let Some(engine) = self.engine {
             if check_scripts.is_none() {
                 check_scripts = Some(Arc::new(LuaChecks::new(Arc::clone(&engine), Arc::clone(&config))));
             }
@@ -323,13 +327,11 @@ impl Builder {
         };
         let checks = Checks::new(Arc::clone(&config), check_scripts).map_err(Error::Checks)?;
 
-        let mut node = match builder.restored {
+        let mut node = match self.restored {
             Some(restored) => restored,
-            None => {
-                RestoredNode { setup: builder.state.into_setup(&config, program.is_global())?, store: None }
-            }
+            None => RestoredNode { setup: self.state.into_setup(&config, program.is_global())?, store: None },
         };
-        node.setup.host.retained_privileges = builder.retained_privileges;
+        node.setup.host.retained_privileges = self.retained_privileges;
         node.setup.host.validator = validator;
 
         let sockets = HostSockets::new(port, listener)

@@ -19,6 +19,7 @@ mod hooks;
 mod requests;
 
 use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -175,7 +176,18 @@ impl EventLoop {
     }
 
     /// Runs until the node has left.
-    pub(super) async fn run(
+    ///
+    /// The body of an `async fn` is compiled by the crate that polls it. Behind this box, a program
+    /// that embeds a node does not compile the loop again at each of its builds.
+    pub(super) fn run(
+        self,
+        restored: RestoredNode,
+        sockets: HostSockets,
+    ) -> Pin<Box<dyn Future<Output = Result<NodeExit, Error>> + Send>> {
+        Box::pin(self.restore_and_drive(restored, sockets))
+    }
+
+    async fn restore_and_drive(
         mut self,
         restored: RestoredNode,
         sockets: HostSockets,

@@ -12,35 +12,52 @@ MIN_RUST=1.88
 # shellcheck disable=SC2034
 RELEASED=0991801 OLDER_RELEASES=(a547dcd a7e94e9 98c8019)
 
-# run_nextest ARGUMENTS…: always with the same selection of programs, so that they are built once.
+# What is built with the profile `sim`. Every command selects the same, because other features would
+# optimize the core once more. So would the core's unit tests.
+OPTIMIZED_PACKAGES=(--locked --workspace --exclude flip-core --features system-tests)
+# The targets that have system and interop tests. A few of those are beside the tests whose helpers they share.
+SYSTEM_TARGETS=(--lib --bin flip --test '*')
+
+# cargo_test_optimized ARGUMENTS…
+cargo_test_optimized() {
+    cargo test --profile sim "${OPTIMIZED_PACKAGES[@]}" "$@"
+}
+
+# run_nextest ARGUMENTS…
 run_nextest() {
     local profile=default
     [[ -z ${CI:-} ]] || profile=ci
     # Labs with real daemons mostly wait: .config/nextest.toml says which.
     NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 3))} \
-        cargo nextest run --workspace --lib --bins --tests --profile "$profile" "$@"
+        cargo nextest run --cargo-profile sim "${OPTIMIZED_PACKAGES[@]}" --profile "$profile" "$@"
+}
+
+# keep_tiers 'TIER…': reads a list of tests, and prints the names of those with #[ignore = "TIER"].
+keep_tiers() {
+    local functions
+    # No test runner selects by the reason of `ignore`, so the names come from the source.
+    functions=$(grep --recursive --no-filename --include='*.rs' --after-context=1 --extended-regexp \
+        "#\[ignore = \"(${1// /|})\b" flip-* lab tests | sed -nE 's/.*fn (\w+).*/::\1: test/p')
+    grep --fixed-strings -- "$functions" | sed 's/: test$//'
 }
 
 # run_tiers 'TIER…' FILTER…: runs the tests that have #[ignore = "TIER"].
 run_tiers() {
-    local tiers=$1 cargo_test=(cargo test --locked --workspace --lib --bins --tests) functions ignored names
+    local tiers=$1 ignored names
     shift
 
-    # No test runner selects by the reason of `ignore`, so the names come from the source.
-    functions=$(grep --recursive --no-filename --include='*.rs' --after-context=1 --extended-regexp \
-        "#\[ignore = \"(${tiers// /|})\b" flip-* lab tests | sed -nE 's/.*fn (\w+).*/::\1: test/p')
-    ignored=$("${cargo_test[@]}" -- --list --ignored "$@") || return 1
-    mapfile -t names < <(grep --fixed-strings -- "$functions" <<<"$ignored" | sed 's/: test$//')
+    ignored=$(cargo_test_optimized "${SYSTEM_TARGETS[@]}" -- --list --ignored "$@") || return 1
+    mapfile -t names < <(keep_tiers "$tiers" <<<"$ignored")
     if ((${#names[@]} == 0)); then
         say "error: no test of $tiers matches: $*"
         return 1
     fi
 
     if cargo nextest --version >/dev/null 2>&1; then
-        run_nextest --run-ignored only -- --exact "${names[@]}"
+        run_nextest "${SYSTEM_TARGETS[@]}" --run-ignored only -- --exact "${names[@]}"
     else
         # Many of these measure time or count packets: one after the other.
-        "${cargo_test[@]}" --no-fail-fast -- --ignored --test-threads 1 --exact "${names[@]}"
+        cargo_test_optimized "${SYSTEM_TARGETS[@]}" --no-fail-fast -- --ignored --test-threads 1 --exact "${names[@]}"
     fi
 }
 

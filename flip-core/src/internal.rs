@@ -29,3 +29,10 @@ pub mod stored {
 
     pub use crate::wire::stored::*;
 }
+
+#[cfg(feature = "sweeps")]
+pub mod sim {
+    //! The insides of the simulator, for its directed cases.
+
+    pub use crate::sim::internal::*;
+}

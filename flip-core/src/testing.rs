@@ -1,4 +1,4 @@
-//! Configs for the tests of this crate.
+//! Helpers for the unit tests of this crate.
 
 pub(crate) mod cluster;
 
@@ -42,4 +42,15 @@ pub fn items(count: usize) -> Vec<Item> {
 pub fn check(kind: CheckKind) -> Check {
     let ms = Duration::from_millis;
     Check { kind, interval: ms(1000), timeout: ms(500), rise: 1, fall: 3, passes_on: None }
+}
+
+/// Makes the nodes that this test starts seal by a checksum. Without optimization, the cipher takes
+/// most of the time of a test with several nodes.
+pub fn use_cheap_seal() {
+    crate::sim::cipher::choose(true);
+}
+
+/// Returns how many seeds a randomized test runs: `FLIP_SEEDS`, if that is set.
+pub fn seeds(default: u64) -> u64 {
+    std::env::var("FLIP_SEEDS").map_or(default, |count| count.parse().expect("FLIP_SEEDS is a number"))
 }

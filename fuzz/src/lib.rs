@@ -1,7 +1,7 @@
 //! The functions that fuzzers call: one for each parser of foreign data. Each panics if something
 //! is wrong, and returns if not. None keeps state after the call.
 //!
-//! `scripts/dev/fuzz` runs them under libFuzzer, and `tests/tests/simulator/fuzz_smoke.rs` runs them on the
+//! `scripts/dev/fuzz` runs them under libFuzzer, and `tests/tests/basic/fuzz_smoke.rs` runs them on the
 //! committed corpus.
 
 mod lua;

@@ -98,7 +98,7 @@ fn measure(lab: &Lab, count: usize, rest: Duration) -> anyhow::Result<(usize, f6
     holds(NEXT);
     let taken = sent(&tap, &mac, TAKEOVER);
     let second = |from: &Instant| {
-        taken.iter().filter(|at| (*from..*from + Duration::from_secs(1)).contains(at)).count()
+        taken.iter().filter(|at| (*from..*from + Duration::from_secs(1)).contains(*at)).count()
     };
     let most = taken.iter().map(second).max().unwrap_or(0);
     let later = sent(&tap, &mac, rest).len();

@@ -1,7 +1,11 @@
 //! The benchmarks of flip, and helpers that only its tests need beside the small clusters of
 //! `flip-lab`.
 
+#![cfg(feature = "labs")]
+
 pub mod arp_bench;
+#[cfg(feature = "system-tests")]
+pub mod browser;
 pub mod busy;
 pub mod catalog_bench;
 pub mod failover;

@@ -1,6 +1,9 @@
-//! What all tests share.
+//! Helpers of both test targets.
+#![allow(dead_code, reason = "each target uses only a part")]
 
 pub mod http;
+pub mod one;
+pub mod released;
 
 use std::path::Path;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //!
 //! Servers ping each other in rounds of `probe_interval`, and a server that is silent for
 //! `ping_timeout` is declared down. The numeric constants in the formulas are approximations: a
-//! test in `sim/tests.rs` checks that the estimates stay close to a simulated cluster.
+//! test in flip-sim checks that the estimates stay close to a simulated cluster.
 
 use std::fmt;
 use std::time::Duration;

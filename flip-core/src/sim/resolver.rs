@@ -117,17 +117,9 @@ impl SimWorld {
 #[cfg(test)]
 mod tests {
     use crate::config::HostName;
-    use crate::sim::{draw, run, simulate};
+    use crate::sim::simulate;
     use crate::testing;
 
-    /// The same promises hold as for servers that know each other's addresses.
-    #[test]
-    fn clusters_by_name_keep_all_promises() {
-        for case in (1..).map(draw).filter(|case| case.plan.names).take(8) {
-            let outcome = run(&case, false);
-            assert!(outcome.violations.is_empty(), "seed {}: {:?}", case.seed, outcome.violations);
-        }
-    }
     /// `flip simulate` needs no lookup.
     #[test]
     fn a_config_with_names_is_simulated() {

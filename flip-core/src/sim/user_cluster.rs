@@ -73,7 +73,7 @@ fn make_items_local(root: &mut Map<String, Value>) {
     }
 }
 
-fn draw(config: &Config, kind: &str, seed: u64) -> Option<SimCase> {
+pub fn draw(config: &Config, kind: &str, seed: u64) -> Option<SimCase> {
     let servers = config.servers.len();
     let mut plan = SimPlan::simple(servers, "balanced", Vec::new());
     plan.lease_ms = u64::try_from(config.lease.as_millis()).unwrap_or(u64::MAX);
@@ -114,38 +114,4 @@ const fn removes_item(fault: &Fault) -> bool {
 #[must_use]
 pub const fn longest() -> Duration {
     Duration::from_millis(MAX_FAULT_MS)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::Item;
-    use crate::testing;
-
-    /// With a witness, a server whose own cable is out keeps what it has and takes nothing.
-    #[test]
-    fn who_is_cut_off_from_its_witness_too_takes_nothing() {
-        let config = |witness: bool| {
-            let mut config = testing::config("ab", "a");
-            config.quorum = 1;
-            config.witness = witness.then(|| [10, 0, 0, 9].into());
-            config.systems[0].items = ["x", "y"].map(|name| Item::plain("test", name)).into();
-            config
-        };
-        let mut cut_off = 0;
-        for seed in 0..40 {
-            let doubled = |config: &Config, case: &SimCase| {
-                let outcome = run_config(case, config, config, false);
-                outcome.tallies.iter().filter(|item| !item.total_two.is_zero()).count()
-            };
-            let case = draw(&config(true), "cut", seed).unwrap();
-            let lasts = case.faults[0].fault.millis() > 5_000;
-            if lasts && matches!(case.faults[0].fault, Fault::Cut { on: FaultLinks::Of(_), .. }) {
-                cut_off += 1;
-                assert_eq!(doubled(&config(true), &case), 1, "seed {seed}");
-                assert_eq!(doubled(&config(false), &case), 2, "seed {seed}");
-            }
-        }
-        assert!(cut_off > 0);
-    }
 }

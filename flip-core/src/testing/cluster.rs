@@ -121,6 +121,7 @@ impl TestCluster {
         now: Time,
         change: &impl Fn(&mut Config),
     ) -> Node {
+        testing::use_cheap_seal();
         let mut config = testing::config(ids, &id.to_string());
         config.systems[0].items = testing::items(1);
         config.systems[0].items[0].checks = vec![testing::check(CheckKind::Lua { script: "x".into() })];

@@ -1,4 +1,5 @@
-//! What all tests share.
+//! Helpers of both test targets.
+#![allow(dead_code, reason = "each target uses only a part")]
 
 pub mod cloud;
 pub mod net;

@@ -220,6 +220,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "sim"]
     fn a_patch_of_the_servers_equals_a_full_load() {
         let mut patches = 0;
         for seed in 0..40 {

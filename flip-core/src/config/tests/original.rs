@@ -74,6 +74,7 @@ fn no_prefix_panics() {
 }
 
 #[test]
+#[ignore = "sim"]
 fn no_changed_byte_panics() {
     let overrides = ConfigOverrides { host_name: Some("flip"), ..ConfigOverrides::default() };
     for at in 0..ORIGINAL.len() {

@@ -259,6 +259,7 @@ mod tests {
     /// With the shortest lease, an address gets one second at a time, and there are more addresses
     /// than one call can refresh.
     #[test]
+    #[ignore = "sim"]
     fn none_of_many_addresses_ends_before_its_turn() {
         let mut cluster = TestCluster::new("abc", |config| {
             config.lease = Duration::from_secs(3);

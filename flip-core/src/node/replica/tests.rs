@@ -26,6 +26,7 @@ use crate::config::{self, ConfigOverrides, ConfigSource, JoinConfig};
 use crate::io::{Command, Input, Output};
 use crate::node::{Node, Start};
 use crate::rules::join::{JoinStep, Joiner};
+use crate::testing;
 use crate::wire::join::JOIN_MAGIC;
 use crate::wire::message::{CatalogExchange, Message, decode_all};
 
@@ -122,6 +123,7 @@ impl ClusterWorld {
     }
 
     fn from_files(seed: u64, files: Vec<String>) -> Self {
+        testing::use_cheap_seal();
         let count = files.len();
         let mut cluster = Self {
             rng: StdRng::seed_from_u64(seed),
@@ -752,9 +754,10 @@ fn votes_change_one_at_a_time() {
 /// Every acknowledged edit is in every catalog in the end, whatever the network, the disks and the
 /// daemons did.
 #[test]
+#[ignore = "sim"]
 fn what_was_acknowledged_is_never_lost() {
     let mut acknowledged = 0;
-    let seeds = std::env::var("FLIP_CATALOG_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(25);
+    let seeds = testing::seeds(25);
     for seed in 0..seeds {
         let mut cluster = ClusterWorld::new(100 + seed);
         cluster.loss = *[0.0, 0.1, 0.3].choose(&mut cluster.rng).expect("one");

@@ -69,6 +69,7 @@ fn traffic_at_rest_does_not_double() {
 }
 
 #[test]
+#[ignore = "sim"]
 fn a_network_can_fail_in_any_way() {
     for share in [1.0, 0.5] {
         for network in [0, 1] {
@@ -146,6 +147,7 @@ fn without_any_path_a_server_is_down_as_soon_as_with_one_network() {
 }
 
 #[test]
+#[ignore = "sim"]
 fn where_udp_is_blocked_servers_stay_members_by_tcp() {
     for (from, to) in [(0, 1), (1, 0)] {
         let mut lan = lan(1);

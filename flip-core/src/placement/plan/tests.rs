@@ -124,6 +124,7 @@ fn what_is_unclean_or_unfit_is_seen() {
 
 /// If any of five servers dies, exactly the items move that the plan named.
 #[test]
+#[ignore = "sim"]
 fn the_plan_of_a_death_is_what_then_happens() {
     for dead in 0..5 {
         let mut cluster = TestCluster::new("abcde", |config| config.systems[0].items = testing::items(7));

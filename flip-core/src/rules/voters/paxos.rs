@@ -152,6 +152,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "sim"]
     fn competing_proposers_choose_one_set() {
         for (names, losses) in [("a", 0), ("ab", 1), ("abc", 1), ("abcd", 2), ("abcde", 2)] {
             let counts: Vec<_> = (0..200).map(|seed| compete(names, losses, seed).len()).collect();

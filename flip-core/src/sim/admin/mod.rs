@@ -14,8 +14,6 @@
 mod accident;
 mod machines;
 mod tally;
-#[cfg(test)]
-mod tests;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -28,7 +28,7 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A way in which members go away.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Departure {
+pub enum Departure {
     /// The members with a bit in the mask, but not all, stop for good within so many milliseconds.
     ScaleIn { mask: u32, spread_ms: u64 },
     /// All stop, and start again with their disks.
@@ -55,7 +55,7 @@ pub(super) struct Absences {
 
 impl ChurnWorld {
     /// Returns the keys of the first config file that have times.
-    pub(super) fn timings(&self) -> Map<String, Value> {
+    pub fn timings(&self) -> Map<String, Value> {
         let mut keys = Map::from_iter([("lease".to_owned(), self.lease_ms.into())]);
         keys.extend(self.forget_after_ms.map(|ms| ("forget_after".to_owned(), ms.into())));
         keys

@@ -1,11 +1,11 @@
 //! Directed cases: each makes one rule of the agreement the only thing that keeps a promise. Random
 //! faults seldom fall into the few milliseconds in which these rules matter.
 
-use super::ChurnCase;
 use super::draw::ChurnStep;
 use super::judge::Request;
 use super::operator::set_vote;
 use super::world::ChurnWorld;
+use super::{ChurnCase, ChurnPlan};
 use crate::catalog::Edit;
 use crate::sim::SimProtocol;
 use crate::sim::fleet::files::name_of;
@@ -14,7 +14,7 @@ use crate::sim::fleet::files::name_of;
 const PROPOSER: usize = 0;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum DirectedFault {
+pub enum DirectedFault {
     /// Only the proposer learns that its set was chosen, and the others get another goal (V2).
     ChoiceUnknown,
     /// The same, and all acceptors lose power at that moment (V2).
@@ -45,11 +45,13 @@ impl ChurnCase {
             (3, DirectedFault::OneDowngrade),
         ];
         let case = |(founders, fault)| Self {
-            seed,
-            founders,
-            protocol: SimProtocol::Agreement,
-            lease_ms: 4000,
-            forget_after_ms: None,
+            plan: ChurnPlan {
+                seed,
+                founders,
+                protocol: SimProtocol::Agreement,
+                lease_ms: 4000,
+                forget_after_ms: None,
+            },
             steps: vec![(ChurnStep::Rest, 0), (ChurnStep::Directed(fault), 0)],
         };
         founders_and_faults.map(case).into()

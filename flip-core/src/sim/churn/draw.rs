@@ -4,9 +4,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::ChurnCase;
 use super::departures::Departure;
 use super::directed::DirectedFault;
+use super::{ChurnCase, ChurnPlan};
 use crate::sim::SimProtocol;
 
 /// The kinds of cases.
@@ -33,7 +33,7 @@ enum Scenario {
 /// One thing that happens. A number chooses among the machines for which the step makes sense then,
 /// so that a step stays possible when others are left out.
 #[derive(Clone, Debug)]
-pub(super) enum ChurnStep {
+pub enum ChurnStep {
     /// A new machine joins through a member.
     Join {
         via: usize,
@@ -176,7 +176,7 @@ impl ChurnCase {
             if scenario == Scenario::Upgrade { SimProtocol::Legacy } else { SimProtocol::Agreement };
         let forgets = matches!(scenario, Scenario::Departures | Scenario::RollingUpdate);
         let forget_after_ms = forgets.then(|| pick(&mut rng, &[5000, 15_000, 30_000]));
-        Self { seed, founders, protocol, lease_ms, forget_after_ms, steps }
+        Self { plan: ChurnPlan { seed, founders, protocol, lease_ms, forget_after_ms }, steps }
     }
 }
 

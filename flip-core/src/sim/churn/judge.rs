@@ -31,7 +31,7 @@ const MAX_REPLACEMENT_GAP: Duration = Duration::from_millis(500);
 
 /// What an operator has asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Request {
+pub enum Request {
     Remove(String),
     Vote(String, bool),
     AddItem(String),
@@ -40,7 +40,7 @@ pub(super) enum Request {
     Hinted,
 }
 
-pub(super) struct RequestRecord {
+pub struct RequestRecord {
     request: Request,
     pub(super) is_answered: bool,
     /// None if it was not answered, or was in effect without being acknowledged.
@@ -48,21 +48,21 @@ pub(super) struct RequestRecord {
 }
 
 #[derive(Default)]
-pub(super) struct ChurnJudge {
-    pub(super) requests: Vec<RequestRecord>,
+pub struct ChurnJudge {
+    pub requests: Vec<RequestRecord>,
     sets: BTreeMap<SetId, Vec<Voter>>,
     /// By item, since when it has had no holder.
     released_at: BTreeMap<String, Time>,
     pub(super) absences: Absences,
     /// By item, the highest fencing token that a holder has had.
-    pub(super) tokens: BTreeMap<String, u64>,
+    pub tokens: BTreeMap<String, u64>,
     /// Servers whose request to join, from an earlier run, has arrived after their removal.
     pub(super) late_joiners: BTreeSet<String>,
-    pub(super) watch_gaps: bool,
-    pub(super) is_forced: bool,
+    pub watch_gaps: bool,
+    pub is_forced: bool,
     pub(super) has_mixed_releases: bool,
     /// True if the operator's word was wrong, so that two machines may hold an item for a while.
-    pub(super) may_overlap: bool,
+    pub may_overlap: bool,
 }
 
 impl ChurnJudge {

@@ -14,30 +14,36 @@ mod draw;
 mod judge;
 mod operator;
 mod siege;
-#[cfg(test)]
-mod snapshots;
-#[cfg(test)]
-mod tests;
 mod tokens;
 mod world;
 
-use self::draw::ChurnStep;
-use self::world::ChurnWorld;
+pub use self::departures::Departure;
+pub use self::draw::ChurnStep;
+pub use self::judge::Request;
+pub use self::operator::set_vote;
+pub use self::world::ChurnWorld;
 use super::Violation;
 use crate::sim::SimProtocol;
 
 /// A cluster, and what happens to it.
 #[derive(Clone, Debug)]
 pub struct ChurnCase {
-    seed: u64,
-    /// The servers in the first config file.
-    founders: usize,
-    /// The protocol of the release that new machines run.
-    protocol: SimProtocol,
-    lease_ms: u64,
-    forget_after_ms: Option<u64>,
+    /// The cluster at the beginning.
+    pub plan: ChurnPlan,
     /// Each step with the pause after it, in milliseconds.
-    steps: Vec<(ChurnStep, u64)>,
+    pub steps: Vec<(ChurnStep, u64)>,
+}
+
+/// The cluster with which a [`ChurnCase`] begins.
+#[derive(Clone, Copy, Debug)]
+pub struct ChurnPlan {
+    pub seed: u64,
+    /// The servers in the first config file.
+    pub founders: usize,
+    /// The protocol of the release that new machines run.
+    pub protocol: SimProtocol,
+    pub lease_ms: u64,
+    pub forget_after_ms: Option<u64>,
 }
 
 /// What became of a [`ChurnCase`].
@@ -62,7 +68,7 @@ impl ChurnCase {
     /// Runs the case, and records its timeline if `with_timeline`.
     #[must_use]
     pub fn run(&self, with_timeline: bool) -> ChurnOutcome {
-        let mut world = ChurnWorld::new(self, with_timeline);
+        let mut world = ChurnWorld::new(&self.plan, with_timeline);
         world.begin();
         for (step, pause_ms) in &self.steps {
             if world.outcome.violations.is_empty() {
@@ -79,7 +85,7 @@ impl ChurnCase {
     /// Returns the case with members that change their voters under rule R9.
     #[must_use]
     pub fn under_legacy_rule(mut self) -> Self {
-        self.protocol = SimProtocol::Legacy;
+        self.plan.protocol = SimProtocol::Legacy;
         self.steps.retain(|(step, _)| !matches!(step, ChurnStep::Install { .. }));
         self
     }

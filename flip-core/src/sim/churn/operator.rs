@@ -27,13 +27,13 @@ pub(super) fn choose<T: Clone>(choices: &[T], number: usize) -> Option<T> {
     choices.get(number.checked_rem(choices.len())?).cloned()
 }
 
-pub(super) fn set_vote(id: &str, votes: bool) -> Edit {
+pub fn set_vote(id: &str, votes: bool) -> Edit {
     Edit::ChangeServer { id: id.to_owned(), change: Map::from_iter([("votes".to_owned(), votes.into())]) }
 }
 
 impl ChurnWorld {
     /// Starts the founders, each at its own time.
-    pub(super) fn begin(&mut self) {
+    pub fn begin(&mut self) {
         let spread = if self.fleet.rng.random() { 20 } else { 8000 };
         for at in 0..self.fleet.machines.len() {
             let after = Duration::from_millis(self.fleet.rng.random_range(0..spread));
@@ -42,7 +42,7 @@ impl ChurnWorld {
         self.run_for(spread);
     }
 
-    pub(super) fn take_step(&mut self, step: &ChurnStep) {
+    pub fn take_step(&mut self, step: &ChurnStep) {
         self.fleet.note(None, || format!("== {step:?}"));
         let running = self.fleet.running();
         let machine = |number: &usize| choose(&running, *number);
@@ -111,21 +111,21 @@ impl ChurnWorld {
         Some((at, choose(&Vec::from_iter(self.fleet.machines[at].members()), number)?))
     }
 
-    pub(super) fn join(&mut self, via: usize) -> usize {
+    pub fn join(&mut self, via: usize) -> usize {
         let at = self.add_machine(joiner_file(self.fleet.machines.len(), via));
         self.fleet.start(at);
         at
     }
 
     /// Types a command on a machine. Returns its number among the requests.
-    pub(super) fn command(&mut self, at: usize, command: Command, request: Request) -> usize {
+    pub fn command(&mut self, at: usize, command: Command, request: Request) -> usize {
         self.fleet.note(Some(at), || format!("$ {command}"));
         let asker = self.judge.add_request(request);
         self.fleet.feed(at, NodeInput::Command { request: asker as u64, command });
         asker
     }
 
-    pub(super) fn edit(&mut self, at: usize, edit: Edit, force: bool, request: Request) -> usize {
+    pub fn edit(&mut self, at: usize, edit: Edit, force: bool, request: Request) -> usize {
         let command =
             Command::Edit { edits: vec![edit], local: false, force, timeout: Duration::from_secs(5) };
         self.command(at, command, request)
@@ -138,7 +138,7 @@ impl ChurnWorld {
     }
 
     /// Restarts a machine without its disk, if the assumptions allow that.
-    pub(super) fn lose_disk(&mut self, at: usize, ms: u64) {
+    pub fn lose_disk(&mut self, at: usize, ms: u64) {
         if !self.may_lose_disk(at) {
             self.excuse("A7 (a disk was kept; the orchestrator loses such disks)");
             return;
@@ -159,7 +159,7 @@ impl ChurnWorld {
     }
 
     /// Repairs everything, and checks that the cluster comes to rest.
-    pub(super) fn end(&mut self) {
+    pub fn end(&mut self) {
         self.heal();
         for at in 0..self.fleet.machines.len() {
             self.fleet.start_after(at, Duration::ZERO);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::judge::ChurnJudge;
-use super::{ChurnCase, ChurnOutcome};
+use super::{ChurnOutcome, ChurnPlan};
 use crate::interface::StopReason;
 use crate::sim::SimProtocol;
 use crate::sim::fleet::files::{address_of, founder_file, name_of};
@@ -14,35 +14,35 @@ const RESTART_DELAY: Duration = Duration::from_millis(100);
 /// The same, if it has not got into the cluster.
 const START_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) struct ChurnWorld {
-    pub(super) fleet: Fleet,
+pub struct ChurnWorld {
+    pub fleet: Fleet,
     /// The writes of a voter's state until the writer fails, and whether it crashes.
     pub(super) ambush: Option<(u32, bool)>,
     pub(super) founders: usize,
-    pub(super) lease_ms: u64,
+    pub lease_ms: u64,
     pub(super) forget_after_ms: Option<u64>,
     pub(super) file_version: u64,
     /// The protocol of the release that new machines run.
     pub(super) protocol: SimProtocol,
-    pub(super) judge: ChurnJudge,
-    pub(super) outcome: ChurnOutcome,
+    pub judge: ChurnJudge,
+    pub outcome: ChurnOutcome,
 }
 
 impl ChurnWorld {
-    pub(super) fn new(case: &ChurnCase, with_timeline: bool) -> Self {
+    pub fn new(plan: &ChurnPlan, with_timeline: bool) -> Self {
         let mut world = Self {
-            fleet: Fleet::new(case.seed, with_timeline),
+            fleet: Fleet::new(plan.seed, with_timeline),
             ambush: None,
-            founders: case.founders,
-            lease_ms: case.lease_ms,
-            forget_after_ms: case.forget_after_ms,
+            founders: plan.founders,
+            lease_ms: plan.lease_ms,
+            forget_after_ms: plan.forget_after_ms,
             file_version: 1,
-            protocol: case.protocol,
+            protocol: plan.protocol,
             judge: ChurnJudge::default(),
             outcome: ChurnOutcome::default(),
         };
-        for at in 0..case.founders {
-            world.add_machine(founder_file(at, case.founders, &world.timings(), 1));
+        for at in 0..plan.founders {
+            world.add_machine(founder_file(at, plan.founders, &world.timings(), 1));
         }
         world
     }
@@ -56,7 +56,7 @@ impl ChurnWorld {
     }
 
     /// Lets so many milliseconds pass.
-    pub(super) fn run_for(&mut self, ms: u64) {
+    pub fn run_for(&mut self, ms: u64) {
         let end = self.fleet.now + Duration::from_millis(ms);
         loop {
             self.take_observations();
@@ -68,7 +68,7 @@ impl ChurnWorld {
     }
 
     /// Runs until `is_done`, for at most so many milliseconds. Returns whether it is done.
-    pub(super) fn run_until(&mut self, ms: u64, is_done: impl Fn(&Self) -> bool) -> bool {
+    pub fn run_until(&mut self, ms: u64, is_done: impl Fn(&Self) -> bool) -> bool {
         let end = self.fleet.now + Duration::from_millis(ms);
         self.take_observations();
         while !is_done(self) && self.fleet.now < end && self.outcome.violations.is_empty() {

@@ -22,7 +22,7 @@ pub(super) const DISK_FULL: &str = "no space left on device";
 
 /// The state that survives a power cut.
 #[derive(Clone, Debug)]
-pub(in crate::sim) struct Disk {
+pub struct Disk {
     pub(super) catalog: Vec<u8>,
     pub(super) loaded_file: Vec<u8>,
     pub(super) vote: Vec<u8>,
@@ -36,7 +36,7 @@ pub(in crate::sim) struct Disk {
 }
 
 impl Disk {
-    pub(in crate::sim) const EMPTY: Self = Self {
+    pub const EMPTY: Self = Self {
         catalog: Vec::new(),
         loaded_file: Vec::new(),
         vote: Vec::new(),

@@ -14,11 +14,11 @@ use crate::embedded::MemberSettings;
 /// The system of the first config file.
 pub(in crate::sim) const SYSTEM: &str = "job";
 /// Its items.
-pub(in crate::sim) const ITEMS: [&str; 4] = ["w", "x", "y", "z"];
+pub const ITEMS: [&str; 4] = ["w", "x", "y", "z"];
 /// How many colliding ids share a short id.
 const GROUP_SIZE: usize = 3;
 
-pub(in crate::sim) fn name_of(machine: usize) -> String {
+pub fn name_of(machine: usize) -> String {
     format!("s{}", machine + 1)
 }
 
@@ -56,12 +56,7 @@ pub(in crate::sim) fn address_of(machine: usize) -> SocketAddr {
 }
 
 /// Returns the config file of one of the first `founders` machines, with these further keys.
-pub(in crate::sim) fn founder_file(
-    machine: usize,
-    founders: usize,
-    keys: &Map<String, Value>,
-    version: u64,
-) -> String {
+pub fn founder_file(machine: usize, founders: usize, keys: &Map<String, Value>, version: u64) -> String {
     let server = |at| (name_of(at), json!({ "ip": address_of(at).ip(), "systems": [SYSTEM] }));
     let servers: Map<_, _> = (0..founders).map(server).collect();
     let system = json!({ "alive": "memory_up", "down": "memory_down", "isolated": "drop", "data": ITEMS });

@@ -19,39 +19,39 @@ use crate::report::hint::OperatorHint;
 use crate::sim::SimProtocol;
 use crate::sim::clock::SimClock;
 
-pub(in crate::sim) struct Machine {
+pub struct Machine {
     /// The id of its server.
     pub(in crate::sim) name: String,
     /// The address that the host has now. It may change while the machine is off.
     pub(in crate::sim) addr: SocketAddr,
     /// The text of its config file.
-    pub(in crate::sim) file: String,
+    pub file: String,
     /// The program that embeds the library; none if a daemon runs here.
     pub(in crate::sim) program: Option<Program>,
     /// The protocol of its next start.
     pub(in crate::sim) protocol: SimProtocol,
     pub(in crate::sim) clock: SimClock,
 
-    pub(in crate::sim) disk: Disk,
+    pub disk: Disk,
     /// Without a state dir, the disk lasts as long as the node.
     pub(in crate::sim) has_state_dir: bool,
     /// The longest time that a write takes; none if writes fail.
-    pub(in crate::sim) write_time: Option<Duration>,
+    pub write_time: Option<Duration>,
     /// True if writes fail only for lack of space, so that a voter's state can still be overwritten.
     pub(in crate::sim) can_overwrite: bool,
     /// True if a voter's state still fits on the disk, but no change of the catalog.
-    pub(in crate::sim) is_catalog_full: bool,
+    pub is_catalog_full: bool,
     /// The last content that this run has queued for the file `loaded`.
     pub(super) queued_loaded_file: Option<Vec<u8>>,
 
     /// True if it is not started again.
-    pub(in crate::sim) is_gone: bool,
+    pub is_gone: bool,
     pub(super) is_powered: bool,
     /// Counts the starts and ends of life cycles and nodes. What an earlier one has begun is void.
     pub(in crate::sim) run: u64,
     /// Its process, until the node starts.
     pub(super) startup: Option<Box<Startup>>,
-    pub(in crate::sim) node: Option<Node>,
+    pub node: Option<Node>,
     pub(in crate::sim) node_since: Time,
     /// The config to which the node's next output refers.
     pub(super) config: Option<Arc<Config>>,
@@ -59,7 +59,7 @@ pub(in crate::sim) struct Machine {
     pub(super) last_set: Option<(SetId, bool)>,
     /// When its timer is due, by the clock of the world.
     pub(super) wake_at: Option<Time>,
-    pub(in crate::sim) held: BTreeSet<String>,
+    pub held: BTreeSet<String>,
     /// The positions of the health checks that fail here.
     pub(in crate::sim) failing_checks: BTreeSet<usize>,
     /// The last error that its node has logged about the cluster.
@@ -152,7 +152,7 @@ impl Machine {
     }
 
     /// Returns the servers that its node's config names.
-    pub(in crate::sim) fn members(&self) -> BTreeSet<String> {
+    pub fn members(&self) -> BTreeSet<String> {
         let servers = self.node.iter().flat_map(|node| node.config().servers.iter());
         servers.filter(|server| !server.retired).map(|server| server.id.clone()).collect()
     }
@@ -165,7 +165,7 @@ impl Machine {
     }
 
     /// Returns the hints of `flip status`.
-    pub(in crate::sim) fn hints(&self, now: Time) -> Vec<OperatorHint> {
+    pub fn hints(&self, now: Time) -> Vec<OperatorHint> {
         self.node.as_ref().map(|node| node.operator_hints(self.clock.local(now))).unwrap_or_default()
     }
 }

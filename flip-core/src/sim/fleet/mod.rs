@@ -10,7 +10,7 @@
 //! return there is no kernel: a machine holds an item from the beginning of its `alive` hook to the end of
 //! its `down` hook, or of its process.
 
-#![cfg_attr(not(any(test, feature = "sweeps")), expect(dead_code, reason = "only the admin uses the fleet"))]
+#![cfg_attr(not(feature = "sweeps"), expect(dead_code, reason = "only the admin uses the fleet"))]
 
 mod disk;
 mod dns;
@@ -28,12 +28,12 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-pub(super) use self::disk::Disk;
+pub use self::disk::Disk;
 use self::dns::Dns;
 pub(super) use self::dns::SERVICE_NAME;
 pub(super) use self::machine::Machine;
 use self::network::{Connection, NetworkFaults};
-#[cfg(any(test, feature = "sweeps"))]
+#[cfg(feature = "sweeps")]
 pub(super) use self::{disk::WRITE_TIME, node::describe, program::Program};
 use super::clock::SimClock;
 use super::queue::WorldQueue;
@@ -48,14 +48,14 @@ use crate::lifecycle::{ExchangeError, LifecycleInput};
 const BEGINNING: Time = Time::from_millis(1_000_000);
 
 /// The machines, and all that is under way between them.
-pub(super) struct Fleet {
+pub struct Fleet {
     pub(super) rng: StdRng,
-    pub(super) now: Time,
-    pub(super) machines: Vec<Machine>,
-    pub(super) network: NetworkFaults,
+    pub now: Time,
+    pub machines: Vec<Machine>,
+    pub network: NetworkFaults,
     pub(super) dns: Dns,
     /// One line for each notable event, if a timeline was asked for.
-    pub(super) timeline: Option<Vec<String>>,
+    pub timeline: Option<Vec<String>>,
     queue: WorldQueue<(usize, FleetEvent)>,
     /// The machine that was last started with each address.
     by_addr: BTreeMap<SocketAddr, usize>,
@@ -193,7 +193,7 @@ impl Fleet {
     }
 
     /// Returns the machines whose node runs.
-    pub(super) fn running(&self) -> Vec<usize> {
+    pub fn running(&self) -> Vec<usize> {
         (0..self.machines.len()).filter(|at| self.machines[*at].node.is_some()).collect()
     }
 
@@ -213,7 +213,7 @@ impl Fleet {
     }
 
     /// Cuts the power of a machine for so many milliseconds.
-    pub(super) fn crash(&mut self, at: usize, ms: u64) {
+    pub fn crash(&mut self, at: usize, ms: u64) {
         self.power_off(at);
         self.start_after(at, Duration::from_millis(ms));
     }

@@ -22,9 +22,9 @@ const FUTURE_MACHINES: usize = 16;
 
 /// The faults that the network has now.
 #[derive(Default)]
-pub(in crate::sim) struct NetworkFaults {
+pub struct NetworkFaults {
     /// Pairs of machines of which the second does not hear the first.
-    pub(in crate::sim) cuts: BTreeSet<(usize, usize)>,
+    pub cuts: BTreeSet<(usize, usize)>,
     pub(in crate::sim) loss_percent: u32,
     /// A machine that gets no datagram with a voter set, and no stream.
     pub(in crate::sim) deaf_to_long: Option<usize>,
@@ -47,7 +47,7 @@ pub(super) struct Connection {
 impl Fleet {
     /// Cuts the machines that `is_inside` selects off from all others, also from later ones. If the cut is
     /// `one_way`, they still hear.
-    pub(in crate::sim) fn partition(&mut self, is_inside: impl Fn(usize) -> bool, one_way: bool) {
+    pub fn partition(&mut self, is_inside: impl Fn(usize) -> bool, one_way: bool) {
         let all = 0..self.machines.len() + FUTURE_MACHINES;
         let (inside, outside): (Vec<_>, Vec<_>) = all.partition(|at| is_inside(*at));
         let names: Vec<_> =

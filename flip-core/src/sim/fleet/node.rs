@@ -20,7 +20,7 @@ const CHECK_TIME: Range<Duration> = Duration::from_millis(1)..Duration::from_mil
 
 impl Fleet {
     /// Hands an input to the node of a machine, if that runs, and carries out its outputs.
-    pub(in crate::sim) fn feed(&mut self, at: usize, input: NodeInput<'_>) {
+    pub fn feed(&mut self, at: usize, input: NodeInput<'_>) {
         let machine = &mut self.machines[at];
         let Some(node) = &mut machine.node else { return };
         node.handle_input(input, machine.clock.local(self.now));

@@ -65,7 +65,7 @@ impl Fleet {
     }
 
     /// Cuts the power of a machine.
-    pub(in crate::sim) fn power_off(&mut self, at: usize) {
+    pub fn power_off(&mut self, at: usize) {
         self.end_run(at);
         let machine = &mut self.machines[at];
         if std::mem::take(&mut machine.is_powered) {

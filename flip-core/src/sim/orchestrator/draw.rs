@@ -4,11 +4,11 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::OrchestratorCase;
+use super::{OrchestratorCase, OrchestratorPlan};
 
 /// How a cluster is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Workload {
+pub enum Workload {
     /// The library in pods without disks. Each pod has another address and id. The seeds are a DNS name.
     Deployment { has_recover_after: bool },
     /// The library in pods that keep name and disk, but not their address. The seeds are a DNS name.
@@ -135,7 +135,7 @@ impl Disruption {
 
 /// How a process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub enum Stop {
     Leave,
     Kill,
 }
@@ -143,7 +143,7 @@ pub(super) enum Stop {
 /// Some of the replicas. Numbers count modulo what there is, so that a step stays possible when others are
 /// left out.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Group {
+pub enum Group {
     One(usize),
     /// The three oldest.
     Seeds,
@@ -155,7 +155,7 @@ pub(super) enum Group {
 
 /// The treatment of replicas while they are cut off.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum BehindCut {
+pub enum BehindCut {
     Wait,
     Restart,
     /// New pods take their place. After the heal, the old ones are deleted, or else they stay.
@@ -166,7 +166,7 @@ pub(super) enum BehindCut {
 
 /// One thing that happens. Times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Step {
+pub enum Step {
     /// The judge waits for the cluster to come to rest.
     Rest,
     AddItem {
@@ -267,7 +267,8 @@ impl OrchestratorCase {
         }
 
         let has_colliding_ids = seed / 8 % 6 == 2;
-        Self { seed, workload, replicas: if grows { 1 } else { replicas }, has_colliding_ids, steps }
+        let replicas = if grows { 1 } else { replicas };
+        Self { plan: OrchestratorPlan { seed, workload, replicas, has_colliding_ids }, steps }
     }
 }
 

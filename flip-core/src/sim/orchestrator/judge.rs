@@ -228,7 +228,7 @@ impl Orchestrator {
     }
 
     /// Waits until the cluster is at rest, and reports the promises that it does not keep in time.
-    pub(super) fn rest(&mut self) {
+    pub fn rest(&mut self) {
         if self.has_failed {
             return;
         }

@@ -11,15 +11,12 @@ mod draw;
 mod judge;
 mod replicas;
 mod steps;
-#[cfg(test)]
-mod tests;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-pub use self::draw::Disruption;
-use self::draw::{Step, Workload};
+pub use self::draw::{BehindCut, Disruption, Group, Step, Stop, Workload};
 use self::judge::PromiseJudge;
 use super::Violation;
 use super::fleet::{Disk, Fleet, Observation};
@@ -27,14 +24,20 @@ use super::fleet::{Disk, Fleet, Observation};
 /// A workload, and what happens to it.
 #[derive(Clone, Debug)]
 pub struct OrchestratorCase {
-    seed: u64,
-    workload: Workload,
-    /// How many replicas it begins with.
-    replicas: usize,
-    /// True if the replicas share short ids, as some 15 of 1,000 members do.
-    has_colliding_ids: bool,
+    /// The workload at the beginning.
+    pub plan: OrchestratorPlan,
     /// Each step with the pause after it, in milliseconds.
-    steps: Vec<(Step, u64)>,
+    pub steps: Vec<(Step, u64)>,
+}
+
+/// The workload with which an [`OrchestratorCase`] begins.
+#[derive(Clone, Copy, Debug)]
+pub struct OrchestratorPlan {
+    pub seed: u64,
+    pub workload: Workload,
+    pub replicas: usize,
+    /// True if the replicas share short ids, as some 15 of 1,000 members do.
+    pub has_colliding_ids: bool,
 }
 
 /// The result of an [`OrchestratorCase`].
@@ -53,7 +56,7 @@ impl OrchestratorCase {
     /// Runs the case, and records its timeline if `with_timeline`.
     #[must_use]
     pub fn run(&self, with_timeline: bool) -> OrchestratorOutcome {
-        let mut orchestrator = Orchestrator::new(self, with_timeline);
+        let mut orchestrator = Orchestrator::new(&self.plan, with_timeline);
         orchestrator.deploy();
         for (step, pause_ms) in &self.steps {
             if !orchestrator.has_failed {
@@ -86,8 +89,9 @@ impl OrchestratorCase {
     }
 }
 
-struct Orchestrator {
-    fleet: Fleet,
+/// A workload that runs, and its judge.
+pub struct Orchestrator {
+    pub fleet: Fleet,
     workload: Workload,
     /// How many replicas the workload began with. That decides its config.
     first_replicas: usize,
@@ -109,16 +113,16 @@ struct Orchestrator {
     judge: PromiseJudge,
     /// True once a rest has found a broken promise, which ends the case.
     has_failed: bool,
-    outcome: OrchestratorOutcome,
+    pub outcome: OrchestratorOutcome,
 }
 
 impl Orchestrator {
-    fn new(case: &OrchestratorCase, with_timeline: bool) -> Self {
+    pub fn new(plan: &OrchestratorPlan, with_timeline: bool) -> Self {
         Self {
-            fleet: Fleet::new(case.seed, with_timeline),
-            workload: case.workload,
-            first_replicas: case.replicas,
-            has_colliding_ids: case.has_colliding_ids,
+            fleet: Fleet::new(plan.seed, with_timeline),
+            workload: plan.workload,
+            first_replicas: plan.replicas,
+            has_colliding_ids: plan.has_colliding_ids,
             replicas: Vec::new(),
             terminating: BTreeSet::new(),
             lost: BTreeSet::new(),
@@ -132,7 +136,7 @@ impl Orchestrator {
         }
     }
 
-    fn run_for(&mut self, span: Duration) {
+    pub fn run_for(&mut self, span: Duration) {
         let end = self.fleet.now + span;
         self.take_observations();
         while self.fleet.advance(end) {

@@ -31,7 +31,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Orchestrator {
     /// Starts the first replicas within a few seconds, and waits until they are ready.
-    pub(super) fn deploy(&mut self) {
+    pub fn deploy(&mut self) {
         self.fleet.note(None, || format!("== {:?} with {} replicas", self.workload, self.first_replicas));
         for _ in 0..self.first_replicas {
             self.add_replica();

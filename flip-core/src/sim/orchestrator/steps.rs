@@ -26,7 +26,7 @@ const fn ms(millis: u64) -> Duration {
 }
 
 impl Orchestrator {
-    pub(super) fn take_step(&mut self, step: Step) {
+    pub fn take_step(&mut self, step: Step) {
         self.fleet.note(None, || format!("== {step:?}"));
         match step {
             Step::Rest => self.rest(),

@@ -61,6 +61,7 @@ fn long_lists_arrive_without_streams() {
 
 /// Pings pass, but no message that names an item does.
 #[test]
+#[ignore = "sim"]
 fn nothing_is_taken_while_the_facts_of_a_server_are_missing() {
     let mut cluster = TestCluster::new("abc", many_items);
     cluster.run(MS(5_000));

@@ -63,6 +63,7 @@ fn an_item_that_only_a_dead_server_may_have_is_named() {
 
 /// After a reboot, its service did not start.
 #[test]
+#[ignore = "sim"]
 fn a_server_that_was_stopped_and_forgotten_is_a_problem() {
     let mut cluster = ClusterWorld::new(4);
     cluster.run(SECOND * 5);

@@ -260,6 +260,7 @@ fn the_first_start_of_an_item_is_no_failback() {
 }
 
 #[test]
+#[ignore = "sim"]
 fn the_history_is_bounded() {
     let mut cluster = TestCluster::new("ab", |config| {
         plain(config);

@@ -41,6 +41,7 @@ fn beside_another_tool(isolated: IsolationPolicy) -> TestCluster {
 
 /// keepalived has the address, and flip's daemon on its host is stopped or killed.
 #[test]
+#[ignore = "sim"]
 fn what_a_host_has_outlives_its_daemon() {
     for (isolated, stopped) in [
         (IsolationPolicy::Keep, true),

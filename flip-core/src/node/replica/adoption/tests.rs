@@ -104,6 +104,7 @@ impl AdoptionNet {
 
     /// Starts another node.
     fn start(&mut self, config: Config) {
+        crate::testing::use_cheap_seal();
         let config = Arc::new(config);
         let index = self.nodes.len();
         let start = Start { generation: 1, seed: [u8::try_from(index).expect("few"); 32], keys: None };

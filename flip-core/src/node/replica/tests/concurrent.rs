@@ -60,9 +60,10 @@ fn keys_that_are_set_at_once_all_stay() {
 }
 
 #[test]
+#[ignore = "sim"]
 fn no_acknowledged_key_is_lost_in_partitions_and_restarts() {
     let mut acknowledged = 0;
-    for seed in 0..20 {
+    for seed in 0..testing::seeds(20) {
         let mut cluster = ClusterWorld::new(seed);
         cluster.run(SECOND);
         cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
@@ -199,8 +200,9 @@ fn loads(homes: &[usize]) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "sim"]
 fn servers_that_are_added_at_once_get_even_shares() {
-    for seed in 0..18 {
+    for seed in 0..testing::seeds(18) {
         let mut cluster = sharded(seed);
         let before = cluster.homes();
         cluster.loss = [0.0, 0.2][seed as usize % 2];

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "sim"]
 fn a_server_joins_with_its_id_the_key_and_an_address() {
     let mut cluster = ClusterWorld::new(11);
     cluster.run(SECOND * 11);

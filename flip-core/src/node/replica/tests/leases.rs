@@ -99,6 +99,7 @@ fn moves(isolated: &str) -> Vec<(&'static str, [String; 2])> {
 }
 
 #[test]
+#[ignore = "sim"]
 fn a_moved_address_waits_for_the_lease_of_a_holder_that_is_cut_off() {
     for isolated in ["drop", "keep"] {
         for (index, (before, edits)) in moves(isolated).into_iter().enumerate() {
@@ -150,6 +151,7 @@ fn an_address_that_a_file_renames_waits_for_the_lease() {
 }
 
 #[test]
+#[ignore = "sim"]
 fn a_moved_address_follows_its_release_at_once() {
     for isolated in ["drop", "keep"] {
         for (index, (before, edits)) in moves(isolated).into_iter().enumerate() {
@@ -209,6 +211,7 @@ fn large_groups_get_their_leases() {
 }
 
 #[test]
+#[ignore = "sim"]
 fn a_voter_with_an_old_disk_waits_for_the_longest_lease() {
     let (short, long) = (SECOND * 3, SECOND * 15);
     for how in ["snapshot", "snapshot and old file", "lost", "lost and cut off"] {

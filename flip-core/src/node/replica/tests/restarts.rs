@@ -15,6 +15,7 @@ const REMOVE_OTHER: &str = r#"[{"remove_item": {"system": "job", "item": "other"
 /// Removals raise the floor, so a server that restarts among them may take its disk for an old one.
 /// It then asks for all records, while the answer to an earlier request is on its way.
 #[test]
+#[ignore = "sim"]
 fn a_restart_during_edits_forgets_nothing() {
     for seed in 0..4 {
         let mut cluster = ClusterWorld::new(seed);

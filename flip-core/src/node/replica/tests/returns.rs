@@ -62,6 +62,7 @@ impl ClusterWorld {
 }
 
 #[test]
+#[ignore = "sim"]
 fn a_founder_without_its_disk_finds_its_cluster() {
     for seed in 0..12 {
         let mut cluster = ClusterWorld::grown(seed, "a", if seed % 3 == 0 { "bcdef" } else { "bc" });
@@ -195,6 +196,7 @@ fn finished_joins_do_not_count_against_the_limit() {
 }
 
 #[test]
+#[ignore = "sim"]
 fn a_joining_server_replaces_one_that_is_gone_at_its_address() {
     for (founders, others, at, voters) in [
         ("a", "bcd", 3, "abc"),
@@ -237,6 +239,7 @@ fn no_server_is_replaced_without_a_quorum_or_by_a_replay() {
 }
 
 #[test]
+#[ignore = "sim"]
 fn servers_that_left_are_seldom_called_and_found_at_once() {
     // In the second cluster, all of them vote.
     for (founders, others) in [("a", "bcdefghijklm"), ("abcdefghijklm", "")] {

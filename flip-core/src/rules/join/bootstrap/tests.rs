@@ -66,6 +66,7 @@ struct World<'a> {
 
 impl<'a> World<'a> {
     fn new(files: &'a [File], seed: u64) -> Self {
+        crate::testing::use_cheap_seal();
         let machines = files.iter().map(|_| Machine::default()).collect();
         let rng = StdRng::seed_from_u64(seed);
         Self { files, machines, rng, loss: 0.0, foundings: BTreeSet::new(), recorded: Vec::new() }
@@ -190,6 +191,7 @@ fn play(files: &[File], seed: u64, by_name: bool) -> String {
 }
 
 #[test]
+#[ignore = "sim"]
 fn exactly_one_cluster_is_founded_whatever_happens() {
     for (join, by_name) in [(listed(5), false), (json!(NAME), true)] {
         let files = files(6, &json!({ "join": join }));

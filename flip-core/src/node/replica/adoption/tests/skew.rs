@@ -76,6 +76,7 @@ fn who_starts_with_another_config_takes_nothing_from_the_others() {
 
 /// A drained server releases its items, whatever configs the others work with.
 #[test]
+#[ignore = "sim"]
 fn a_drain_ends_also_where_configs_differ() {
     for change in [|_: &mut Config| {}, dropped] {
         for drained in ['a', 'b', 'c'] {
@@ -122,6 +123,7 @@ fn of_two_that_took_an_item_by_different_configs_one_lets_go() {
 /// An item of a server that goes may belong to the second server by the config of the first one,
 /// and the other way round.
 #[test]
+#[ignore = "sim"]
 fn what_belongs_to_nobody_who_knows_of_it_goes_to_one_of_them() {
     for change in [|_: &mut Config| {}, dropped] {
         for how in ["drain", "death", "leave"] {
@@ -190,6 +192,7 @@ fn of_two_that_leave_an_item_to_each_other_one_keeps_it() {
 
 /// A server that was removed while it was cut off releases its items when it is back.
 #[test]
+#[ignore = "sim"]
 fn who_was_removed_while_it_was_away_lets_go_when_it_is_back() {
     for isolated in [IsolationPolicy::Keep, IsolationPolicy::Take] {
         let items = &["x", "y", "z"];

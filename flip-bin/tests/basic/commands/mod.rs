@@ -1,0 +1,5 @@
+//! The command line, without a cluster.
+
+mod cli;
+mod import;
+mod input;

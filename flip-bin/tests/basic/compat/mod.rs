@@ -1,0 +1,28 @@
+//! The commands, flags, config keys and Lua API of earlier releases are still there.
+
+mod surface;
+
+use std::process::Command;
+
+use crate::support::released::read;
+use crate::support::{TIMEOUT, flip};
+
+#[test]
+fn every_command_and_flag_is_still_there() {
+    let mut missing = Vec::new();
+    let all =
+        ["98c8019", "a7e94e9", "a547dcd", "0991801"].map(|release| read(release, "commands.txt")).concat();
+    for part in all.split("## ").filter(|part| !part.is_empty()) {
+        let (name, options) = part.split_once('\n').unwrap();
+        let words: Vec<_> = name.split(' ').skip(1).collect();
+        let out = Command::new(flip()).args(&words).arg("--help").output().unwrap();
+        let help = String::from_utf8(out.stdout).unwrap();
+        let options = options.lines().map(str::trim).filter(|line| line.starts_with('-'));
+        missing
+            .extend(options.filter(|option| !help.contains(option)).map(|option| format!("{name} {option}")));
+        if !out.status.success() {
+            missing.push(name.to_owned());
+        }
+    }
+    assert!(missing.is_empty(), "{missing:#?}");
+}

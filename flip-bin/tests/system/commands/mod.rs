@@ -1,0 +1,8 @@
+//! The command line.
+
+mod demo;
+mod inspect;
+mod keys;
+mod outages;
+mod top;
+mod trial;

@@ -1,0 +1,10 @@
+//! Who holds an item: checks, policies, scripts and commands.
+
+mod checks;
+mod drain;
+mod first;
+mod policies;
+mod run;
+mod run_page;
+mod shutdown;
+mod standby;

@@ -1,0 +1,15 @@
+//! Tests of the public API with whole clusters on the virtual network. They need an optimized core:
+//! `scripts/test --sim` runs them.
+
+mod failures;
+mod handlers;
+mod health;
+mod members;
+mod one_cluster;
+mod scale;
+mod secrets;
+mod shards;
+#[path = "../support/mod.rs"]
+mod support;
+mod versions;
+mod warm_up;

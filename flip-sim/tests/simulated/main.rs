@@ -1,0 +1,12 @@
+//! Tests that run the simulator. They need an optimized core: `scripts/test --sim` runs them.
+
+mod admin;
+mod churn;
+mod command_line;
+mod corpus;
+mod file_edits;
+mod orchestrator;
+mod snapshots;
+mod survival;
+mod user_cluster;
+mod world;

@@ -1,0 +1,201 @@
+//! Directed cases under an orchestrator, and the seeds that once failed.
+
+use std::time::Duration;
+
+use flip_core::internal::sim::{BehindCut, Group, Orchestrator, OrchestratorPlan, Step, Stop, Workload};
+use flip_core::sim::{Disruption, OrchestratorCase};
+
+const DEPLOYMENT: Workload = Workload::Deployment { has_recover_after: false };
+
+const fn plan(workload: Workload, replicas: usize) -> OrchestratorPlan {
+    OrchestratorPlan { seed: 1, workload, replicas, has_colliding_ids: false }
+}
+
+#[test]
+fn each_workload_keeps_all_promises() {
+    for seed in [1, 2, 3, 5, 6, 8] {
+        let outcome = OrchestratorCase::draw(seed, &[]).run(true);
+        assert!(outcome.violations.is_empty(), "seed {seed}:\n{}", outcome.timeline.join("\n"));
+    }
+}
+
+#[test]
+fn a_kind_that_is_left_out_is_not_drawn() {
+    let draws_update = |left_out| {
+        let mut steps = (0..100).flat_map(|seed| OrchestratorCase::draw(seed, left_out).steps);
+        steps.any(|(step, _)| matches!(step, Step::RollingUpdate { stop: Stop::Leave, .. }))
+    };
+    assert!(draws_update(&[]) && !draws_update(&[Disruption::Update]));
+}
+
+#[test]
+fn the_same_case_gives_the_same_timeline() {
+    let case = OrchestratorCase::draw(2, &[]);
+    assert_eq!(case.run(true).timeline, case.run(true).timeline);
+}
+
+/// No library can prevent this: the new pods see none of the old ones.
+#[test]
+fn a_second_cluster_behind_a_cut_is_excused_and_counted() {
+    let behind = BehindCut::Replace { are_deleted: true };
+    let steps = vec![(Step::Rest, 0), (Step::Cut { group: Group::All, ms: 60_000, behind }, 0)];
+    let outcome = OrchestratorCase { plan: plan(DEPLOYMENT, 3), steps }.run(true);
+
+    assert!(outcome.violations.is_empty(), "{}", outcome.timeline.join("\n"));
+    assert_eq!(outcome.excuses.len(), 1);
+}
+
+/// Runs steps, each after a rest, and returns the timeline. No promise may be broken.
+fn run(workload: Workload, replicas: usize, steps: &[Step]) -> String {
+    let steps = steps.iter().flat_map(|step| [(Step::Rest, 0), (*step, 0)]).collect();
+    let outcome = OrchestratorCase { plan: plan(workload, replicas), steps }.run(true);
+
+    let timeline = outcome.timeline.join("\n");
+    assert!(outcome.violations.is_empty(), "{timeline}");
+    timeline
+}
+
+#[test]
+fn both_sides_of_a_split_brain_log_an_error() {
+    let cut = Step::Cut { group: Group::All, ms: 30_000, behind: BehindCut::Replace { are_deleted: false } };
+    let timeline = run(DEPLOYMENT, 3, &[Step::AddItem { at: 0 }, cut]);
+
+    assert!(timeline.contains("holders draw new fencing tokens"), "{timeline}");
+    assert!(timeline.contains("this server gives up its leases"), "{timeline}");
+}
+
+#[test]
+fn a_deployment_that_loses_most_voters_recovers_by_dns_or_by_force() {
+    let loss = Step::Loss { group: Group::Seeds, replaced_after_ms: 1000 };
+    for (has_recover_after, cause) in [(true, "absent from DNS"), (false, "`force_quorum` was called")] {
+        let timeline = run(Workload::Deployment { has_recover_after }, 5, &[Step::AddItem { at: 0 }, loss]);
+        assert!(timeline.contains(cause), "{timeline}");
+    }
+}
+
+#[test]
+fn a_dead_address_in_dns_does_not_block_a_first_start() {
+    let stop_all = Step::Absence { group: Group::All, stop: Stop::Kill, away_ms: 0, spread_ms: 0 };
+    let steps = [Step::StaleDns { ms: 3_600_000 }, stop_all, Step::ScaleOut { by: 1 }];
+    let steps = [(Step::Rest, 0)].into_iter().chain(steps.map(|step| (step, 0))).collect();
+
+    let outcome = OrchestratorCase { plan: plan(DEPLOYMENT, 1), steps }.run(true);
+    assert!(outcome.violations.is_empty(), "{}", outcome.timeline.join("\n"));
+}
+
+#[test]
+fn a_voter_whose_full_disk_lacks_a_new_server_still_takes_part_in_verdicts() {
+    let loss = Step::Loss { group: Group::One(0), replaced_after_ms: 0 };
+    let timeline = run(Workload::Daemons, 3, &[Step::FillDisk { at: 1 }, Step::ScaleOut { by: 1 }, loss]);
+
+    let failover = timeline.find("Failover").expect("an item moves");
+    assert!(timeline.find("its disk is freed").is_none_or(|freed| failover < freed), "{timeline}");
+}
+
+#[test]
+fn snapshots_of_a_sole_voter_repeat_no_token() {
+    let restore = Step::Restore { snapshot: 0, away_ms: 100 };
+    run(Workload::Daemons, 1, &[restore, restore]);
+}
+
+#[test]
+fn a_snapshot_of_the_first_server_takes_nothing_from_the_cluster_that_it_has_become() {
+    run(Workload::Daemons, 1, &[Step::ScaleOut { by: 2 }, Step::Restore { snapshot: 0, away_ms: 3000 }]);
+}
+
+#[test]
+fn shrinking_keeps_the_rest_before_a_step_that_is_needed() {
+    let steps = [Step::Rest, Step::AddItem { at: 0 }, Step::Rest, Step::ScaleToOne, Step::Rest];
+    let steps = steps.map(|step| (step, 0)).into();
+    let case = OrchestratorCase { plan: plan(DEPLOYMENT, 3), steps };
+
+    let shrunk = case.shrink(|case| case.steps.iter().any(|(step, _)| matches!(step, Step::ScaleToOne)));
+    assert!(matches!(shrunk.steps[..], [(Step::Rest, _), (Step::ScaleToOne, _)]), "{shrunk:?}");
+}
+
+/// A snapshot from before both disks were lost makes a member of an earlier cluster.
+#[test]
+fn a_pair_of_which_one_has_yielded_needs_no_majority_to_share_the_catalog() {
+    let loss = Step::Loss { group: Group::All, replaced_after_ms: 1000 };
+    let restore = Step::Restore { snapshot: 0, away_ms: 1000 };
+    let timeline = run(Workload::ListedSeeds { has_state_dir: true }, 2, &[loss, restore]);
+
+    assert!(timeline.contains("this server gives up its leases"), "{timeline}");
+    assert!(!timeline.contains("$ force_quorum"), "{timeline}");
+}
+
+#[test]
+fn new_pods_found_no_cluster_if_dns_shows_them_the_old_one_late() {
+    let cut = Step::Cut { group: Group::All, ms: 2000, behind: BehindCut::Replace { are_deleted: false } };
+    for delay in (8000..10_000).step_by(500) {
+        run(DEPLOYMENT, 3, &[Step::LateDns { ms: delay }, cut]);
+    }
+}
+
+#[test]
+fn a_voter_whose_disk_was_full_before_its_first_lease_grants_after_a_restart() {
+    let steps = vec![(Step::FillDisk { at: 1 }, 1000), (Step::Maintenance { away_ms: 1000 }, 0)];
+    let outcome = OrchestratorCase { plan: plan(Workload::Daemons, 3), steps }.run(true);
+
+    assert!(outcome.violations.is_empty(), "{}", outcome.timeline.join("\n"));
+}
+
+/// Each of these has found a fault that needs its exact timing.
+#[test]
+fn seeds_that_have_failed_keep_all_promises() {
+    for seed in [
+        100_358, 100_826, 102_253, 102_586, 104_101, 109_300, 111_610, 119_994, 120_011, 120_857, 209_224,
+        214_035, 302_297, 500_314, 603_841, 703_922, 742_806, 800_198, 807_070, 812_626, 812_968, 816_222,
+        823_838, 826_472, 839_520, 841_866, 851_897, 864_781, 873_721, 874_184, 885_235, 904_821, 906_448,
+        927_041, 945_030,
+    ] {
+        let outcome = OrchestratorCase::draw(seed, &[]).run(false);
+        assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
+    }
+}
+
+/// These have mixed up a verdict, the facts of two members, and the files of two bootstraps.
+#[test]
+fn members_whose_ids_collide_keep_all_promises() {
+    for seed in [456, 1259, 1800] {
+        let mut case = OrchestratorCase::draw(seed, &[]);
+        case.plan.has_colliding_ids = true;
+        let outcome = case.run(false);
+        assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
+    }
+}
+
+#[test]
+fn a_founder_that_comes_late_has_its_seat_before_it_can_grant_leases() {
+    // The third founder starts after the first set is chosen, and all stop again 4 s later.
+    let steps = vec![
+        (Step::Maintenance { away_ms: 1082 }, 3203),
+        (Step::Restore { snapshot: 693, away_ms: 227 }, 235),
+        (Step::Maintenance { away_ms: 32_751 }, 152),
+    ];
+    let outcome =
+        OrchestratorCase { plan: OrchestratorPlan { seed: 816_222, ..plan(Workload::Daemons, 3) }, steps }
+            .run(false);
+
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+    assert!(outcome.excuses.is_empty(), "{:?}", outcome.excuses);
+}
+
+#[test]
+fn the_catalog_does_not_grow_while_some_member_is_always_dead() {
+    let mut orchestrator = Orchestrator::new(&plan(DEPLOYMENT, 10), false);
+    orchestrator.deploy();
+    orchestrator.rest();
+
+    let mut sizes = Vec::new();
+    for _ in 0..30 {
+        orchestrator.take_step(Step::Loss { group: Group::One(1), replaced_after_ms: 0 });
+        orchestrator.run_for(Duration::from_secs(10));
+        let node = orchestrator.fleet.machines[0].node.as_ref().unwrap();
+        sizes.push(node.catalog().unwrap().len());
+    }
+
+    assert!(orchestrator.outcome.violations.is_empty(), "{:?}", orchestrator.outcome.violations);
+    let (early, late) = sizes.split_at(15);
+    assert!(*late.iter().max().unwrap() <= early.iter().max().unwrap() * 5 / 4, "{sizes:?}");
+}

@@ -1,0 +1,10 @@
+//! Lua scripts.
+
+mod contract;
+mod definitions;
+mod docs;
+mod hooks;
+mod https;
+mod library;
+mod plugins;
+mod shipped;

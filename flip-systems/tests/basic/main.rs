@@ -1,0 +1,5 @@
+//! The basic tests of flip-systems from outside: Lua scripts, and mocks on loopback.
+
+mod lua;
+#[path = "../support/mod.rs"]
+mod support;

@@ -1,7 +1,0 @@
-//! Tests of flip-systems from outside, against the real kernel and real servers.
-
-mod checks;
-mod ip;
-mod lua;
-mod node;
-mod support;

@@ -1,0 +1,3 @@
+//! Lua scripts, under time limits.
+
+mod hostile;

@@ -1,0 +1,10 @@
+//! Programs with flip-cluster, as real processes.
+
+mod daemon;
+mod leader;
+mod recovery;
+mod released;
+mod replacement;
+mod service;
+mod tenures;
+mod upgrade;

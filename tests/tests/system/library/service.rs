@@ -1,0 +1,202 @@
+//! `flip-cluster/examples/service.rs` through the three rolling updates that change its secret, and
+//! with a log that blocks.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Command;
+use std::sync::RwLock;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use flip_tests::processes::{HOST, Processes, SECRET, address};
+use flip_tests::until::until;
+use rustix::process::Signal;
+
+const NEW_SECRET: &str = "202122232425262728292a2b2c2d2e2f303132333435363738393a3b3c3d3e3f";
+/// The secret and the one that is also accepted: at first, and after each update.
+const SECRETS: [(&str, &str); 4] =
+    [(SECRET, ""), (SECRET, NEW_SECRET), (NEW_SECRET, SECRET), (NEW_SECRET, "")];
+const CLIENTS: usize = 4;
+const KEYS: usize = 16;
+
+fn http_address(n: usize) -> String {
+    address(n).replace(":7946", ":8080")
+}
+
+/// Returns the command of a member. `seeds` stands for the DNS name of a headless Service.
+fn command(
+    processes: &Processes,
+    n: usize,
+    seeds: &[usize],
+    (secret, accepted): (&str, &str),
+    load: Duration,
+) -> Command {
+    let mut command = processes.member(env!("CARGO_BIN_EXE_example-service"), n, 0).unwrap();
+    let seeds: Vec<_> = seeds.iter().map(|seed| address(*seed)).collect();
+    command.env("SEEDS", seeds.join(",")).env("SECRET", secret).env("ALSO_ACCEPT", accepted);
+    command.env("HTTP", http_address(n)).env("STORE", processes.scratch.path());
+    command.env("LOAD_MS", load.as_millis().to_string());
+    command
+}
+
+/// Starts a member, and waits for nothing.
+fn start(processes: &mut Processes, n: usize, seeds: &[usize], secrets: (&str, &str), load: Duration) {
+    let command = command(processes, n, seeds, secrets, load);
+    processes.start(&n.to_string(), command).unwrap();
+}
+
+/// Sends one request, without a retry. Returns the body of a successful response. The error is any
+/// other response in full, or the reason why there is no connection.
+fn send(member: usize, method: &str, path: &str, body: &str) -> Result<String, String> {
+    let mut stream = TcpStream::connect(http_address(member)).map_err(|error| error.to_string())?;
+    let head = format!("{method} {path} HTTP/1.1\r\nHost: shop\r\nConnection: close");
+    write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+
+    match response.split_once("\r\n\r\n") {
+        Some((head, body)) if head.starts_with("HTTP/1.1 200") => Ok(body.to_owned()),
+        _ => Err(response),
+    }
+}
+
+fn request(member: usize, method: &str, key: &str, body: &str) -> String {
+    let response = send(member, method, &format!("/carts/{key}"), body);
+    response.unwrap_or_else(|response| panic!("{method} {key} at member {member}: {response}"))
+}
+
+/// Waits as a readiness probe does.
+fn await_ready(processes: &Processes, member: usize) {
+    let is_ready = || processes.lab.enter(HOST, || send(member, "GET", "/ready", "").is_ok()).unwrap();
+    until("the member is ready", Duration::from_secs(60), String::new, is_ready);
+}
+
+/// Checks that a member's metrics are the daemon's, with the same types and labels.
+fn check_metrics(processes: &Processes, member: usize) {
+    let documented = include_str!("../../../../docs/metrics.md");
+    let text = processes.lab.enter(HOST, || send(member, "GET", "/metrics", "")).unwrap().unwrap();
+
+    for family in text.split("# TYPE ").skip(1) {
+        let mut lines = family.lines();
+        let (name, kind) = lines.next().unwrap().split_once(' ').unwrap();
+        let pairs = lines.next().unwrap().split(['{', ',']).filter_map(|pair| pair.split_once('='));
+        let labels: Vec<_> = pairs.map(|(label, _)| format!("`{label}`")).collect();
+
+        let row = format!("| `{name}` | {kind} | {} |", labels.join(", "));
+        assert!(documented.contains(&row), "the daemon has no metric {row}");
+    }
+    assert!(text.contains("flip_quorum_seen 1\n"), "{text}");
+}
+
+/// Returns the warnings and errors of the first `count` members. They tell whether a process was
+/// paused, and whether a lease has expired.
+fn warnings(processes: &Processes, count: usize) -> String {
+    let logs: String = (0..count).map(|n| processes.scratch.read(&format!("{n}.log"))).collect();
+    let lines: Vec<_> = logs.lines().filter(|line| line.contains("WARN") || line.contains("ERROR")).collect();
+    lines.join("\n")
+}
+
+/// Ends all clients, also if the test or one of them fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+#[ignore = "system"]
+fn rolling_updates_change_the_secret_fail_no_request_and_lose_no_value() {
+    rotate_under_load(3, Duration::from_millis(20));
+}
+
+#[test]
+#[ignore = "long"]
+fn so_do_those_of_ten_pods_whose_shards_take_a_second_to_load() {
+    rotate_under_load(10, Duration::from_secs(1));
+}
+
+#[test]
+#[ignore = "system"]
+fn a_member_serves_and_leaves_although_nobody_reads_its_log() {
+    // Under systemd, standard error is such a socket. This one is full from the start.
+    let (_reader, mut log) = UnixStream::pair().unwrap();
+    log.set_nonblocking(true).unwrap();
+    while log.write(&[b'.'; 1024]).is_ok() {}
+    log.set_nonblocking(false).unwrap();
+
+    let processes = Processes::new().unwrap();
+    let mut command = command(&processes, 0, &[0], SECRETS[0], Duration::ZERO);
+    command.stderr(OwnedFd::from(log));
+    let mut member = processes.lab.spawn(command).unwrap();
+    await_ready(&processes, 0);
+
+    processes.lab.enter(HOST, || request(0, "PUT", "alice", "two apples")).unwrap();
+    let cart = processes.lab.enter(HOST, || request(0, "GET", "alice", "")).unwrap();
+    assert_eq!(cart, "two apples");
+
+    member.signal(Signal::TERM).unwrap();
+    assert!(member.wait(Duration::from_secs(60)).unwrap().success());
+}
+
+/// Replaces each process three times, as a Deployment does: the new one has another address, and is
+/// ready first.
+fn rotate_under_load(members: usize, load: Duration) {
+    let mut processes = Processes::new().unwrap();
+    let first: Vec<_> = (0..members).collect();
+    first.iter().for_each(|n| start(&mut processes, *n, &first, SECRETS[0], load));
+    for _ in 0..members {
+        processes.until_line("a member has started", |line| line.text == "started").unwrap();
+    }
+    first.iter().for_each(|n| await_ready(&processes, *n));
+    check_metrics(&processes, 0);
+
+    // A load balancer: it takes a member out when its requests have ended.
+    let backends = RwLock::new(first);
+    let (stop, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let client = |client: usize| {
+        let _stop = StopOnDrop(&stop);
+        for value in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            let (key, backends) = (format!("{client}-{}", value % KEYS), backends.read().unwrap());
+            if value >= KEYS {
+                assert_eq!(
+                    request(backends[value % backends.len()], "GET", &key, ""),
+                    (value - KEYS).to_string()
+                );
+            }
+            request(backends[(value + 1) % backends.len()], "PUT", &key, &value.to_string());
+            rounds.fetch_add(1, Ordering::Relaxed);
+            drop(backends);
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    };
+    let more_rounds = |processes: &Processes| {
+        let goal = rounds.load(Ordering::Relaxed) + 2 * CLIENTS * KEYS;
+        let is_done = || rounds.load(Ordering::Relaxed) > goal || stop.load(Ordering::Relaxed);
+        let logs = || warnings(processes, SECRETS.len() * members);
+        until("the clients go on", Duration::from_secs(60), logs, is_done);
+        assert!(!stop.load(Ordering::Relaxed), "a client has failed; the members have logged:\n{}", logs());
+    };
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        for n in 0..CLIENTS {
+            let lab = processes.lab.clone();
+            scope.spawn(move || lab.enter(HOST, || client(n)).unwrap());
+        }
+        for old in 0..3 * members {
+            more_rounds(&processes);
+            let new = old + members;
+            start(&mut processes, new, &Vec::from_iter(old..=new), SECRETS[new / members], load);
+            processes.until_line("the new process has started", |line| line.text == "started").unwrap();
+            await_ready(&processes, new);
+
+            *backends.write().unwrap() = Vec::from_iter(old + 1..=new);
+            processes.stop(&old.to_string(), Signal::TERM).unwrap();
+        }
+        more_rounds(&processes);
+    });
+    println!("{} rounds of two requests", rounds.into_inner());
+}

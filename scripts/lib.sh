@@ -10,7 +10,7 @@ fi
 MIN_RUST=1.88
 # The commits that count as releases: the last one, and those before it.
 # shellcheck disable=SC2034
-RELEASED=0991801 OLDER_RELEASES=(a547dcd a7e94e9 98c8019)
+RELEASED=22b1e62 OLDER_RELEASES=(0991801 a547dcd a7e94e9 98c8019)
 
 # What is built with the profile `sim`. Every command selects the same, because other features would
 # optimize the core once more. So would the core's unit tests.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use flip_core::config::SeedAddress;
-use flip_core::config::releases::EARLIER_RELEASES;
+use flip_core::config::releases::DOWNGRADE_TARGETS;
 use flip_core::plan::WhatIf;
 
 use crate::shared::api::NewSite;
@@ -393,7 +393,7 @@ pub struct CheckArgs {
     pub strict: bool,
     /// Fails if the file or the cluster's config has keys that this earlier release cannot read,
     /// and lists them.
-    #[arg(long, value_name = "RELEASE", value_parser = EARLIER_RELEASES.map(|(name, _)| name))]
+    #[arg(long, value_name = "RELEASE", value_parser = Vec::from_iter(DOWNGRADE_TARGETS.iter().map(|(name, _)| *name)))]
     pub downgrade_to: Option<String>,
     #[command(flatten)]
     pub state: StateArgs,

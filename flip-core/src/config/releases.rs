@@ -14,7 +14,11 @@ use super::edition::MERGING_EDITION;
 
 /// The releases to which a cluster can be downgraded, each with its feature version. Three builds
 /// were released as 0.1.0, and this entry is the last of them.
-pub const EARLIER_RELEASES: [(&str, u16); 2] = [("0.1.0", 3), ("0.1.1", 4)];
+pub const DOWNGRADE_TARGETS: &[(&str, u16)] = &[("0.1.0", 3), ("0.1.1", 4), ("0.1.2", 5)];
+
+/// The first two of [`DOWNGRADE_TARGETS`]. The length is part of the released type.
+#[doc(hidden)]
+pub const EARLIER_RELEASES: [(&str, u16); 2] = [DOWNGRADE_TARGETS[0], DOWNGRADE_TARGETS[1]];
 
 /// The keys that the first two builds of 0.1.0 lack. Each entry has the key's section in the config
 /// reference, its name, and the feature version that introduced it.

@@ -1,7 +1,7 @@
 //! `flip check --downgrade-to`: lists the keys that prevent going back to an earlier release.
 
 use flip_core::catalog::Catalog;
-use flip_core::config::releases::{EARLIER_RELEASES, new_keys};
+use flip_core::config::releases::{DOWNGRADE_TARGETS, new_keys};
 use flip_core::config::to_json;
 use serde_json::{Map, Value};
 
@@ -39,7 +39,7 @@ pub(super) fn run(release: &str, file: &str, text: &str, stored: Option<&Catalog
 fn unreadable_keys(release: &str, place: &str, config: &Value) -> Vec<String> {
     // Each key has the feature version that introduced it, and each release the last version it
     // knows.
-    let known = EARLIER_RELEASES.iter().find(|(name, _)| *name == release).map(|(_, version)| *version);
+    let known = DOWNGRADE_TARGETS.iter().find(|(name, _)| *name == release).map(|(_, version)| *version);
     let mut keys = new_keys(config);
     keys.retain(|key| Some(key.version) > known);
 

@@ -10,8 +10,9 @@ use crate::support::{TIMEOUT, flip};
 #[test]
 fn every_command_and_flag_is_still_there() {
     let mut missing = Vec::new();
-    let all =
-        ["98c8019", "a7e94e9", "a547dcd", "0991801"].map(|release| read(release, "commands.txt")).concat();
+    let all = ["98c8019", "a7e94e9", "a547dcd", "0991801", "22b1e62"]
+        .map(|release| read(release, "commands.txt"))
+        .concat();
     for part in all.split("## ").filter(|part| !part.is_empty()) {
         let (name, options) = part.split_once('\n').unwrap();
         let words: Vec<_> = name.split(' ').skip(1).collect();

@@ -5,14 +5,14 @@ use std::fs;
 
 use flip_core::config::Profile;
 use flip_core::config::reference::{DefaultValue, Key, Values, sections};
-use flip_core::config::releases::{EARLIER_RELEASES, version_of_key};
+use flip_core::config::releases::{DOWNGRADE_TARGETS, version_of_key};
 use flip_lab::local::Local;
 use flip_lab::until::until;
 use serde_json::{Map, Value, json};
 
 use super::{TIMEOUT, flip, read};
 
-const RELEASE: &str = "0991801";
+const RELEASE: &str = "22b1e62";
 
 /// Returns whether a key takes the values that it took, and has the same default. What is said in
 /// prose may be reworded.
@@ -76,14 +76,14 @@ fn every_config_key_is_still_there_with_its_values_and_default() {
 
 #[test]
 fn each_config_key_knows_the_release_that_brought_it() {
-    for (release, (_, version)) in ["a547dcd", "0991801"].into_iter().zip(EARLIER_RELEASES) {
+    for (release, (_, version)) in ["a547dcd", "0991801", "22b1e62"].into_iter().zip(DOWNGRADE_TARGETS) {
         let list = read(release, "config-keys.txt");
         let mut wrong = Vec::new();
         for section in sections() {
             let part = list.split("## ").find(|part| part.lines().next() == Some(section.name));
             for key in &section.keys {
                 let was_released = part.is_some_and(|rows| rows.contains(&format!("\n  {} |", key.name)));
-                if was_released != (version_of_key(section.name, key.name) <= version) {
+                if was_released != (version_of_key(section.name, key.name) <= *version) {
                     wrong.push((section.name, key.name));
                 }
             }

@@ -30,6 +30,8 @@ fn keys_of_the_file_and_of_commands_are_listed() {
         let keys = text.lines().filter(|line| line.starts_with("  in "));
         keys.filter_map(|line| Some(line.rsplit_once(": ")?.1.to_owned())).collect::<Vec<_>>()
     };
+    let mut check = local.command_about(0, &["check", "--downgrade-to", "0.1.2"]);
+    assert!(check.arg("--config").arg(local.config()).output().unwrap().status.success());
     assert_eq!(listed("0.1.1"), ["$schema"]);
     assert_eq!(listed("0.1.0"), ["$schema", "cluster.system.jobs.checks[0].passes_on"]);
 }

@@ -118,6 +118,12 @@ fn a_state_dir_of_0991801_opens_whole_and_answers_as_before() {
     opens("0991801");
 }
 
+#[test]
+#[ignore = "system"]
+fn a_state_dir_of_22b1e62_opens_whole_and_answers_as_before() {
+    opens("22b1e62");
+}
+
 /// Starts three servers of a release, with edits, a drained server and a second key, as this version.
 fn opens(release: &str) {
     let dir = tempfile::tempdir().unwrap();

@@ -1,10 +1,77 @@
-//! A program that uses all of flip-cluster as it was released still runs.
+//! Programs that use all of flip-cluster as it was released still run, and its state dirs open.
 
+use std::collections::BTreeSet;
 use std::process::Command;
+use std::time::Duration;
+
+use flip::test::Network;
+use flip::{Cluster, Lease, Shard};
+use flip_tests::lab::Scratch;
+use tokio::sync::mpsc::unbounded_channel;
+use tokio::time::timeout;
+
+fn assert_runs(program: &str) {
+    let output = Command::new(program).output().unwrap();
+    assert!(output.status.success() && output.stdout.ends_with(b"ok\n"), "{output:?}");
+}
 
 #[test]
 #[ignore = "system"]
 fn the_program_of_0991801_runs_unchanged() {
-    let output = Command::new(env!("CARGO_BIN_EXE_released-0991801")).output().unwrap();
-    assert!(output.status.success() && output.stdout.ends_with(b"ok\n"), "{output:?}");
+    assert_runs(env!("CARGO_BIN_EXE_released-0991801"));
+}
+
+#[test]
+#[ignore = "system"]
+fn the_program_of_22b1e62_runs_unchanged() {
+    assert_runs(env!("CARGO_BIN_EXE_released-22b1e62"));
+}
+
+/// The release's `tokens.txt` describes this cluster.
+#[tokio::test]
+#[ignore = "system"]
+async fn the_state_dirs_of_22b1e62_open_whole() {
+    const LAST_TOKEN: u64 = 1_931_310_147_552_935_937;
+    const TIMEOUT: Duration = Duration::from_secs(120);
+
+    let recorded = concat!(env!("CARGO_MANIFEST_DIR"), "/../flip-bin/tests/released/22b1e62/library/.");
+    let dirs = Scratch::new().unwrap();
+    assert!(Command::new("cp").args(["-R", recorded]).arg(dirs.path()).status().unwrap().success());
+
+    let net = Network::new(1);
+    let seeds = ["127.0.0.1:23481", "127.0.0.1:23482", "127.0.0.1:23483"];
+    let join = |id: &str, addr: &str| {
+        let member = Cluster::builder("shop", "01".repeat(32)).id(id).bind(addr).seeds(seeds);
+        member.state_dir(dirs.path()).network(&net).join()
+    };
+    let (a, b, c) = tokio::try_join!(join("a", seeds[0]), join("b", seeds[1]), join("c", seeds[2])).unwrap();
+
+    // No member names the tenants, so they can only come from the state dirs.
+    let (sender, mut served) = unbounded_channel();
+    for member in [&a, &b, &c] {
+        let leader = sender.clone();
+        let lead = move |lease: Lease<String>| {
+            leader.send(("billing".to_owned(), lease.token())).unwrap();
+            async move { lease.revoked().await }
+        };
+        member.singleton("billing", lead).await.unwrap();
+
+        let tenant = sender.clone();
+        let serve = move |lease: Lease<u8>| {
+            tenant.send((lease.item().to_string(), lease.token())).unwrap();
+            async move { lease.revoked().await }
+        };
+        member.spread("tenants", [], serve).await.unwrap();
+    }
+
+    let mut missing = BTreeSet::from(["billing", "7", "9"]);
+    while !missing.is_empty() {
+        let (item, token) = timeout(TIMEOUT, served.recv()).await.expect("all is served").unwrap();
+        assert!(token.get() > LAST_TOKEN, "{item}: {token}");
+        missing.remove(item.as_str());
+    }
+
+    // The stored number of shards refuses another one.
+    let idle = |lease: Lease<Shard>| async move { lease.revoked().await };
+    assert!(a.shards("carts2", 8, idle).await.is_err());
 }

@@ -169,6 +169,7 @@ fn the_test_script_counts_all_results_and_fails_after_a_failure() {
         exit 101"#;
     let machine = Machine::new().with("cargo", cargo).with("cc", "").with("c++", "");
     let (succeeded, text, calls) = machine.run("scripts/test");
-    assert!(!succeeded && text.contains("FAILED: 5 passed, 1 failed"), "{text}");
-    assert!(calls.contains("--no-fail-fast"), "{calls}");
+    // Cargo runs twice: for the tests, and for the examples in the rustdoc.
+    assert!(!succeeded && text.contains("FAILED: 10 passed, 2 failed"), "{text}");
+    assert!(calls.contains("--no-fail-fast --tests") && calls.contains("--no-fail-fast --doc"), "{calls}");
 }

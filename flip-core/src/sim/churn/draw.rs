@@ -80,7 +80,7 @@ pub enum ChurnStep {
     },
     Heal,
     Depart(Departure),
-    /// See [`super::siege`].
+    /// See `siege.rs`.
     Siege(u64),
     Directed(DirectedFault),
     Loss {

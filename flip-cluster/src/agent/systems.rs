@@ -46,7 +46,7 @@ impl SystemView {
     }
 }
 
-/// What the program demands of a system's handlers when they stop and start.
+/// The program's limits for the start and the stop of a system's handlers.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct HandlerLimits {
     pub(crate) grace: Option<Duration>,

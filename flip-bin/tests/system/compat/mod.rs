@@ -1,6 +1,6 @@
-//! What earlier releases had still works: routes, metrics, fields, state dirs and programs
-//! (`released/` has these of each release), clusters that are half old and half new, and how
-//! situations end. `scripts/dev/compat` runs all of it.
+//! The routes, metrics, fields, state dirs and programs of earlier releases still work (`released/`
+//! has those of each release). So do clusters that are half old and half new, and situations end as
+//! they did. `scripts/dev/compat` runs all of it.
 
 mod downgrade;
 mod ends_alike;

@@ -32,6 +32,7 @@ use crate::node::discovery::Discovery;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::node::replica::requester::Requester;
 use crate::node::voters::VoterAgreement;
 
 /// The parts of a node. Each one knows only those before it.
@@ -71,7 +72,7 @@ impl NodeParts {
             NodeInput::Leave => self.on_leave(),
             NodeInput::Command { request, command } => self.on_command(request, &command),
             NodeInput::ReplaceConfig { request, command } => {
-                replica.on_file_command(base, request, &command, MergeScope::Everything);
+                replica.on_file_command(base, Requester::Command(request), &command, MergeScope::Everything);
             }
             NodeInput::ForceQuorum { request } => {
                 let handled =

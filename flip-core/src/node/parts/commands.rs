@@ -12,6 +12,7 @@ use crate::io::Command;
 use crate::node::gossip::script_facts::ScriptFactUpdate;
 use crate::node::items::base::LowerLayers;
 use crate::node::parts::NodeParts;
+use crate::node::replica::requester::Requester;
 
 impl NodeParts {
     /// Runs a command and answers it. Key changes and edits are answered later, by their parts.
@@ -57,12 +58,17 @@ impl NodeParts {
                 return gossip.on_key_command(cx, members, request, plain, force);
             }
             Command::File { .. } => {
-                return replica.on_file_command(base, request, command, MergeScope::Changes);
+                return replica.on_file_command(
+                    base,
+                    Requester::Command(request),
+                    command,
+                    MergeScope::Changes,
+                );
             }
             // `split_force` has removed every `ByForce`, so that pattern only completes the match.
             // The replica gets the original command, from which it reads `force` itself.
             Command::Edit { .. } | Command::ByForce(_) => {
-                return replica.on_edit_command(base, request, command);
+                return replica.on_edit_command(base, Requester::Command(request), command);
             }
         };
 

@@ -29,10 +29,11 @@ use crate::catalog::{
     LocalSettings,
 };
 use crate::config::Config;
+use crate::node::replica::requester::Requester;
 use crate::node::replica::{EditRequest, QueuedChanges, Replica, WriteBatch, agreement, voter_edits};
 
-/// Answers to requests: the number of the requester, and the text of its success or its error.
-type EditResults = Vec<(u64, Result<String, String>)>;
+/// Answers to requests: the requester, and the text of its success or its error.
+type EditResults = Vec<(Requester, Result<String, String>)>;
 
 /// An upper bound for the average number of edits in a cluster per millisecond.
 ///

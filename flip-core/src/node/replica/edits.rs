@@ -1,6 +1,5 @@
 //! Takes requests to edit the catalog, the cluster's replicated config, into the replica's queue,
-//! and routes each answer back to its *requester*. A requester is a number that stands for a
-//! command, a joining server or this node itself ([`requesters`](super::requesters)).
+//! and routes each answer back to its [`Requester`].
 //!
 //! Queued requests form a [batch](super::batch), which is one write to the local disk. Its entries
 //! then go to the other servers as a [push](super::push). Most requests are answered once a
@@ -13,9 +12,7 @@ use crate::interface::{CommandFailure, FailureKind, NodeOutput};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
-use crate::node::replica::requesters::{
-    FIRST_JOIN_REQUESTER, FORGET_REQUESTER, STARTUP_REQUESTER, is_joining_server,
-};
+use crate::node::replica::requester::Requester;
 use crate::node::replica::{
     AnswerAfter, EditRequest, NamedStay, Replica, ReplicaManager, RequestedChange, forgetting, join, lookups,
     older_members,
@@ -25,7 +22,12 @@ impl ReplicaManager {
     /// Queues the edits or the config file of a command, or refuses them. A forced command does not
     /// wait for unreachable servers. It is also accepted if the catalog is incomplete
     /// (`check_editable`), or if some member's release cannot read the change (`check_supported`).
-    pub(crate) fn on_edit_command(&mut self, base: &mut LowerLayers, requester: u64, command: &Command) {
+    pub(crate) fn on_edit_command(
+        &mut self,
+        base: &mut LowerLayers,
+        requester: Requester,
+        command: &Command,
+    ) {
         match self.queue_edit(base, requester, command) {
             Ok(()) => self.write_next(base),
             Err(why) => self.answer_edit(base, requester, Err(why)),
@@ -35,13 +37,13 @@ impl ReplicaManager {
     fn queue_edit(
         &mut self,
         base: &LowerLayers,
-        requester: u64,
+        requester: Requester,
         command: &Command,
     ) -> Result<(), CommandFailure> {
         let (command, force) = command.split_force();
         // A server that is shutting down takes no edits. But if all members are stopping, they
         // still admit a joining server, to which they can hand their votes.
-        let admits_successor = is_joining_server(requester) && join::needs_successor(base);
+        let admits_successor = requester.is_join() && join::needs_successor(base);
         if !admits_successor {
             refuse_if_leaving(base)?;
         }
@@ -156,31 +158,30 @@ impl ReplicaManager {
     pub(crate) fn answer_edit(
         &mut self,
         base: &mut LowerLayers,
-        requester: u64,
+        requester: Requester,
         result: Result<String, CommandFailure>,
     ) {
-        // The two special requesters are above `FIRST_JOIN_REQUESTER` too, so they are tested
-        // first. `NO_REQUESTER` is above it as well: `on_join_done` finds no join for it, and drops
-        // the answer.
-        if requester == FORGET_REQUESTER {
-            forgetting::log_removal(&mut base.cx, result.map_err(|failure| failure.message));
-        } else if requester == STARTUP_REQUESTER {
-            self.on_startup_merge_done(&mut base.cx, result);
-        } else if requester >= FIRST_JOIN_REQUESTER {
-            self.on_join_done(base, requester, result.map_err(|failure| failure.message));
-        } else {
-            base.cx.emit(NodeOutput::Response { request: requester, result });
+        match requester {
+            Requester::Command(request) => base.cx.emit(NodeOutput::Response { request, result }),
+            Requester::Join(_) => {
+                self.on_join_done(base, requester, result.map_err(|failure| failure.message))
+            }
+            Requester::StartupMerge => self.on_startup_merge_done(&mut base.cx, result),
+            Requester::Forget => {
+                forgetting::log_removal(&mut base.cx, result.map_err(|failure| failure.message))
+            }
+            Requester::Nobody => {}
         }
     }
 
     /// Answers an edit that is in effect but was not stored by a majority in time.
-    pub(crate) fn answer_unconfirmed(&mut self, base: &mut LowerLayers, requester: u64, progress: String) {
-        if requester >= FIRST_JOIN_REQUESTER {
-            self.on_join_done(base, requester, Err(progress));
-        } else {
-            let result = Err(CommandFailure::new(FailureKind::Late, progress));
-            base.cx.emit(NodeOutput::Response { request: requester, result });
-        }
+    pub(crate) fn answer_unconfirmed(
+        &mut self,
+        base: &mut LowerLayers,
+        requester: Requester,
+        progress: String,
+    ) {
+        self.answer_edit(base, requester, Err(CommandFailure::new(FailureKind::Late, progress)));
     }
 }
 

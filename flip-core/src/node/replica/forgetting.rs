@@ -30,7 +30,7 @@ use crate::catalog::{self, CatalogKey, History};
 use crate::config::VOTES;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
-use crate::node::replica::requesters::FORGET_REQUESTER;
+use crate::node::replica::requester::Requester;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
 use crate::wire::message::CatalogExchange;
 
@@ -73,7 +73,7 @@ impl ReplicaManager {
 
         let ids = overdue.iter().map(|server| cx.server_name(*server)).collect();
         let request = EditRequest::internal(RequestedChange::RemoveAbsent(ids, forget_after), cx.now);
-        replica.queued.requests.push_back(EditRequest { requester: FORGET_REQUESTER, ..request });
+        replica.queued.requests.push_back(EditRequest { requester: Requester::Forget, ..request });
         self.write_next(base);
     }
 

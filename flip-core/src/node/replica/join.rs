@@ -33,6 +33,7 @@ use crate::interface::NodeOutput;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::node::replica::requester::Requester;
 use crate::wire::join::{
     JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
 };
@@ -84,7 +85,7 @@ struct JoinAttempt {
     id: String,
     addr: String,
     /// The id with which the edit was submitted, and with which its result comes back.
-    requester: u64,
+    requester: Requester,
     /// The result; none while the edit is being made.
     result: Option<Result<(), String>>,
 }

@@ -47,7 +47,7 @@ mod participation;
 mod privileges;
 mod push;
 mod rebalance;
-mod requesters;
+pub(crate) mod requester;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tombstones;
@@ -77,7 +77,7 @@ use crate::node::replica::exchange::{FullSyncProgress, PullSchedule};
 use crate::node::replica::join::JoinTable;
 use crate::node::replica::lookups::HostLookups;
 use crate::node::replica::push::EntryPush;
-use crate::node::replica::requesters::NO_REQUESTER;
+use crate::node::replica::requester::Requester;
 
 /// Manages the catalog replica, the config that follows from it, and servers that join.
 pub(crate) struct ReplicaManager {
@@ -219,8 +219,7 @@ impl QueuedChanges {
 
 /// A request to change the catalog.
 pub(crate) struct EditRequest {
-    /// The number to which the answer goes (see `requesters`).
-    requester: u64,
+    requester: Requester,
     change: RequestedChange,
     answer_after: AnswerAfter,
     force: bool,
@@ -234,7 +233,7 @@ impl EditRequest {
     fn internal(change: RequestedChange, now: Time) -> Self {
         let deadline = now + limits::PROPOSAL_TTL;
         Self {
-            requester: NO_REQUESTER,
+            requester: Requester::Nobody,
             change,
             answer_after: AnswerAfter::LocalWrite,
             force: false,
@@ -293,7 +292,7 @@ struct NamedStay {
 
 /// The requester of an accepted change, who waits for the answer.
 pub(crate) struct EditWaiter {
-    requester: u64,
+    requester: Requester,
     answer_after: AnswerAfter,
     deadline: Time,
     /// The change, described for the operator.

@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
-use crate::node::replica::requesters::NO_REQUESTER;
+use crate::node::replica::requester::Requester;
 
 impl ReplicaManager {
     /// Remembers this member's systems, before the config changes.
@@ -58,7 +58,7 @@ impl ReplicaManager {
         let change = Map::from_iter([("systems".to_owned(), json!(wanted))]);
         let edits = vec![Edit::ChangeServer { id: config.my().id.clone(), change }];
         let command = Command::Edit { edits, local: true, force: false, timeout: limits::PROPOSAL_TTL };
-        self.on_edit_command(base, NO_REQUESTER, &command);
+        self.on_edit_command(base, Requester::Nobody, &command);
     }
 }
 

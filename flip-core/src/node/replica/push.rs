@@ -25,7 +25,7 @@ use crate::interface::{CommandFailure, FailureKind};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::exchange::is_spread_by_rumor;
-use crate::node::replica::requesters::FIRST_JOIN_REQUESTER;
+use crate::node::replica::requester::Requester;
 use crate::node::replica::{AnswerAfter, EditWaiter, ReplicaManager, WrittenBatch, agreement};
 use crate::wire::message::{CatalogExchange, EntriesAck, EntriesPush, Message};
 
@@ -278,7 +278,7 @@ impl ReplicaManager {
             waiter.description += &format!(" (saved on a majority of {voters} voters){caveats}");
             // An operator's change of the voters is answered only when the voters have agreed on
             // it. Joining servers and this node's own requests do not wait for that.
-            if changes_voters && waiter.requester < FIRST_JOIN_REQUESTER {
+            if changes_voters && matches!(waiter.requester, Requester::Command(_)) {
                 self.await_voters(waiter);
             } else {
                 self.answer_edit(base, waiter.requester, Ok(waiter.description));

@@ -17,7 +17,6 @@
 use std::time::Duration;
 
 use super::apply::{ApplyUrgency, debounces_server_changes, min_apply_interval};
-use super::requesters::is_joining_server;
 use super::{QueuedChanges, Replica, ReplicaManager, WriteBatch, WrittenBatch, exchange};
 use crate::base::event::Event;
 use crate::base::limits;
@@ -237,7 +236,7 @@ impl Replica {
         let has_only_joins = entries.is_empty()
             && file.is_none()
             && !requests.is_empty()
-            && requests.iter().all(|request| is_joining_server(request.requester));
+            && requests.iter().all(|request| request.requester.is_join());
         if !debounces_server_changes(base) || !has_only_joins || self.storing.is_some() {
             return None;
         }

@@ -15,7 +15,7 @@ use crate::catalog::{
 };
 use crate::node::items::host_items::abbreviated_list;
 use crate::node::replica::edits::read_file;
-use crate::node::replica::requesters::FIRST_JOIN_REQUESTER;
+use crate::node::replica::requester::Requester;
 use crate::node::replica::{EditRequest, NamedStay, Replica, RequestedChange};
 
 impl Replica {
@@ -67,16 +67,15 @@ impl Replica {
     fn apply_edits(
         &mut self,
         edits: &[Edit],
-        requester: u64,
+        requester: Requester,
         changes: &mut CatalogTransaction,
     ) -> Result<(), String> {
-        let is_join = requester >= FIRST_JOIN_REQUESTER;
         let has_forget_after =
             self.composed.as_ref().is_some_and(|composed| composed.config().forget_after.is_some());
 
         for edit in edits {
             let mut stamp = self.next_stamp(changes);
-            if is_join && has_forget_after && matches!(edit, Edit::RemoveServer { .. }) {
+            if requester.is_join() && has_forget_after && matches!(edit, Edit::RemoveServer { .. }) {
                 // With `forget_after`, the cluster removes absent servers by itself. This removal
                 // is marked as automatic like those, because the removed server has only lost its
                 // address to the joining one. It may then join again at another address.

@@ -13,6 +13,7 @@ use crate::interface::CommandFailure;
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::edits::{read_file, refuse_if_leaving};
+use crate::node::replica::requester::Requester;
 use crate::node::replica::{AnswerAfter, EditRequest, ReplicaManager, RequestedChange};
 
 impl ReplicaManager {
@@ -21,7 +22,7 @@ impl ReplicaManager {
     pub(crate) fn on_file_command(
         &mut self,
         base: &mut LowerLayers,
-        requester: u64,
+        requester: Requester,
         command: &Command,
         scope: MergeScope,
     ) {

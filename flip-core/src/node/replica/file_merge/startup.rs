@@ -23,7 +23,7 @@ use crate::catalog::{FileRefusal, MergePlan, MergeScope};
 use crate::interface::CommandFailure;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
-use crate::node::replica::requesters::STARTUP_REQUESTER;
+use crate::node::replica::requester::Requester;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, older_members};
 
 /// The pause before a refused merge is tried again. The cause may be temporary, or an operator may
@@ -141,7 +141,7 @@ impl Replica {
             Ok(false) | Err(_) => {
                 self.file_merges.startup = StartupMerge::Queued;
                 let request = EditRequest::internal(change, cx.now);
-                self.queued.requests.push_back(EditRequest { requester: STARTUP_REQUESTER, ..request });
+                self.queued.requests.push_back(EditRequest { requester: Requester::StartupMerge, ..request });
             }
         }
     }

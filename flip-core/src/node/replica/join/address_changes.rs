@@ -13,7 +13,7 @@ use crate::io::Command;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
-use crate::node::replica::requesters::NO_REQUESTER;
+use crate::node::replica::requester::Requester;
 
 impl ReplicaManager {
     /// Makes an edit with the new address of this server, of `server`, or of both, if they have
@@ -52,7 +52,7 @@ impl ReplicaManager {
             // Nobody waits for the answer, so this node's own disk is enough for it (`local`). The
             // edit is replicated like any other.
             let command = Command::Edit { edits, local: true, force: false, timeout: limits::PROPOSAL_TTL };
-            self.on_edit_command(base, NO_REQUESTER, &command);
+            self.on_edit_command(base, Requester::Nobody, &command);
         }
     }
 }

@@ -31,7 +31,7 @@ use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::AddressState;
 use crate::node::replica::ReplicaManager;
-use crate::node::replica::requesters::FIRST_JOIN_REQUESTER;
+use crate::node::replica::requester::Requester;
 use crate::rules::loss::PingPurpose;
 use crate::wire::join::JoinResponse;
 
@@ -78,7 +78,7 @@ impl ReplicaManager {
 
         // `on_join_done` finds the attempt by this number when the edit has its result.
         self.joins.last_id += 1;
-        let requester = FIRST_JOIN_REQUESTER + self.joins.last_id;
+        let requester = Requester::Join(self.joins.last_id);
         let mut progress = JoinAttempt {
             since: base.cx.now,
             id: id.clone(),
@@ -213,7 +213,7 @@ impl ReplicaManager {
     pub(in crate::node::replica) fn on_join_done(
         &mut self,
         base: &mut LowerLayers,
-        requester: u64,
+        requester: Requester,
         result: Result<String, String>,
     ) {
         let mut attempts = self.joins.attempts.values_mut();

@@ -29,8 +29,8 @@ use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
 use crate::node::membership::seeds::SeedDiscovery;
 use crate::node::parts::NodeParts;
+use crate::node::replica::ReplicaManager;
 use crate::node::replica::validation::SystemValidator;
-use crate::node::replica::{Replica, ReplicaManager};
 use crate::node::voters::VoterAgreement;
 use crate::rules::swim::Swim;
 use crate::wire::seal::PacketSealer;
@@ -191,7 +191,7 @@ impl NodeParts {
         let leases = NodeLeases::new(&config, rng.next_u64(), now);
         let mut items = Items::new(&config, now);
         let mut members = Membership::new(swim, &config, &seed, now);
-        let replica = ReplicaManager::new(Arc::clone(&config));
+        let replica = ReplicaManager::new(Arc::clone(&config), generation);
         let gossip = Gossip::new(config.servers.len());
         let mut cx = Ctx::new(config, generation, seals, rng, now);
 
@@ -228,15 +228,12 @@ impl NodeParts {
         local.set_resolved_hosts(&answers);
         self.replica.lookups.answers = answers;
 
-        let replica = Replica::new(catalog, local, cx.generation);
-        cx.pending_voters = replica.pending_voters(&cx.config);
-        self.replica.replica = Some(replica);
-        self.replica.start_file_merge(&mut self.base);
+        self.replica.restore_catalog(&mut self.base, catalog, local);
     }
 
     /// Makes a node with a catalog take part in the agreement on the voters.
     pub(super) fn restore_voter_state(&mut self, stored: &StoredVoterState) {
-        if self.replica.replica.is_some() {
+        if self.replica.catalog().is_some() {
             self.voters = Some(VoterAgreement::new(&mut self.base, &self.replica, stored));
         }
     }

@@ -211,18 +211,19 @@ impl Observer<'_> {
 
     /// Returns the state of the catalog (the replicated config); none in a node without one.
     pub(crate) fn catalog_status(&self) -> Option<CatalogStatus> {
-        let replica = self.cluster.replica.as_ref()?;
-        let file = replica.catalog.file();
+        let replica = self.cluster;
+        let catalog = replica.catalog()?;
+        let file = catalog.file();
 
         Some(CatalogStatus {
             version: file.version,
             hash: (!file.is_empty()).then(|| format!("{:016x}", file.hash)),
-            edits: replica.catalog.len(),
-            pushes: replica.pushes.len(),
-            complete: replica.catalog.is_complete() || self.cluster.adoption.wanted.servers.len() == 1,
-            conflicts: replica.catalog.file_conflicts().keys().map(|peer| self.peer_name(*peer)).collect(),
-            refuses: replica.write_error.clone(),
-            invalid: replica.config_error.clone().or_else(|| replica.catalog.file_rejection.clone()),
+            edits: catalog.len(),
+            pushes: replica.push_count(),
+            complete: catalog.is_complete() || replica.adoption.wanted.servers.len() == 1,
+            conflicts: catalog.file_conflicts().keys().map(|peer| self.peer_name(*peer)).collect(),
+            refuses: replica.write_error().map(str::to_owned),
+            invalid: replica.config_error().map(str::to_owned).or_else(|| catalog.file_rejection.clone()),
         })
     }
 

@@ -28,7 +28,7 @@ impl NodeParts {
             // on a set, so the sender is behind, and is told of that set instead.
             return voters.exchange_status(base, replica, server);
         }
-        // Catalogs of different clusters must not mix.
+        // Catalogs of different clusters must not mix, and a node with a fixed config has none.
         if matches!(message, Message::Catalog(_) | Message::Entries(_))
             && !replica.shares_catalog_with(base, server)
         {

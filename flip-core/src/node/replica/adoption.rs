@@ -160,11 +160,6 @@ impl ReplicaManager {
             base.gossip.announce_config(&mut base.cx, &mut base.members, announces_to_few);
         }
 
-        // A *push* is an edit of the config that this node has sent out, and that a majority of the
-        // voters must acknowledge. With the new voters, the acknowledgements so far may be enough.
-        let pushes: Vec<_> = self.replica.iter().flat_map(|replica| replica.pushes.keys().copied()).collect();
-        for push in pushes {
-            self.answer_if_acknowledged(base, push);
-        }
+        self.answer_acknowledged_pushes(base);
     }
 }

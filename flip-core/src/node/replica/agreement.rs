@@ -76,9 +76,9 @@ impl ReplicaManager {
     /// Does nothing if the list is right already, or the replica is busy or incomplete.
     pub(crate) fn copy_voters(&mut self, base: &mut LowerLayers, voters: BTreeSet<String>) {
         let is_current = self.listed_voters().cloned().collect::<BTreeSet<_>>() == voters;
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
 
-        let is_idle = replica.storing.is_none() && !replica.apply_pending;
+        let is_idle = !replica.store.is_writing() && !replica.applier.is_pending();
         if !is_current && is_idle && replica.catalog.is_complete() {
             let change = RequestedChange::CopyVoters(voters.into_iter().collect());
             replica.queued.requests.push_back(EditRequest::internal(change, base.cx.now));
@@ -88,14 +88,14 @@ impl ReplicaManager {
 
     /// Returns whether the voters in this server's own config file were changed before this start.
     pub(crate) fn has_edited_voters(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.catalog.has_edited_voters)
+        self.replica.catalog.has_edited_voters
     }
 
     /// Returns whether an edit has given or taken a vote, or has removed a server. The config's
     /// list may then lack servers that still vote, so a node without a voter set asks all members
     /// for theirs before it founds one.
     pub(crate) fn has_vote_edits(&self) -> bool {
-        let mut records = self.replica.iter().flat_map(|replica| replica.catalog.records());
+        let mut records = self.replica.catalog.records();
         // A record without a value marks a removal.
         records.any(|(key, record)| match record.value {
             Some(_) => catalog::is_desired_vote(key),
@@ -104,18 +104,18 @@ impl ReplicaManager {
     }
 
     pub(crate) fn has_forced_change(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.agreement.is_forced)
+        self.replica.agreement.is_forced
     }
 
     /// Returns whether an edit with `--force` has changed the goal since the last call.
     pub(crate) fn take_forced_change(&mut self) -> bool {
-        self.replica.as_mut().is_some_and(|replica| std::mem::take(&mut replica.agreement.is_forced))
+        std::mem::take(&mut self.replica.agreement.is_forced)
     }
 
     /// Returns whether this disk has everything that a server's catalog had at the time `since`. If
     /// not, schedules a pull.
     pub(crate) fn ensure_pulled_since(&mut self, base: &mut LowerLayers, name: &str, since: Time) -> bool {
-        let Some(replica) = &mut self.replica else { return false };
+        let replica = &mut self.replica;
         let Some(server) = base.cx.config.servers.with_id(name) else { return false };
 
         let peer = base.cx.hash_of(server);
@@ -131,19 +131,17 @@ impl ReplicaManager {
 
     /// Keeps the answer to an edit until its change of the voters is done.
     pub(super) fn await_voters(&mut self, waiter: EditWaiter) {
-        if let Some(replica) = &mut self.replica {
-            replica.agreement.waiters.push(waiter);
-        }
+        self.replica.agreement.waiters.push(waiter);
     }
 
     pub(crate) fn awaits_voters(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| !replica.agreement.waiters.is_empty())
+        !self.replica.agreement.waiters.is_empty()
     }
 
     /// Answers all edits that wait for the voters if the change is done, else those whose deadline
     /// has passed.
     pub(crate) fn answer_voter_edits(&mut self, base: &mut LowerLayers, progress: VoterChangeProgress) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         if replica.agreement.waiters.is_empty() {
             return;
         }

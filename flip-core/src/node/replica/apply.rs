@@ -8,7 +8,7 @@
 //! so that all pages share one config too.
 //!
 //! To *compose* a config is to compute it from the catalog and this server's local settings.
-//! `Replica::composed` caches the last result, with the keys that have changed since, so that the
+//! `ConfigApplier` caches the last result, with the keys that have changed since, so that the
 //! next config can be derived from it.
 
 use std::sync::Arc;
@@ -17,8 +17,9 @@ use std::time::Duration;
 use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::catalog::{CatalogEntry, CatalogKey, ComposedConfig, HomeKey};
+use crate::catalog::{Catalog, CatalogEntry, CatalogKey, ComposedConfig, HomeKey, LocalSettings};
 use crate::config::{Config, ResolvedHosts};
+use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager, WriteBatch, agreement};
 
@@ -28,11 +29,10 @@ use crate::node::replica::{Replica, ReplicaManager, WriteBatch, agreement};
 const MAX_SERVER_ADOPTION_DELAY: Duration = Duration::from_secs(2);
 
 /// How urgently the stored catalog must be applied.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ApplyUrgency {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ApplyUrgency {
     /// Only items changed, or servers of a large cluster. Wait for the minimum interval, and for
     /// the rest of a pull in progress.
-    #[default]
     Debounced,
     /// Wait only for the rest of a pull in progress.
     AfterPull,
@@ -41,23 +41,94 @@ pub(crate) enum ApplyUrgency {
     Immediate,
 }
 
-impl ReplicaManager {
-    /// Returns the config that follows from the catalog, if it is due. This is the only place where
-    /// the catalog changes the running config. It waits for the rest of a pull in progress, and
-    /// debounces changes of items, so that a series of edits does not cost a new config each.
-    pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Config>> {
-        let min_interval = min_apply_interval(base);
-        let replica = self.replica.as_mut()?;
-        if replica.apply_due(min_interval).is_none_or(|due| base.cx.now < due) {
-            return None;
+/// The way from the stored catalog to the running config.
+#[derive(Default)]
+pub(super) struct ConfigApplier {
+    /// The last config that was composed from the catalog.
+    composed: Option<ComposedConfig>,
+    /// How urgently the stored catalog must be applied; none if it is applied.
+    pending: Option<ApplyUrgency>,
+    /// True if the stored catalog has another config file or other local settings than the running
+    /// config.
+    has_new_file: bool,
+    last_applied: Option<Time>,
+    /// The reason why the stored catalog cannot be applied.
+    error: Option<String>,
+}
+
+impl ConfigApplier {
+    /// Starts with the catalog on the disk. If that makes no valid config, the node runs without
+    /// the invalid edits.
+    pub(super) fn new(catalog: &Catalog, local: &LocalSettings) -> Self {
+        if catalog.is_empty() {
+            return Self::default();
         }
+        match ComposedConfig::new(catalog, local) {
+            Ok(composed) => Self { composed: Some(composed), ..Self::default() },
+            Err(invalid) => Self { error: Some(invalid.to_string()), ..Self::default() },
+        }
+    }
 
-        replica.apply_pending = false;
-        replica.urgency = ApplyUrgency::default();
-        replica.last_applied = Some(base.cx.now);
+    pub(super) const fn composed(&self) -> Option<&ComposedConfig> {
+        self.composed.as_ref()
+    }
 
-        let (catalog, local) = (&replica.catalog, &replica.local);
-        let composed = match replica.composed.take() {
+    /// Returns why the stored catalog cannot be applied.
+    pub(super) fn error(&self) -> Option<&str> {
+        self.error.as_deref()
+    }
+
+    pub(super) const fn last_applied(&self) -> Option<Time> {
+        self.last_applied
+    }
+
+    pub(super) const fn is_pending(&self) -> bool {
+        self.pending.is_some()
+    }
+
+    /// Returns whether only routine changes wait.
+    pub(super) fn is_debounced(&self) -> bool {
+        self.pending == Some(ApplyUrgency::Debounced)
+    }
+
+    /// Returns whether changes wait that must not be debounced.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.pending > Some(ApplyUrgency::Debounced)
+    }
+
+    /// Has the stored catalog applied, at least so urgently.
+    pub(super) fn request(&mut self, urgency: ApplyUrgency) {
+        self.pending = self.pending.max(Some(urgency));
+    }
+
+    /// Notes that the records of these keys have changed since the config was composed.
+    pub(super) fn outdate(&mut self, keys: impl IntoIterator<Item = CatalogKey>) {
+        if let Some(composed) = &mut self.composed {
+            composed.outdate(keys);
+        }
+    }
+
+    /// Returns true once after a config file was stored.
+    pub(super) fn take_file_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_file)
+    }
+
+    /// Returns when the stored catalog must be applied; none if it is applied already, or waits for
+    /// the next page of a pull.
+    pub(super) fn due(&self, min_interval: Duration, is_between_pages: bool) -> Option<Time> {
+        match (self.pending?, self.last_applied) {
+            (ApplyUrgency::Debounced | ApplyUrgency::AfterPull, _) if is_between_pages => None,
+            (ApplyUrgency::Debounced, Some(last)) => Some(last + min_interval),
+            _ => Some(Time::ZERO),
+        }
+    }
+
+    /// Composes the config of the stored catalog. An invalid one is reported once.
+    fn apply(&mut self, cx: &mut Ctx, catalog: &Catalog, local: &LocalSettings) -> Option<Arc<Config>> {
+        self.pending = None;
+        self.last_applied = Some(cx.now);
+
+        let composed = match self.composed.take() {
             Some(composed) if composed.is_current() => Ok(composed),
             // The cached config is brought up to date. The empty list means no further changed
             // keys.
@@ -67,41 +138,27 @@ impl ReplicaManager {
 
         match composed {
             Ok(composed) => {
-                let config = Arc::clone(composed.config());
-                replica.composed = Some(composed);
-                replica.config_error = None;
-                // Some entries (notes) are no part of the config. If only those have changed, the
-                // config is still the one that the node has adopted.
-                (!Arc::ptr_eq(&config, &self.adoption.wanted)).then_some(config)
+                self.error = None;
+                Some(Arc::clone(self.composed.insert(composed).config()))
             }
             Err(invalid) => {
                 let why = invalid.to_string();
-                if replica.config_error.as_ref() != Some(&why) {
-                    replica.config_error = Some(why.clone());
-                    base.cx.event(Event::CatalogInvalid { why });
+                if self.error.as_ref() != Some(&why) {
+                    self.error = Some(why.clone());
+                    cx.event(Event::CatalogInvalid { why });
                 }
                 None
             }
         }
     }
-}
 
-impl Replica {
-    /// Records how a batch, one write to the disk, changes the config, and how urgent that is. A
-    /// batch may have entries from other servers, edits that were requested from this node, and a
-    /// new config file (`file`, or `local` for the settings of this server alone).
-    pub(super) fn track_config_change(&mut self, batch: &mut WriteBatch, debounces_server_changes: bool) {
-        let has_file = batch.file.is_some() || batch.local.is_some();
-        // A `Home` key says where an item belongs, or has other state that no config file has.
-        let changes_only_items = !has_file
-            && batch
-                .entries
-                .iter()
-                .all(|(key, _)| matches!(key, CatalogKey::Item(..) | CatalogKey::Home(..)));
+    /// Records how a stored batch changes the config, and how urgent that is.
+    fn on_stored(&mut self, batch: &mut WriteBatch, debounces_server_changes: bool) {
+        let has_file = batch.has_file();
         // This node composes the resulting config before it writes its own edits. So a batch
         // without such a config, and without a file, has only entries of other servers.
         let is_from_others = !has_file && batch.composed.is_none();
-        let may_wait = changes_only_items
+        let may_wait = batch.changes_only_items()
             || (debounces_server_changes && is_from_others && batch.entries.iter().all(is_routine));
 
         // `former_voters` is set if an edit on this node changes the voters that the config lists.
@@ -112,19 +169,10 @@ impl Replica {
         } else {
             ApplyUrgency::AfterPull
         };
-        self.urgency = self.urgency.max(urgency);
+        if !is_from_others || !batch.entries.is_empty() {
+            self.request(urgency);
+        }
         self.has_new_file |= has_file;
-        self.apply_pending |= has_file || !batch.entries.is_empty() || batch.composed.is_some();
-
-        if batch.entries.iter().any(|(key, _)| matches!(key.as_home(), Some(HomeKey::Home { .. }))) {
-            // Items have just got new homes, so the balancer starts its wait anew.
-            self.balancer.note_new_homes();
-        }
-        if !changes_only_items {
-            // More servers may be about to join, so a pending rebalance of the items starts its
-            // wait anew.
-            self.rebalance_due = None;
-        }
 
         // The cache takes the batch's config if there is one. Otherwise a new file invalidates all
         // of the cache, and entries invalidate only their keys.
@@ -132,23 +180,59 @@ impl Replica {
             self.composed = Some(composed);
         } else if has_file {
             self.composed = None;
-        } else if let Some(composed) = &mut self.composed {
-            composed.outdate(batch.entries.iter().map(|(key, _)| key.clone()));
+        } else {
+            self.outdate(batch.entries.iter().map(|(key, _)| key.clone()));
         }
     }
 
-    /// Returns when the stored catalog must be applied; none if it is applied already, or a pull is
-    /// between two pages.
-    pub(super) fn apply_due(&self, min_interval: Duration) -> Option<Time> {
-        let awaits_pages = self.urgency < ApplyUrgency::Immediate && self.pulls.is_between_pages();
-        if !self.apply_pending || awaits_pages {
+    /// Sets the resolved addresses of host names. Returns the updated config; none if the running
+    /// config is not the last one that was composed.
+    fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Config>> {
+        let composed = self.composed.as_mut()?;
+        answers.apply(composed.config_mut());
+        (self.pending.is_none() && composed.is_current()).then(|| Arc::clone(composed.config()))
+    }
+}
+
+impl ReplicaManager {
+    /// Returns the config that follows from the catalog, if it is due. This is the only place where
+    /// the catalog changes the running config. It waits for the rest of a pull in progress, and
+    /// debounces changes of items, so that a series of edits does not cost a new config each.
+    pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Config>> {
+        if self.replica.apply_due(base).is_none_or(|due| base.cx.now < due) {
             return None;
         }
 
-        Some(match self.last_applied {
-            Some(last) if self.urgency == ApplyUrgency::Debounced => last + min_interval,
-            _ => Time::ZERO,
-        })
+        let Replica { catalog, local, applier, .. } = &mut self.replica;
+        let config = applier.apply(&mut base.cx, catalog, local)?;
+        // Some entries (notes) are no part of the config. If only those have changed, the config is
+        // still the one that the node has adopted.
+        (!Arc::ptr_eq(&config, &self.adoption.wanted)).then_some(config)
+    }
+}
+
+impl Replica {
+    /// Records how a stored batch changes the config.
+    pub(super) fn track_config_change(&mut self, batch: &mut WriteBatch, debounces_server_changes: bool) {
+        if batch.entries.iter().any(|(key, _)| matches!(key.as_home(), Some(HomeKey::Home { .. }))) {
+            // Items have just got new homes, so the balancer starts its wait anew.
+            self.balancer.note_new_homes();
+        }
+        if !batch.changes_only_items() {
+            // More servers may be about to join, so a pending rebalance of the items starts its
+            // wait anew.
+            self.rebalance_due = None;
+        }
+        self.applier.on_stored(batch, debounces_server_changes);
+    }
+
+    pub(super) fn apply_due(&self, base: &LowerLayers) -> Option<Time> {
+        self.applier.due(min_apply_interval(base), self.pulls.is_between_pages())
+    }
+
+    /// Returns whether the running config shows all of the catalog, and no change is on its way.
+    pub(super) fn is_applied(&self) -> bool {
+        !self.is_busy() && !self.applier.is_pending() && self.applier.error().is_none()
     }
 
     /// Sets the resolved addresses of host names. Returns the updated config; none if the running
@@ -157,7 +241,7 @@ impl Replica {
         self.local.set_resolved_hosts(answers);
         // The batch that is being written will replace the local settings and the cached config.
         // Its copies get the addresses too, or the old ones would come back.
-        if let Some(batch) = &mut self.storing {
+        if let Some(batch) = self.store.batch_mut() {
             if let Some(local) = &mut batch.local {
                 local.set_resolved_hosts(answers);
             }
@@ -165,10 +249,7 @@ impl Replica {
                 answers.apply(composed.config_mut());
             }
         }
-
-        let composed = self.composed.as_mut()?;
-        answers.apply(composed.config_mut());
-        (!self.apply_pending && composed.is_current()).then(|| Arc::clone(composed.config()))
+        self.applier.set_resolved_hosts(answers)
     }
 }
 

@@ -49,7 +49,7 @@ impl ReplicaManager {
     /// Schedules a look at the homes, because placement was computed.
     pub(crate) fn schedule_balancing(&self, base: &mut LowerLayers) {
         let cx = &base.cx;
-        if self.replica.is_some() && cx.is_voter() && cx.config.systems.iter().any(is_balanced_in_rounds) {
+        if self.has_catalog && cx.is_voter() && cx.config.systems.iter().any(is_balanced_in_rounds) {
             let due = cx.now + collect_delay(base);
             base.cx.timers.set_earlier(NodeTimer::Balance, due);
         }
@@ -58,7 +58,7 @@ impl ReplicaManager {
     /// Handles the balancer's timer: writes the next round, or looks again later if a round is
     /// needed and has to wait.
     pub(crate) fn balance_homes(&mut self, base: &mut LowerLayers, items: &Items) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         let (cx, now) = (&base.cx, base.cx.now);
         // The `balancers` are the voters that are up, are not leaving, and are able to write homes.
         if !base.balancers().any(|voter| voter == cx.config.me) {
@@ -67,11 +67,9 @@ impl ReplicaManager {
 
         // Plan only from a config that shows the whole catalog, and from a reliable picture of
         // which servers are up. Until then, try again after the next delay.
-        let is_catalog_applied =
-            !replica.is_busy() && !replica.apply_pending && replica.config_error.is_none();
         let has_reliable_view =
             base.members.has_quorum && replica.catalog.is_complete() && !base.members.is_in_startup_grace(cx);
-        if !is_catalog_applied || !has_reliable_view || items.table.is_placement_pending {
+        if !replica.is_applied() || !has_reliable_view || items.table.is_placement_pending {
             return self.schedule_balancing(base);
         }
 

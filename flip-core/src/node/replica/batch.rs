@@ -1,11 +1,11 @@
 //! Turns the queued changes of the catalog (the cluster's replicated config) into a *batch*, which
-//! is one write to the local disk. `write_next` calls `start_batch` whenever the disk is free.
+//! is one write to the local disk. `write_next` calls `next_batch` whenever the disk is free.
 //!
 //! The catalog has a *record* for each key: a value with a Lamport *stamp*, which decides between
 //! concurrent changes. An *entry* is a key with its record.
 //!
 //! No change may take effect before it is on disk, but a change can only be checked by applying it.
-//! So `start_batch` changes the catalog in memory, and undoes that before it returns:
+//! So `next_batch` changes the catalog in memory, and undoes that before it returns:
 //!
 //! 1. It merges the entries and the config file that other servers have sent.
 //! 2. It adds the new *homes* of a rebalance. A home is the server to which an item belongs when
@@ -56,21 +56,20 @@ pub(crate) struct StagedFile {
 }
 
 impl Replica {
-    /// Turns all queued changes into a batch, and leaves it in `self.storing` for the caller to
-    /// write. If nothing has to be written, `self.storing` stays empty. Returns the answers to the
-    /// requests that are refused.
-    pub(crate) fn start_batch(&mut self, running: &Config) -> EditResults {
-        debug_assert!(self.storing.is_none(), "only one batch may be written at a time");
+    /// Turns all queued changes into a batch; none if nothing has to be written. Adds the requests
+    /// that are refused to `refusals`.
+    pub(super) fn next_batch(&mut self, running: &Config, refusals: &mut EditResults) -> Option<WriteBatch> {
         let mut queued = std::mem::take(&mut self.queued);
-        let mut refusals = EditResults::new();
+        let saves_completeness = self.completeness.take_unsaved();
+        let is_retry = self.store.take_retry();
         // Two things in the queue only wait for the received entries to be on disk: the
         // acknowledgements to their senders (`acks`), and the note that this node has caught up
         // with those servers. With nothing to write, both are due now. The acknowledgements go back
         // into the queue, from which `write_next` sends them.
-        if !queued.has_changes() && !self.completeness_unsaved && !self.retries_write {
+        if !queued.has_changes() && !saves_completeness && !is_retry {
             self.queued.acks = queued.acks;
             self.record_caught_up(queued.caught_up_with, running);
-            return refusals;
+            return None;
         }
 
         let conflict_free_entries = self.take_conflict_free_entries(&mut queued);
@@ -80,11 +79,10 @@ impl Replica {
 
         let mut changes = CatalogTransaction::default();
         let mut batch = WriteBatch {
-            id: self.next_id,
             caught_up_with: queued.caught_up_with,
             acks: queued.acks,
-            saves_completeness: std::mem::take(&mut self.completeness_unsaved),
-            is_retry: std::mem::take(&mut self.retries_write),
+            saves_completeness,
+            is_retry,
             ..WriteBatch::default()
         };
 
@@ -97,10 +95,10 @@ impl Replica {
         let first_own_change = changes.len();
         self.add_homes(queued.homes, &mut changes);
         // The last composed config may be newer than the one that the node runs.
-        let last_composed = self.composed.as_ref().map(|composed| Arc::clone(composed.config()));
+        let last_composed = self.applier.composed().map(|composed| Arc::clone(composed.config()));
         let running = last_composed.as_deref().unwrap_or(running);
         let is_forced = queued.requests.iter().any(|request| request.force);
-        self.add_requests(queued.requests, &mut changes, &mut batch, running, &mut refusals);
+        self.add_requests(queued.requests, &mut changes, &mut batch, running, refusals);
 
         batch.entries = changes.entries(&self.catalog);
         batch.entries.extend(conflict_free_entries);
@@ -121,11 +119,9 @@ impl Replica {
             // The disk has all of these changes already, so this ends like the early return above.
             self.queued.acks = batch.acks;
             self.record_caught_up(batch.caught_up_with, running);
-            return refusals;
+            return None;
         }
-        self.next_id += 1;
-        self.storing = Some(batch);
-        refusals
+        Some(batch)
     }
 
     /// Takes those received entries out of the queue that can go straight into the batch. Merging
@@ -152,10 +148,11 @@ impl Replica {
     /// Merges the entries of other servers. Concurrent changes to different settings of one entry
     /// are combined, unless the combination makes the config invalid.
     fn add_received_entries(&mut self, entries: &[CatalogEntry], changes: &mut CatalogTransaction) {
-        let makes_valid_config = |catalog: &Catalog, changes: &CatalogTransaction| match &self.composed {
-            Some(composed) => composed.after(catalog, &self.local, changes.keys()).is_ok(),
-            None => ComposedConfig::new(catalog, &self.local).is_ok(),
-        };
+        let makes_valid_config =
+            |catalog: &Catalog, changes: &CatalogTransaction| match self.applier.composed() {
+                Some(composed) => composed.after(catalog, &self.local, changes.keys()).is_ok(),
+                None => ComposedConfig::new(catalog, &self.local).is_ok(),
+            };
         changes.merge_all(&mut self.catalog, entries, makes_valid_config);
     }
 
@@ -221,7 +218,7 @@ impl Replica {
     /// that its edits win when the others are back. An empty catalog may also be a lost one.
     pub(super) fn next_stamp(&self, changes: &CatalogTransaction) -> LamportStamp {
         let next = self.catalog.next_stamp(self.own_short_id().0);
-        let is_up_to_date = self.has_caught_up && self.catalog.count() > 0;
+        let is_up_to_date = self.completeness.has_caught_up() && self.catalog.count() > 0;
         let least = if is_up_to_date { 0 } else { self.generation.saturating_mul(MAX_EDITS_PER_GENERATION) };
         LamportStamp { count: next.count.max(least) + changes.len() as u64, ..next }
     }
@@ -229,7 +226,7 @@ impl Replica {
     /// Returns the short id of this server. That is a hash of its id, unless another server has the
     /// same hash, so the config is asked first.
     fn own_short_id(&self) -> ShortId {
-        let servers = self.composed.as_ref().map(|composed| &composed.config().servers);
+        let servers = self.applier.composed().map(|composed| &composed.config().servers);
         let own = servers.and_then(|servers| Some(servers[servers.with_id(&self.local.id)?].short));
         own.unwrap_or_else(|| ShortId::of(&self.local.id))
     }

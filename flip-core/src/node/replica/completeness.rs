@@ -16,18 +16,110 @@ use std::collections::BTreeSet;
 
 use crate::base::id::ServerHash;
 use crate::base::quorum;
-use crate::catalog::CatalogKey;
+use crate::catalog::{Catalog, CatalogDigest, CatalogKey};
 use crate::config::Config;
 use crate::node::replica::apply::ApplyUrgency;
 use crate::node::replica::{CatchUpSources, Replica};
 
+/// The evidence from which this node concludes that its catalog is complete.
+pub(super) struct Completeness {
+    /// True if this node has caught up with a complete catalog of another server since its start.
+    has_caught_up: bool,
+    /// The counter of the stored catalog at the start.
+    count_at_start: u64,
+    /// While the catalog is incomplete: the servers whose complete catalog it has caught up with.
+    sources: BTreeSet<ServerHash>,
+    /// Servers whose last digest showed the same records, and whose catalogs are not known to be
+    /// complete either.
+    matching_incomplete: BTreeSet<ServerHash>,
+    /// True if [`Catalog::is_complete`] has changed and is not on disk yet.
+    is_unsaved: bool,
+}
+
+impl Completeness {
+    pub(super) const fn new(stored: &Catalog) -> Self {
+        Self {
+            has_caught_up: false,
+            count_at_start: stored.count(),
+            sources: BTreeSet::new(),
+            matching_incomplete: BTreeSet::new(),
+            is_unsaved: false,
+        }
+    }
+
+    /// Returns whether this node has caught up with a complete catalog since its start.
+    pub(super) const fn has_caught_up(&self) -> bool {
+        self.has_caught_up
+    }
+
+    pub(super) fn has_caught_up_with(&self, server: ServerHash) -> bool {
+        self.sources.contains(&server)
+    }
+
+    /// Returns whether the catalog had never been edited when this node started.
+    pub(super) const fn was_blank_at_start(&self) -> bool {
+        self.count_at_start == 0
+    }
+
+    /// Forgets which servers had the same records, because those have changed here.
+    pub(super) fn forget_matches(&mut self) {
+        self.matching_incomplete.clear();
+    }
+
+    pub(super) const fn is_unsaved(&self) -> bool {
+        self.is_unsaved
+    }
+
+    /// Has the next batch written even without a change.
+    pub(super) const fn request_write(&mut self) {
+        self.is_unsaved = true;
+    }
+
+    pub(super) fn take_unsaved(&mut self) -> bool {
+        std::mem::take(&mut self.is_unsaved)
+    }
+}
+
 impl Replica {
+    /// Learns from another server's digest whether this catalog is complete, or stale.
+    pub(super) fn update_completeness(
+        &mut self,
+        peer: ServerHash,
+        theirs: CatalogDigest,
+        server_count: usize,
+    ) {
+        let own = self.catalog.digest();
+        let has_same_records = own.records == theirs.records;
+        self.completeness.has_caught_up |= has_same_records && theirs.complete;
+
+        if self.catalog.is_complete() && theirs.floor > self.gapless_count() {
+            // All servers had everything up to the floor, and this catalog does not. So it is
+            // stale, as after the restore of a snapshot.
+            self.set_complete(false);
+            self.pulls.switch_to_full_sync();
+        }
+
+        // If nobody has ever changed anything, nothing can be missing.
+        let is_untouched = self.catalog.is_empty() && own.floor.max(theirs.floor) == 0;
+        // A majority of servers with the same records is complete, even if none of them was known
+        // to be.
+        let matching = &mut self.completeness.matching_incomplete;
+        if has_same_records && (is_untouched || !theirs.complete) {
+            matching.insert(peer);
+            if matching.len() + 1 >= quorum::majority(server_count) {
+                self.set_complete(true);
+            }
+        } else {
+            matching.remove(&peer);
+        }
+    }
+
     /// Records that this node has caught up with these servers, whose catalogs are complete.
     ///
     /// After a full sync, this node adopts the other server's floor. Otherwise an old message, or a
     /// server that was away for long, could bring removed entries back.
     pub(super) fn record_caught_up(&mut self, mut sources: CatchUpSources, config: &Config) {
-        self.has_caught_up |= !sources.is_empty();
+        self.completeness.has_caught_up |= !sources.is_empty();
         for full in sources.values_mut().filter_map(Option::take) {
             // The pulled records had to wait for the disk. Meanwhile a third server may have sent
             // entries that were removed long ago, so those are purged now.
@@ -36,7 +128,7 @@ impl Replica {
         }
 
         if !self.catalog.is_complete() {
-            self.caught_up_with.extend(sources);
+            self.completeness.sources.extend(sources.into_keys());
             self.check_completeness(config, &[]);
         }
     }
@@ -58,26 +150,25 @@ impl Replica {
             None => config.voters.iter().map(|voter| config.servers.hash_at(*voter)).collect(),
         };
 
-        let synced = voters.iter().filter(|voter| self.caught_up_with.contains_key(voter)).count();
+        let Completeness { sources, matching_incomplete, .. } = &self.completeness;
+        let synced = voters.iter().filter(|voter| sources.contains(voter)).count();
         // With 5 voters, a majority is this server and 2 of the 4 others. Any 3 of those 4 include
         // one of the 2.
         let overlaps_every_majority = if voters.len() > 1 && me.is_some_and(|me| voters.contains(&me)) {
             synced > voters.len() - quorum::majority(voters.len())
         } else {
             // This server was in no majority, or was one by itself.
-            !self.caught_up_with.is_empty()
+            !sources.is_empty()
         };
-        // `matching_incomplete` has the servers with the same records, but no complete catalog.
         let is_accounted_for = |voter: &ServerHash| {
             Some(*voter) == me
-                || self.caught_up_with.contains_key(voter)
-                || self.matching_incomplete.contains(voter)
+                || sources.contains(voter)
+                || matching_incomplete.contains(voter)
                 || lost.contains(voter)
         };
 
-        if overlaps_every_majority || (!self.caught_up_with.is_empty() && voters.iter().all(is_accounted_for))
-        {
-            self.caught_up_with.clear();
+        if overlaps_every_majority || (!sources.is_empty() && voters.iter().all(is_accounted_for)) {
+            self.completeness.sources.clear();
             self.set_complete(true);
         }
     }
@@ -87,7 +178,7 @@ impl Replica {
     pub(crate) fn set_complete(&mut self, complete: bool) {
         if self.catalog.is_complete() != complete {
             self.catalog.set_complete(complete);
-            self.completeness_unsaved = true;
+            self.completeness.request_write();
         }
     }
 
@@ -98,7 +189,7 @@ impl Replica {
     /// its start is certain. Receiving a newer record does not show that the ones before it have
     /// arrived.
     pub(super) const fn gapless_count(&self) -> u64 {
-        if self.has_caught_up { self.catalog.count() } else { self.count_at_start }
+        if self.completeness.has_caught_up { self.catalog.count() } else { self.completeness.count_at_start }
     }
 
     /// Purges the records up to another catalog's `floor` whose keys are not among `theirs`, the
@@ -117,17 +208,12 @@ impl Replica {
         for key in &removed {
             self.catalog.purge(key);
         }
-        if let Some(composed) = &mut self.composed {
-            composed.outdate(removed);
-        }
+        self.applier.outdate(removed);
 
-        // The disk still has these records, so the next write has to replace the whole file
-        // (`needs_compaction`). No change may be queued to cause that write, so
-        // `completeness_unsaved` is set to force one.
-        self.needs_compaction = true;
-        self.completeness_unsaved = true;
+        // The disk still has these records, and no change may be queued to cause a write.
+        self.store.request_compaction();
+        self.completeness.request_write();
         // The running config has to follow too, at the latest when the current pull has ended.
-        self.apply_pending = true;
-        self.urgency = self.urgency.max(ApplyUrgency::AfterPull);
+        self.applier.request(ApplyUrgency::AfterPull);
     }
 }

@@ -70,27 +70,25 @@ impl ReplicaManager {
         let deadline = base.cx.now + timeout;
         let request = EditRequest { requester, change, answer_after, force, deadline, voters_agreed: false };
         let request = self.check_supported(base, request)?;
-        if let Some(replica) = &mut self.replica {
-            replica.queued.requests.push_back(request);
-        }
+        self.replica.queued.requests.push_back(request);
         Ok(())
     }
 
     /// Returns the replica, or the reason why it accepts no change now. `force` allows a change of
     /// an incomplete catalog, which may lack edits that the other servers have.
     pub(super) fn check_editable(&mut self, force: bool) -> Result<&Replica, CommandFailure> {
-        // This server's cluster has *yielded* if it has given way to another cluster, whose catalog
-        // is about to replace this one.
-        let is_changing_cluster = self.has_yielded();
-        let Some(replica) = &mut self.replica else {
+        if !self.has_catalog {
             return Err(
                 "this server does not support runtime changes; edit its config file and restart it".into()
             );
-        };
-        if is_changing_cluster {
+        }
+        // This server's cluster has given way to another one, whose catalog is about to replace
+        // this one.
+        if self.has_yielded() {
             return Err("this server is joining another cluster; try again in a moment".into());
         }
 
+        let replica = &mut self.replica;
         // A server without others cannot have missed any edit. `adoption.wanted` is the newest
         // config, which the node may not have switched to yet.
         if self.adoption.wanted.servers.len() == 1 {
@@ -147,11 +145,10 @@ impl ReplicaManager {
 
         // Nothing is lost by returning here: `Items::collect_stay_updates` reports the stays again
         // after a pause, until the config has them.
-        let Some(replica) = self.replica.as_mut().filter(|replica| replica.catalog.is_complete()) else {
-            return;
-        };
-        replica.queued.requests.push_back(EditRequest::internal(change, base.cx.now));
-        self.write_next(base);
+        if self.replica.catalog.is_complete() {
+            self.replica.queued.requests.push_back(EditRequest::internal(change, base.cx.now));
+            self.write_next(base);
+        }
     }
 
     /// Answers an edit. Each edit gets one answer.

@@ -17,16 +17,17 @@
 //! records instead. If the other catalog is complete and lacks the item, the item was removed.
 
 mod page;
+mod peers;
 mod pull;
 
 use std::cmp::Ordering;
 
 use rand::seq::IndexedRandom;
 
+pub(super) use self::peers::PeerCatalogs;
 pub(super) use self::pull::{FullSyncProgress, PullSchedule};
 use crate::base::event::Event;
 use crate::base::id::ServerHash;
-use crate::base::quorum;
 use crate::catalog::{CatalogDigest, LocalSettings};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -65,7 +66,7 @@ impl ReplicaManager {
     pub(crate) fn on_catalog_digest(&mut self, base: &mut LowerLayers, server: usize, theirs: CatalogDigest) {
         // If this server or the sender has moved to another address, an edit records that.
         self.record_address_changes(base, server);
-        if base.members.has_quorum && self.catalog_digest().is_some_and(|own| own.records == theirs.records) {
+        if base.members.has_quorum && self.catalog_digest().records == theirs.records {
             // While this server was away, the others may have recovered from a lost quorum without
             // it, and so without its edits. That concern is over: this server is part of a quorum
             // again, and has no edit that the sender lacks.
@@ -73,11 +74,11 @@ impl ReplicaManager {
         }
 
         let peer = base.cx.hash_of(server);
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         let comparison = replica.compare_digest(peer, theirs);
         let is_new_conflict = replica.update_file_conflict(&comparison);
         // `adoption.wanted` is the newest config, even if the node does not run it yet.
-        replica.update_completeness(&comparison, self.adoption.wanted.servers.len());
+        replica.update_completeness(peer, theirs, self.adoption.wanted.servers.len());
         if theirs.floor > comparison.own.floor {
             replica.on_higher_floor(&comparison);
         }
@@ -88,7 +89,7 @@ impl ReplicaManager {
             self.purge_tombstones(base);
         }
 
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         // A catalog also becomes complete by pulling from enough voters. The number of voters may
         // have gone down since the last pull, so the earlier pulls may be enough now.
         if !replica.catalog.is_complete() {
@@ -115,7 +116,7 @@ impl ReplicaManager {
             self.schedule_promotion(base, server);
             self.schedule_rebalance(base);
         }
-        if self.replica.as_ref().is_some_and(|replica| replica.completeness_unsaved) {
+        if self.replica.completeness.is_unsaved() {
             self.write_next(base);
         }
     }
@@ -124,25 +125,20 @@ impl ReplicaManager {
     /// normal for a server that has started without state, and the catalog timer begins to settle
     /// it (see `prefers_file`). Otherwise the conflict is reported to the operator.
     fn on_file_conflict(&mut self, base: &mut LowerLayers, server: usize, version: u64) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         // `local.merges` means that this server's own file has that setting. `local.joins` means
         // that this server joins the cluster, so the cluster's file has to be asked instead.
         if replica.local.merges || (replica.local.joins && replica.catalog.merges_files()) {
             self.schedule_catalog_timer(base);
         } else {
-            replica.conflict_count += 1;
+            replica.peers.on_file_conflict();
             base.cx.event(Event::CatalogConflict { server, version });
         }
     }
 
-    /// Returns the digest as a message. There is none without a catalog, or if this server's
-    /// cluster has yielded to another one after a split brain: its catalog is then exchanged with
-    /// nobody.
+    /// Returns the digest as a message, if the catalog is shared with the other servers.
     pub(crate) fn digest_message(&self) -> Option<Message> {
-        if self.has_yielded() {
-            return None;
-        }
-        self.catalog_digest().map(Message::Catalog)
+        self.shares_catalog().then(|| Message::Catalog(self.catalog_digest()))
     }
 
     /// Sends the digest to all servers that are up, unless the cluster is too large for that.
@@ -177,9 +173,7 @@ impl ReplicaManager {
     /// Handles the restart of a server. It may have lost its disk, so no tombstone is purged until
     /// it has sent its digest.
     pub(crate) fn clear_in_sync(&mut self, cx: &Ctx, server: usize) {
-        if let Some(replica) = &mut self.replica {
-            replica.in_sync.remove(&cx.hash_of(server));
-        }
+        self.replica.peers.on_restart(cx.hash_of(server));
     }
 }
 
@@ -228,35 +222,6 @@ impl Replica {
         false
     }
 
-    /// Learns from another server's digest whether this catalog is complete, or stale.
-    fn update_completeness(&mut self, comparison: &DigestComparison, server_count: usize) {
-        let DigestComparison { peer, own, theirs, has_same_records, .. } = *comparison;
-        // `gapless_count` is the counter up to which this catalog is known to have no gaps. Until
-        // the node has caught up once since its start, that is the counter that it had at the
-        // start.
-        self.has_caught_up |= has_same_records && theirs.complete;
-
-        if self.catalog.is_complete() && theirs.floor > self.gapless_count() {
-            // All servers had everything up to the floor, and this catalog does not. So it is
-            // stale, as after the restore of a snapshot.
-            self.set_complete(false);
-            self.pulls.switch_to_full_sync();
-        }
-
-        // If nobody has ever changed anything, nothing can be missing.
-        let is_untouched = self.catalog.is_empty() && own.floor.max(theirs.floor) == 0;
-        // A majority of servers with the same records is complete, even if none of them was known
-        // to be.
-        if has_same_records && (is_untouched || !theirs.complete) {
-            self.matching_incomplete.insert(peer);
-            if self.matching_incomplete.len() + 1 >= quorum::majority(server_count) {
-                self.set_complete(true);
-            }
-        } else {
-            self.matching_incomplete.remove(&peer);
-        }
-    }
-
     /// Adopts the higher floor of another catalog, or asks for the full sync that must come first.
     ///
     /// A server raises its floor when all servers that it knows have the same records. That says
@@ -298,19 +263,16 @@ impl Replica {
             || self.catalog.should_fetch_file_of(comparison.peer)
     }
 
-    /// Records whether the other server has the same catalog. Tombstones are purged only when the
-    /// servers are in `in_sync`.
+    /// Records whether the other server has the same catalog. Tombstones are purged only when all
+    /// servers have.
     fn update_sync_state(&mut self, comparison: &DigestComparison) {
         let peer = comparison.peer;
         if comparison.has_same_records && comparison.has_same_version {
-            self.out_of_sync.remove(&peer);
+            self.peers.on_same_records(peer, comparison.is_identical());
             self.pulls.scheduled.remove(&peer);
             self.pulls.unmergeable.remove(&peer);
-            if comparison.is_identical() {
-                self.in_sync.insert(peer);
-            }
         } else if !comparison.has_same_records || comparison.prefers_their_file {
-            self.out_of_sync.insert(peer);
+            self.peers.on_difference(peer);
         }
     }
 
@@ -321,7 +283,7 @@ impl Replica {
         for server in base.members.up_others(cx) {
             let peer = cx.hash_of(server);
             let is_source = !cx.is_large_cluster() || cx.config.voters.contains(&server);
-            if is_source && !self.caught_up_with.contains_key(&peer) {
+            if is_source && !self.completeness.has_caught_up_with(peer) {
                 self.pulls.schedule_soon(peer, cx.now);
             }
         }

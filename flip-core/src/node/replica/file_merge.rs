@@ -80,7 +80,7 @@ enum StartupMerge {
 impl ReplicaManager {
     /// Takes the next step of each merge that waits.
     pub(super) fn poll_file_merges(&mut self, base: &mut LowerLayers) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         if replica.file_merge_due().is_none_or(|due| base.cx.now < due) {
             return;
         }
@@ -118,7 +118,7 @@ impl ReplicaManager {
         let has_enough = pulled == voters.len() || (has_majority && has_waited);
 
         // A catalog is *complete* if it is known to contain every acknowledged edit.
-        let is_complete = self.replica.as_ref().is_some_and(|replica| replica.catalog.is_complete());
+        let is_complete = self.replica.catalog.is_complete();
         base.members.has_quorum && is_complete && has_enough
     }
 }
@@ -146,9 +146,9 @@ impl Replica {
     /// Returns this server's base claim, if another server has a different base and the claim is
     /// not recorded yet. Returns none while other edits are under way, or none can be made.
     fn due_base_claim(&self) -> Option<Edit> {
-        let is_idle = self.storing.is_none() && self.queued.requests.is_empty();
+        let is_idle = !self.store.is_writing() && self.queued.requests.is_empty();
         let can_edit =
-            self.catalog.is_complete() && self.write_error.is_none() && self.config_error.is_none();
+            self.catalog.is_complete() && self.store.error().is_none() && self.applier.error().is_none();
         if is_idle && can_edit { self.catalog.base_claim() } else { None }
     }
 

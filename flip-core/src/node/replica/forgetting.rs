@@ -39,7 +39,7 @@ impl ReplicaManager {
     /// voter has promised it a lease, or if it may still have an item whose `down` hook failed.
     pub(crate) fn forget_members(&mut self, base: &mut LowerLayers, set: &VoterSet, forget_after: Duration) {
         let LowerLayers { cx, members, gossip, leases } = &*base;
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
 
         let overdue: BTreeSet<_> = cx
             .others()
@@ -54,7 +54,7 @@ impl ReplicaManager {
             .collect();
         // The removal waits for a later call while another change of the catalog is under way or
         // cannot be written, or while this catalog may lack edits.
-        let is_idle = !replica.is_busy() && !replica.apply_pending && replica.write_error.is_none();
+        let is_idle = !replica.is_busy() && !replica.applier.is_pending() && replica.store.error().is_none();
         if overdue.is_empty() || !is_idle || !replica.catalog.is_complete() {
             return;
         }
@@ -81,7 +81,7 @@ impl ReplicaManager {
     /// tombstone can prove that an operator did. Once that is purged, a server that has joined a
     /// cluster with `forget_after` assumes that it was forgotten.
     pub(crate) fn is_forgotten(&self) -> bool {
-        let Some(replica) = &self.replica else { return false };
+        let replica = &self.replica;
         match replica.catalog.get(&CatalogKey::Server(replica.local.id.clone())) {
             Some(record) => record.is_forgotten(),
             // `joins` is true if this server's config file is one for joining a cluster.
@@ -94,7 +94,7 @@ impl ReplicaManager {
     /// was removed, its join was lost, or it is new and only its own config file names it.
     pub(crate) fn on_removal_page(&self, base: &mut LowerLayers, by: ServerHash, page: &CatalogExchange) {
         let LowerLayers { cx, members, .. } = base;
-        let Some(replica) = &self.replica else { return };
+        let replica = &self.replica;
 
         if replica.was_removed(&cx.config.my().id, page) {
             members.removal.rejoin_entry = self.rejoin_entry(cx, page);
@@ -129,7 +129,7 @@ impl ReplicaManager {
 
     /// Returns this server's entry with its present address, for a request to join.
     pub(super) fn own_entry(&self, cx: &Ctx) -> Option<Map<String, Value>> {
-        let Replica { catalog, local, .. } = self.replica.as_ref()?;
+        let Replica { catalog, local, .. } = &self.replica;
         let stored = catalog.value(&CatalogKey::Server(local.id.clone()))?;
         let mut entry = catalog::entry_with_address(&stored, cx.local_addr())?;
 

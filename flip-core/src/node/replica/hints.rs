@@ -25,7 +25,11 @@ const MAX_HINTS_PER_KIND: usize = 5;
 impl ReplicaManager {
     /// Returns the problems of the catalog that need an operator.
     pub(crate) fn catalog_hints(&self, base: &LowerLayers) -> Vec<OperatorHint> {
-        let Some(replica) = &self.replica else { return Vec::new() };
+        if !self.has_catalog {
+            return Vec::new();
+        }
+
+        let replica = &self.replica;
         let mut hints = Vec::new();
 
         if !replica.catalog.file_conflicts().is_empty() {
@@ -33,7 +37,7 @@ impl ReplicaManager {
         }
         hints.extend(unmergeable_entry_hint(&base.cx, replica));
 
-        if let Some(why) = &replica.config_error {
+        if let Some(why) = self.config_error() {
             let problem =
                 format!("cannot apply the latest changes here: {why}; still running the previous config");
             hints.push(
@@ -70,7 +74,7 @@ impl ReplicaManager {
         }
         hints.extend(dangling_reference_hints(replica));
 
-        if let Some(why) = &replica.write_error {
+        if let Some(why) = self.write_error() {
             hints.push(OperatorHint::new(format!("edits are refused: {why}")));
         }
         hints
@@ -176,7 +180,7 @@ fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {
 
 /// Returns the first hints about dangling references, and one that counts the rest.
 fn dangling_reference_hints(replica: &Replica) -> Vec<OperatorHint> {
-    let Some(composed) = &replica.composed else { return Vec::new() };
+    let Some(composed) = replica.applier.composed() else { return Vec::new() };
     let mut dangling = composed.warnings().iter().filter(|warning| warning.is_dangling);
 
     let first = dangling.by_ref().take(MAX_HINTS_PER_KIND);

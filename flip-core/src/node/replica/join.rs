@@ -133,12 +133,12 @@ impl ReplicaManager {
 
     /// Returns a page of the catalog for a server that is not in the cluster yet.
     pub(crate) fn page_for_non_member(&self, after: Option<(u16, Option<CatalogKey>)>) -> JoinResponse {
-        let Some(replica) = &self.replica else {
+        if !self.has_catalog {
             let why = "this server does not accept joins; try another server".into();
             return JoinResponse::Refused { why, again: false };
-        };
+        }
         // Compared with an empty catalog, every record differs.
-        JoinResponse::Page(replica.build_page(&CatalogExchange::question(&Catalog::default(), after)))
+        JoinResponse::Page(self.replica.build_page(&CatalogExchange::question(&Catalog::default(), after)))
     }
 
     /// Answers a server's query whether the config still names it: `Entered` means yes. If the

@@ -114,10 +114,15 @@ impl VoterProposal {
 }
 
 impl VoterChanges {
-    /// Returns the state at the start. Proposals get numbers above `next`, so that answers to an
-    /// earlier generation of this server do not count.
-    pub(crate) const fn new(next: u64) -> Self {
-        Self { proposal: None, accepted: Vec::new(), last_id: next, scheduled_promotions: BTreeMap::new() }
+    /// Returns the state at the start. The numbers of proposals begin with the generation, so that
+    /// answers to an earlier run of this server do not count.
+    pub(crate) const fn new(generation: u64) -> Self {
+        Self {
+            proposal: None,
+            accepted: Vec::new(),
+            last_id: generation << 16 | 1,
+            scheduled_promotions: BTreeMap::new(),
+        }
     }
 
     /// Keeps a request until the voters have agreed to it.
@@ -164,7 +169,7 @@ impl VoterChanges {
 impl ReplicaManager {
     /// Sends a new proposal to the voters, if there is one.
     pub(crate) fn propose(&mut self, base: &mut LowerLayers) {
-        let proposal = self.replica.as_ref().and_then(|replica| replica.voter_changes.proposal.as_ref());
+        let proposal = self.replica.voter_changes.proposal.as_ref();
         if proposal.is_some_and(|proposal| proposal.first_sent.is_none()) {
             self.drive_proposal(base);
             self.schedule_catalog_timer(base);
@@ -178,7 +183,7 @@ impl ReplicaManager {
         let is_voter = base.cx.is_voter();
         let may_have_forgotten = self.may_have_forgotten_proposal(base);
         let refusal = base.members.voter_change_refusal(&base.cx);
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
 
         // Without a quorum, a proposal that has not been sent yet fails at once. One that is under
         // way gets its time.
@@ -244,7 +249,7 @@ impl ReplicaManager {
         let proposer = base.cx.config.servers[server].short;
         let may_have_forgotten = self.may_have_forgotten_proposal(base);
         let voters_hash = base.cx.voters_hash;
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         if !base.cx.is_voter() {
             return;
         }
@@ -252,7 +257,7 @@ impl ReplicaManager {
         let vote = AcceptedProposal { voters_hash, proposer, id: propose.id, at: base.cx.now };
         // This voter refuses if its list may be out of date: a write under way may change the
         // voters, and a node that cannot apply its catalog still runs an older list.
-        let may_be_outdated = replica.storing.is_some() || replica.config_error.is_some();
+        let may_be_outdated = replica.store.is_writing() || replica.applier.error().is_some();
         let refused = if voters_hash != propose.electorate || may_be_outdated || !base.cx.voting.may_consent()
         {
             OTHER_VOTER_SET
@@ -275,7 +280,7 @@ impl ReplicaManager {
         response: ProposalResponse,
     ) {
         let short = base.cx.config.servers[server].short;
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         let Some(proposal) = &mut replica.voter_changes.proposal else { return };
         if proposal.id != response.id {
             return;
@@ -293,14 +298,14 @@ impl ReplicaManager {
     pub(crate) fn commit_if_accepted(&mut self, base: &mut LowerLayers) {
         let needed = quorum::majority(base.cx.config.voters.len());
         let voters = VerdictQuorum::of(&base.cx.config).voters;
-        let proposal = self.replica.as_ref().and_then(|replica| replica.voter_changes.proposal.as_ref());
+        let proposal = self.replica.voter_changes.proposal.as_ref();
         if proposal.is_some_and(|proposal| proposal.accepted_by.intersection(&voters).count() >= needed) {
             self.commit_proposal(base);
         }
     }
 
     fn commit_proposal(&mut self, base: &mut LowerLayers) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         let Some(proposal) = replica.voter_changes.proposal.take() else { return };
         // The consent expires, so the edit goes before all requests that wait.
         replica.queued.requests.push_front(EditRequest { voters_agreed: true, ..proposal.request });

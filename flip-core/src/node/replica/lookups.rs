@@ -138,7 +138,7 @@ impl ReplicaManager {
         let mut wanted = Config::clone(&self.adoption.wanted);
         answers.retain_configured(&wanted);
         answers.apply(&mut wanted);
-        let present = self.replica.as_mut().and_then(|replica| replica.set_resolved_hosts(answers));
+        let present = self.replica.set_resolved_hosts(answers);
         Some(present.unwrap_or_else(|| Arc::new(wanted)))
     }
 

@@ -26,7 +26,8 @@
 //! So no change takes effect or is acknowledged here before it is on this node's disk. Changes that
 //! come during a write wait for the next batch, and share one write and one new config.
 //!
-//! This file has the state that these steps share. The steps themselves are in `write`.
+//! The steps are in `write`. The state of the disk is in `store`, that of the running config in
+//! `apply`, and that of the other servers in `push` and `exchange`.
 
 pub(crate) mod adoption;
 pub(crate) mod agreement;
@@ -48,6 +49,7 @@ mod privileges;
 mod push;
 mod rebalance;
 pub(crate) mod requester;
+mod store;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tombstones;
@@ -72,18 +74,22 @@ use crate::config::privileges::PrivilegePlan;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::adoption::ConfigAdoption;
-use crate::node::replica::apply::{ApplyUrgency, min_apply_interval};
-use crate::node::replica::exchange::{FullSyncProgress, PullSchedule};
+use crate::node::replica::apply::ConfigApplier;
+use crate::node::replica::completeness::Completeness;
+use crate::node::replica::exchange::{FullSyncProgress, PeerCatalogs, PullSchedule};
 use crate::node::replica::join::JoinTable;
 use crate::node::replica::lookups::HostLookups;
-use crate::node::replica::push::EntryPush;
+use crate::node::replica::push::Pushes;
 use crate::node::replica::requester::Requester;
+use crate::node::replica::store::CatalogStore;
 
 /// Manages the catalog replica, the config that follows from it, and servers that join.
 pub(crate) struct ReplicaManager {
     pub(crate) adoption: ConfigAdoption,
-    /// None in a node without a catalog.
-    pub(crate) replica: Option<Replica>,
+    pub(crate) replica: Replica,
+    /// False in a node with a fixed config. Its replica is empty, takes no edits and is shared with
+    /// nobody.
+    has_catalog: bool,
     pub(crate) joins: JoinTable,
     pub(crate) lookups: HostLookups,
     /// In a program that embeds flip as a library: the systems in which this member has taken part
@@ -105,70 +111,18 @@ pub(crate) struct Replica {
     local: LocalSettings,
     /// The number of this server's run, which grows with each start.
     generation: u64,
-
-    // Writing to the disk.
     queued: QueuedChanges,
-    /// The batch that is being written.
-    storing: Option<WriteBatch>,
-    /// The number of the next batch or push. Later generations of this server do not use it again.
-    next_id: u64,
-    /// True if the next write must replace the catalog's file on disk, because it may be damaged.
-    file_may_be_damaged: bool,
-    /// True if the next write must replace the catalog's file, because it contains purged records.
-    needs_compaction: bool,
-    /// Bytes that were appended since the catalog's file was last written as a whole.
-    appended_bytes: usize,
-    /// The reason why the last write failed.
-    pub(crate) write_error: Option<String>,
-    /// When to try the disk again, after a write has failed.
-    write_retry_due: Option<Time>,
-    /// True if that time has come, so that the next batch is written even without a change.
-    retries_write: bool,
 
-    // Applying the stored catalog as the running config.
-    /// The last config that was composed from the catalog.
-    composed: Option<ComposedConfig>,
-    /// True if the stored catalog has not been applied yet.
-    apply_pending: bool,
-    /// How urgently the stored catalog must be applied.
-    urgency: ApplyUrgency,
-    /// True if the stored catalog has another config file or other local settings than the running
-    /// config.
-    has_new_file: bool,
-    /// When a config was last applied.
-    last_applied: Option<Time>,
-    /// The reason why the stored catalog cannot be applied.
-    pub(crate) config_error: Option<String>,
+    store: CatalogStore,
+    applier: ConfigApplier,
+    completeness: Completeness,
 
     // The exchange with other servers.
-    /// The pushes that wait for acknowledgements, by their ids.
-    pub(crate) pushes: BTreeMap<u64, EntryPush>,
-    /// True from the end of a write until its edits are pushed.
-    push_pending: bool,
+    pushes: Pushes,
     pulls: PullSchedule,
-    /// When a digest of the present catalog goes to all servers.
-    digest_due: Option<Time>,
-    /// Servers that were seen to have the same catalog since it last changed.
-    in_sync: BTreeSet<ServerHash>,
-    /// Servers whose last digest showed another catalog.
-    out_of_sync: BTreeSet<ServerHash>,
+    peers: PeerCatalogs,
     /// A higher floor that waits for absent servers.
     pending_floor: Option<tombstones::PendingFloor>,
-    /// How often another server had a config file of the same version with different content.
-    pub(crate) conflict_count: u64,
-
-    // Whether the catalog is complete.
-    /// True if this node has caught up with a complete catalog of another server since its start.
-    has_caught_up: bool,
-    /// The counter of the stored catalog at the start.
-    count_at_start: u64,
-    /// While this catalog is incomplete: the servers whose complete catalog it has caught up with.
-    caught_up_with: CatchUpSources,
-    /// Servers whose last digest showed the same records, and whose catalogs are not known to be
-    /// complete either.
-    matching_incomplete: BTreeSet<ServerHash>,
-    /// True if [`Catalog::is_complete`] has changed and is not on disk yet.
-    completeness_unsaved: bool,
 
     // Edits that this node makes by itself, and changes of the voters.
     /// When it is this server's turn to rebalance homes.
@@ -302,7 +256,6 @@ pub(crate) struct EditWaiter {
 /// The changes that are being written to disk.
 #[derive(Default)]
 struct WriteBatch {
-    id: u64,
     entries: Vec<CatalogEntry>,
     /// Those entries that this node made.
     own_entries: Vec<CatalogEntry>,
@@ -330,11 +283,22 @@ struct WriteBatch {
 }
 
 impl WriteBatch {
+    /// Returns whether the batch has a new config file, or new settings of this server alone.
+    const fn has_file(&self) -> bool {
+        self.file.is_some() || self.local.is_some()
+    }
+
+    fn changes_only_items(&self) -> bool {
+        // A `Home` key says where an item belongs, or has other state that no config file has.
+        let is_about_item =
+            |(key, _): &CatalogEntry| matches!(key, CatalogKey::Item(..) | CatalogKey::Home(..));
+        !self.has_file() && self.entries.iter().all(is_about_item)
+    }
+
     /// Returns whether the batch has nothing to write, to apply or to answer.
     fn is_empty(&self) -> bool {
         self.entries.is_empty()
-            && self.file.is_none()
-            && self.local.is_none()
+            && !self.has_file()
             && self.waiters.is_empty()
             && self.composed.is_none()
             && !self.saves_completeness
@@ -356,11 +320,14 @@ pub(crate) struct WrittenBatch {
 }
 
 impl ReplicaManager {
-    pub(crate) fn new(config: Arc<Config>) -> Self {
+    /// Returns the manager of a node with a fixed config.
+    pub(crate) fn new(config: Arc<Config>, generation: u64) -> Self {
+        let local = LocalSettings::alone(&config.my().id, config.key.clone());
         Self {
             was_voter_at_start: config.voters.contains(&config.me),
             sole_voter_hash: (config.voters == [config.me]).then(|| config.voters_hash()),
-            replica: None,
+            replica: Replica::new(Catalog::default(), local, generation),
+            has_catalog: false,
             joins: JoinTable::default(),
             lookups: HostLookups::new(&config),
             declared_systems: BTreeSet::new(),
@@ -368,58 +335,82 @@ impl ReplicaManager {
         }
     }
 
-    pub(crate) fn catalog_digest(&self) -> Option<CatalogDigest> {
-        self.replica.as_ref().map(|replica| replica.catalog.digest())
+    /// Gives the node the catalog that is on its disk.
+    pub(crate) fn restore_catalog(&mut self, base: &mut LowerLayers, catalog: Catalog, local: LocalSettings) {
+        self.replica = Replica::new(catalog, local, base.cx.generation);
+        self.has_catalog = true;
+        base.cx.pending_voters = self.replica.pending_voters(&base.cx.config);
+        self.start_file_merge(base);
+    }
+
+    /// Returns the catalog on this node's disk; none in a node with a fixed config.
+    pub(crate) fn catalog(&self) -> Option<&Catalog> {
+        self.has_catalog.then_some(&self.replica.catalog)
+    }
+
+    pub(crate) fn catalog_digest(&self) -> CatalogDigest {
+        self.replica.catalog.digest()
     }
 
     /// Returns the highest stamp in the catalog.
-    pub(crate) fn catalog_count(&self) -> u64 {
-        self.replica.as_ref().map_or(0, |replica| replica.catalog.count())
+    pub(crate) const fn catalog_count(&self) -> u64 {
+        self.replica.catalog.count()
+    }
+
+    /// Returns why the last write of the catalog has failed.
+    pub(crate) fn write_error(&self) -> Option<&str> {
+        self.replica.store.error()
+    }
+
+    /// Returns why the stored catalog cannot be applied.
+    pub(crate) fn config_error(&self) -> Option<&str> {
+        self.replica.applier.error()
+    }
+
+    /// Returns how many of this node's edits have not reached all servers.
+    pub(crate) fn push_count(&self) -> usize {
+        self.replica.pushes.len()
+    }
+
+    /// Returns how often another server had a config file of the same version with other content.
+    pub(crate) const fn conflict_count(&self) -> u64 {
+        self.replica.peers.conflict_count()
     }
 
     /// Returns whether the others have entries that this node has failed to store.
     pub(crate) fn has_unstored_entries(&self) -> bool {
-        self.replica
-            .as_ref()
-            .is_some_and(|replica| replica.write_error.is_some() && !replica.out_of_sync.is_empty())
+        self.write_error().is_some() && self.replica.peers.any_differs()
     }
 
     /// Returns whether this node cannot store or apply a change that the others have made.
     pub(crate) fn cannot_store_or_apply(&self) -> bool {
-        self.has_unstored_entries()
-            || self.replica.as_ref().is_some_and(|replica| replica.config_error.is_some())
+        self.has_unstored_entries() || self.config_error().is_some()
     }
 
     /// Returns whether routine changes of the catalog wait to be applied.
     pub(crate) fn has_debounced_changes(&self) -> bool {
-        self.replica
-            .as_ref()
-            .is_some_and(|replica| replica.apply_pending && replica.urgency == ApplyUrgency::Debounced)
+        self.replica.applier.is_debounced()
     }
 
     /// Returns true once after a config file was stored, which may apply to this server alone.
     pub(crate) fn take_file_change(&mut self) -> bool {
-        self.replica.as_mut().is_some_and(|replica| std::mem::take(&mut replica.has_new_file))
+        self.replica.applier.take_file_change()
     }
 
     /// Returns the settings that only a member of the library has; none in a daemon.
-    pub(crate) fn library_settings(&self) -> Option<LibrarySettings> {
-        self.replica.as_ref()?.local.library
+    pub(crate) const fn library_settings(&self) -> Option<LibrarySettings> {
+        self.replica.local.library
     }
 
     /// Returns whether a member's last digest showed another catalog. If that member runs another
     /// config, the reason may then only be that a change is on its way.
     pub(crate) fn catalog_differs(&self, cx: &Ctx, server: usize) -> bool {
-        let peer = cx.hash_of(server);
-        self.replica.as_ref().is_some_and(|replica| replica.out_of_sync.contains(&peer))
+        self.replica.peers.differs(cx.hash_of(server))
     }
 
     /// Returns whether an edit that is stored here still waits for other servers.
     pub(crate) fn awaits_majority(&self) -> bool {
-        let Some(replica) = &self.replica else { return false };
-        replica.push_pending
-            || self.awaits_voters()
-            || replica.pushes.values().any(|push| !push.waiters.is_empty())
+        self.replica.pushes.has_waiters() || self.awaits_voters()
     }
 
     /// Continues with proposals, digests and writes that may have waited for the config.
@@ -429,98 +420,54 @@ impl ReplicaManager {
         self.rebalance_if_due(base);
         self.poll_file_merges(base);
 
-        if let Some(replica) = &mut self.replica
-            && replica.digest_due.take_if(|at| *at <= base.cx.now).is_some()
-        {
+        if self.replica.peers.take_due_digest(base.cx.now) {
             self.broadcast_digest(base);
         }
 
-        if let Some(replica) = &mut self.replica {
-            replica.poll_write_retry(base.cx.now);
-        }
+        let Replica { catalog, store, peers, .. } = &mut self.replica;
+        store.poll_retry(catalog, peers.any_differs(), base.cx.now);
         self.write_next(base);
         self.schedule_catalog_timer(base);
     }
 
     /// Sets the timer for the next retransmission, deadline, digest, write or config.
-    pub(crate) fn schedule_catalog_timer(&mut self, base: &mut LowerLayers) {
-        let Some(replica) = &self.replica else { return };
-
-        let pushes = replica.pushes.values().flat_map(|push| {
-            let deadlines = push.waiters.iter().map(|waiter| waiter.deadline);
-            deadlines.chain(push.next_attempt())
-        });
-        let others = [
-            replica.apply_due(min_apply_interval(base)),
-            replica.batched_joins_due(base),
+    pub(crate) fn schedule_catalog_timer(&self, base: &mut LowerLayers) {
+        let replica = &self.replica;
+        let deadlines = [
+            replica.store.due(),
+            replica.apply_due(base),
+            replica.pushes.due(),
             replica.pulls.due(replica.is_busy()),
+            replica.peers.due(),
+            replica.batched_joins_due(base),
             replica.voter_changes.due(),
-            replica.digest_due,
-            replica.write_retry_due,
             replica.rebalance_due,
             // A timer that is set in the past would be taken for a stall.
             replica.file_merge_due().map(|due| due.max(base.cx.now)),
         ];
-
-        let earliest = pushes.chain(others.into_iter().flatten()).min();
-        base.cx.timers.set_or_cancel(NodeTimer::Catalog, earliest);
+        base.cx.timers.set_or_cancel(NodeTimer::Catalog, deadlines.into_iter().flatten().min());
     }
 }
 
 impl Replica {
     /// Returns the replica of this catalog, which must be what the disk has.
-    pub(crate) fn new(catalog: Catalog, local: LocalSettings, generation: u64) -> Self {
-        // If the stored catalog makes no valid config, the node runs without the invalid edits.
-        let mut composed = None;
-        let mut config_error = None;
-        if !catalog.is_empty() {
-            match ComposedConfig::new(&catalog, &local) {
-                Ok(valid) => composed = Some(valid),
-                Err(invalid) => config_error = Some(invalid.to_string()),
-            }
-        }
-
-        // The generation (the number of this run) is in the upper bits, so no id is used twice. A
-        // slow disk elsewhere may still acknowledge a push of an earlier run.
-        let next_id = generation << 16 | 1;
-
+    fn new(catalog: Catalog, local: LocalSettings, generation: u64) -> Self {
         Self {
-            count_at_start: catalog.count(),
+            store: CatalogStore::new(generation),
+            applier: ConfigApplier::new(&catalog, &local),
+            completeness: Completeness::new(&catalog),
             catalog,
             local,
+            generation,
             queued: QueuedChanges::default(),
-            storing: None,
-            next_id,
-            // The driver can append only after it has written the whole file once in this run.
-            file_may_be_damaged: true,
-            needs_compaction: false,
-            appended_bytes: 0,
-            write_error: None,
-            write_retry_due: None,
-            retries_write: false,
-            config_error,
-            pushes: BTreeMap::new(),
-            push_pending: false,
+            pushes: Pushes::default(),
             pulls: PullSchedule::default(),
-            in_sync: BTreeSet::new(),
+            peers: PeerCatalogs::default(),
             pending_floor: None,
-            out_of_sync: BTreeSet::new(),
-            digest_due: None,
             rebalance_due: None,
             has_balancer: false,
             balancer: balancer::Balancer::default(),
-            composed,
-            apply_pending: false,
-            has_new_file: false,
-            urgency: ApplyUrgency::default(),
-            last_applied: None,
-            completeness_unsaved: false,
-            generation,
-            has_caught_up: false,
-            matching_incomplete: BTreeSet::new(),
-            caught_up_with: BTreeMap::new(),
-            conflict_count: 0,
-            voter_changes: legacy_voters::VoterChanges::new(next_id),
+            voter_changes: legacy_voters::VoterChanges::new(generation),
             agreement: agreement::AgreementState::default(),
             file_merges: file_merge::FileMerges::default(),
             retained_privileges: None,
@@ -530,6 +477,6 @@ impl Replica {
 
     /// Returns whether anything is being written to disk or waits for it.
     fn is_busy(&self) -> bool {
-        self.storing.is_some() || !self.queued.entries.is_empty()
+        self.store.is_writing() || !self.queued.entries.is_empty()
     }
 }

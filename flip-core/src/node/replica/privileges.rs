@@ -20,9 +20,7 @@ use crate::report::hint::join_first_names;
 
 impl ReplicaManager {
     pub(crate) fn set_retained_privileges(&mut self, retained: PrivilegePlan) {
-        if let Some(replica) = &mut self.replica {
-            replica.retained_privileges = Some(retained);
-        }
+        self.replica.retained_privileges = Some(retained);
     }
 }
 

@@ -1,6 +1,5 @@
 //! Sends the catalog entries that this node has made to the other servers. The catalog is the
-//! cluster's replicated config. The *voters* are the servers whose majority decides. In a node
-//! without a catalog, `self.replica` is `None`, and there is nothing to push.
+//! cluster's replicated config. The *voters* are the servers whose majority decides.
 //!
 //! 1. When an edit is on this node's disk, `push_own_entries` sends its entries to the servers that
 //!    are up, as one *push*.
@@ -13,7 +12,7 @@
 
 mod receive;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::base::id::ServerHash;
@@ -41,15 +40,49 @@ const MAX_PUSH_ATTEMPTS: u32 = 8;
 /// How often a push goes to all servers of a large cluster. After that it goes only to the voters.
 const MAX_BROADCAST_ATTEMPTS: u32 = 2;
 
+/// The pushes of this node.
+#[derive(Default)]
+pub(super) struct Pushes {
+    /// Those that wait for acknowledgements, by their ids.
+    by_id: BTreeMap<u64, EntryPush>,
+    /// True from the end of a write until its edits are pushed.
+    is_expected: bool,
+}
+
+impl Pushes {
+    pub(super) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub(super) const fn expect_push(&mut self) {
+        self.is_expected = true;
+    }
+
+    /// Returns whether a requester waits for other servers, or may be about to.
+    pub(super) fn has_waiters(&self) -> bool {
+        self.is_expected || self.by_id.values().any(|push| !push.waiters.is_empty())
+    }
+
+    /// Returns the time of the next retransmission, or of the next requester's deadline.
+    pub(super) fn due(&self) -> Option<Time> {
+        let deadlines = self.by_id.values().flat_map(|push| &push.waiters).map(|waiter| waiter.deadline);
+        deadlines.chain(self.by_id.values().filter_map(EntryPush::next_attempt)).min()
+    }
+
+    pub(super) fn into_waiters(self) -> impl Iterator<Item = EditWaiter> {
+        self.by_id.into_values().flat_map(|push| push.waiters)
+    }
+}
+
 /// Entries that this node made and that the other servers have to store.
-pub(crate) struct EntryPush {
+struct EntryPush {
     entries: Vec<CatalogEntry>,
     acked_by: BTreeSet<ServerHash>,
     /// Servers that have stored them but cannot make a config from the catalog.
     not_applied_by: BTreeSet<ServerHash>,
     /// The previous voters, if they changed. A majority of them must have the entries as well.
     former_voters: Option<BTreeSet<ServerHash>>,
-    pub(super) waiters: Vec<EditWaiter>,
+    waiters: Vec<EditWaiter>,
     /// How often the push was sent.
     attempts: u32,
     retransmit_at: Time,
@@ -58,7 +91,7 @@ pub(crate) struct EntryPush {
 impl EntryPush {
     /// Returns when the push is sent again; none if it is over. It goes on while a requester waits,
     /// because a voter that gets the entries by a pull does not acknowledge them.
-    pub(super) fn next_attempt(&self) -> Option<Time> {
+    fn next_attempt(&self) -> Option<Time> {
         (self.attempts < MAX_PUSH_ATTEMPTS || !self.waiters.is_empty()).then_some(self.retransmit_at)
     }
 }
@@ -73,6 +106,7 @@ impl ReplicaManager {
     /// Sends entries that this node made and stored to all servers that are up. Answers the
     /// requesters that wait only for the local disk.
     pub(crate) fn push_own_entries(&mut self, base: &mut LowerLayers, written: WrittenBatch) {
+        self.replica.pushes.is_expected = false;
         let WrittenBatch { own_entries: own, waiters, former_voters, .. } = written;
         let (local, waiters): (Vec<_>, Vec<_>) =
             waiters.into_iter().partition(|waiter| waiter.answer_after == AnswerAfter::LocalWrite);
@@ -90,9 +124,8 @@ impl ReplicaManager {
             return;
         }
 
-        let Some(replica) = &mut self.replica else { return };
-        let id = replica.next_id;
-        replica.next_id += 1;
+        let replica = &mut self.replica;
+        let id = replica.store.take_id();
         let push = EntryPush {
             entries: own,
             acked_by: BTreeSet::from([base.cx.own_hash()]),
@@ -103,8 +136,8 @@ impl ReplicaManager {
             retransmit_at: base.cx.now,
         };
 
-        debug_assert!(!replica.pushes.contains_key(&id), "push {id} must have an id of its own");
-        replica.pushes.insert(id, push);
+        debug_assert!(!replica.pushes.by_id.contains_key(&id), "push {id} must have an id of its own");
+        replica.pushes.by_id.insert(id, push);
         self.answer_if_acknowledged(base, id);
         self.retransmit_pushes(base);
         self.schedule_catalog_timer(base);
@@ -112,11 +145,11 @@ impl ReplicaManager {
 
     /// Sends pushes that are due again, and answers requesters whose deadline has passed.
     pub(crate) fn retransmit_pushes(&mut self, base: &mut LowerLayers) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
 
         let mut due = Vec::new();
         let mut late = Vec::new();
-        for (id, push) in &mut replica.pushes {
+        for (id, push) in &mut replica.pushes.by_id {
             if push.waiters.iter().any(|waiter| waiter.deadline <= base.cx.now) {
                 late.push(*id);
             }
@@ -135,13 +168,13 @@ impl ReplicaManager {
             self.answer_if_acknowledged(base, id);
         }
 
-        let Some(replica) = &mut self.replica else { return };
-        replica.pushes.retain(|_, push| push.next_attempt().is_some());
+        let replica = &mut self.replica;
+        replica.pushes.by_id.retain(|_, push| push.next_attempt().is_some());
     }
 
     /// Sends a push to the servers that are up and have not stored it.
-    pub(crate) fn send_push(&mut self, base: &mut LowerLayers, id: u64) {
-        let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
+    fn send_push(&mut self, base: &mut LowerLayers, id: u64) {
+        let Some(push) = self.replica.pushes.by_id.get(&id) else { return };
 
         let mut missing = base.members.up_others(&base.cx);
         missing.retain(|server| !push.acked_by.contains(&base.cx.hash_of(*server)));
@@ -171,14 +204,8 @@ impl ReplicaManager {
     }
 
     /// Sends a push that is too long for a datagram.
-    pub(crate) fn push_by_stream(
-        &mut self,
-        base: &mut LowerLayers,
-        server: usize,
-        push: u64,
-        entries: &[CatalogEntry],
-    ) {
-        let Some(brief) = self.catalog_digest() else { return };
+    fn push_by_stream(&mut self, base: &mut LowerLayers, server: usize, push: u64, entries: &[CatalogEntry]) {
+        let brief = self.catalog_digest();
 
         let size: usize = entries.iter().map(size_of_entry).sum();
         // If the push is too long even for one frame of a stream, only the digest is sent. It makes
@@ -199,12 +226,12 @@ impl ReplicaManager {
     /// Handles the acknowledgement of a push.
     pub(crate) fn on_entries_ack(&mut self, base: &mut LowerLayers, server: usize, ack: EntriesAck) {
         let peer = base.cx.hash_of(server);
-        let Some(replica) = &mut self.replica else { return };
-        let Some(push) = replica.pushes.get_mut(&ack.push) else { return };
+        let replica = &mut self.replica;
+        let Some(push) = replica.pushes.by_id.get_mut(&ack.push) else { return };
 
         if ack.beaten {
             let waiters = std::mem::take(&mut push.waiters);
-            replica.pushes.remove(&ack.push);
+            replica.pushes.by_id.remove(&ack.push);
             for EditWaiter { requester, description, .. } in waiters {
                 let why = "but another server changed the same entry concurrently and overwrote this change; \
                            check the entry and retry";
@@ -226,14 +253,14 @@ impl ReplicaManager {
     /// Handles a leave message. From a removed server it counts as an acknowledgement: that server
     /// leaves because it has stored its removal, and may exit before it acknowledges.
     pub(crate) fn on_leave(&mut self, base: &mut LowerLayers, server: usize) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         if !base.cx.config.servers[server].retired {
             return;
         }
 
         let peer = base.cx.hash_of(server);
         let mut pushes = Vec::new();
-        for (id, push) in &mut replica.pushes {
+        for (id, push) in &mut replica.pushes.by_id {
             if push.former_voters.as_ref().is_some_and(|former| former.contains(&peer)) {
                 push.acked_by.insert(peer);
                 pushes.push(*id);
@@ -244,9 +271,17 @@ impl ReplicaManager {
         }
     }
 
+    /// Answers the requesters of all pushes that enough voters have stored, after a change of the
+    /// voters.
+    pub(super) fn answer_acknowledged_pushes(&mut self, base: &mut LowerLayers) {
+        for id in Vec::from_iter(self.replica.pushes.by_id.keys().copied()) {
+            self.answer_if_acknowledged(base, id);
+        }
+    }
+
     /// Answers the requesters of a push if enough voters have stored it.
-    pub(crate) fn answer_if_acknowledged(&mut self, base: &mut LowerLayers, id: u64) {
-        let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
+    fn answer_if_acknowledged(&mut self, base: &mut LowerLayers, id: u64) {
+        let Some(push) = self.replica.pushes.by_id.get(&id) else { return };
 
         // A server with an older release may be unable to apply the entries, and only its
         // acknowledgement shows that. So the answer waits for those servers, until the first
@@ -265,13 +300,13 @@ impl ReplicaManager {
         let changes_voters =
             base.cx.voting.set().is_some() && push.entries.iter().any(agreement::concerns_voters);
 
-        let Some(replica) = &mut self.replica else { return };
-        let Some(push) = replica.pushes.get_mut(&id) else { return };
+        let replica = &mut self.replica;
+        let Some(push) = replica.pushes.by_id.get_mut(&id) else { return };
         let waiters = if acks >= needed { std::mem::take(&mut push.waiters) } else { Vec::new() };
         // Even if all servers of the new config have acknowledged, the waiters may still need the
         // acknowledgement of a removed voter.
         if is_acked_by_all && push.waiters.is_empty() {
-            replica.pushes.remove(&id);
+            replica.pushes.by_id.remove(&id);
         }
 
         for mut waiter in waiters {
@@ -306,11 +341,11 @@ impl ReplicaManager {
     }
 
     /// Answers the requesters of a push whose deadline has passed.
-    pub(crate) fn expire_waiters(&mut self, base: &mut LowerLayers, id: u64) {
-        let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
+    fn expire_waiters(&mut self, base: &mut LowerLayers, id: u64) {
+        let Some(push) = self.replica.pushes.by_id.get(&id) else { return };
         let AckCounts { acks, needed } = self.ack_counts(base, push);
         let voters = base.cx.config.voters.len();
-        let Some(push) = self.replica.as_mut().and_then(|replica| replica.pushes.get_mut(&id)) else {
+        let Some(push) = self.replica.pushes.by_id.get_mut(&id) else {
             return;
         };
 

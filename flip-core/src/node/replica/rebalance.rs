@@ -27,7 +27,7 @@ const REBALANCE_DELAY: Duration = Duration::from_secs(1);
 impl ReplicaManager {
     /// Schedules a rebalance if one is needed. Called when another server has the same catalog.
     pub(crate) fn schedule_rebalance(&mut self, base: &mut LowerLayers) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         let config = &self.adoption.wanted;
         let has_balancer = base.balancers().next().is_some();
         let mut systems = (0..config.systems.len())
@@ -47,12 +47,10 @@ impl ReplicaManager {
     /// is dropped if this node has no quorum, or if its catalog is incomplete, is being written or
     /// is not applied as its config. The next call of `schedule_rebalance` then schedules another.
     pub(crate) fn rebalance_if_due(&mut self, base: &LowerLayers) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         let is_due = replica.rebalance_due.take_if(|at| *at <= base.cx.now).is_some();
-        let is_catalog_applied =
-            !replica.is_busy() && !replica.apply_pending && replica.config_error.is_none();
 
-        if is_due && is_catalog_applied && replica.catalog.is_complete() && base.members.has_quorum {
+        if is_due && replica.is_applied() && replica.catalog.is_complete() && base.members.has_quorum {
             replica.queued.homes = homes::rebalance(&self.adoption.wanted, &replica.catalog);
         }
     }

@@ -972,7 +972,7 @@ fn two_servers_may_make_the_same_edit_concurrently() {
 fn every_page_of_a_large_catalog_can_be_read() {
     let mut cluster = ClusterWorld::new(14);
     let mut node = cluster.nodes[0].take().expect("it runs");
-    let replica = node.parts.replica.replica.as_mut().expect("it has one");
+    let replica = &mut node.parts.replica.replica;
     for n in 0..60_000_u64 {
         let stamp = LamportStamp { count: n + 1, writer: 1 };
         let record =

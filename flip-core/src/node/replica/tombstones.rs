@@ -29,10 +29,12 @@ pub(super) struct PendingFloor {
 impl ReplicaManager {
     /// Purges the tombstones that all servers have.
     pub(crate) fn purge_tombstones(&mut self, base: &mut LowerLayers) {
-        let Some(replica) = self.replica.as_ref().filter(|replica| replica.storing.is_none()) else { return };
-        let Some(newest_tombstone) = replica.catalog.purgeable_up_to() else { return };
-        let Some(absent) = self.absent_servers(base, &replica.in_sync) else { return };
-        let Some(replica) = &mut self.replica else { return };
+        if self.replica.store.is_writing() {
+            return;
+        }
+        let Some(newest_tombstone) = self.replica.catalog.purgeable_up_to() else { return };
+        let Some(absent) = self.absent_servers(base) else { return };
+        let replica = &mut self.replica;
 
         let floor = if absent.is_empty() {
             newest_tombstone
@@ -64,8 +66,7 @@ impl ReplicaManager {
     /// single collector would not do, because it is often replaced before its floor is due.
     pub(super) fn tombstone_collectors(&self, base: &LowerLayers) -> Vec<usize> {
         let LowerLayers { cx, members, .. } = base;
-        let has_tombstones =
-            self.replica.as_ref().is_some_and(|replica| replica.catalog.purgeable_up_to().is_some());
+        let has_tombstones = self.replica.catalog.purgeable_up_to().is_some();
         if !has_tombstones || cx.config.forget_after.is_none() {
             return Vec::new();
         }
@@ -73,17 +74,13 @@ impl ReplicaManager {
         cx.other_voters().filter(|voter| members.view.is_up(*voter)).take(MAX_AUTO_VOTERS).collect()
     }
 
-    /// Returns the servers that have not reported the same catalog (`in_sync`), if all of them are
+    /// Returns the servers that have not reported the same catalog, if all of them are
     /// down or have left, and `forget_after` is going to remove them. Returns none if the purge has
     /// to wait for some other server.
     ///
     /// The servers of the newest config are checked, and so is a removed server while it is up or
     /// votes (`active`): it has yet to learn of its removal, or may have acknowledged edits.
-    fn absent_servers(
-        &self,
-        base: &LowerLayers,
-        in_sync: &BTreeSet<ServerHash>,
-    ) -> Option<BTreeSet<ServerHash>> {
+    fn absent_servers(&self, base: &LowerLayers) -> Option<BTreeSet<ServerHash>> {
         let LowerLayers { cx, members, .. } = base;
         let active = members.up_others(cx).into_iter().chain(cx.other_voters());
         let active = active.map(|server| cx.hash_of(server));
@@ -91,7 +88,7 @@ impl ReplicaManager {
 
         let mut absent = BTreeSet::new();
         for server in self.adoption.wanted.servers.hashes().iter().copied().chain(active) {
-            if server == cx.own_hash() || in_sync.contains(&server) {
+            if server == cx.own_hash() || self.replica.peers.is_in_sync(server) {
                 continue;
             }
             let is_gone = cx.server_with(server).is_some_and(|at| members.is_gone(at));

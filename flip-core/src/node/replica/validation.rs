@@ -14,9 +14,7 @@ pub type SystemValidator = Arc<dyn Fn(&System) -> Result<(), String> + Send + Sy
 
 impl ReplicaManager {
     pub(crate) fn set_validator(&mut self, validator: SystemValidator) {
-        if let Some(replica) = &mut self.replica {
-            replica.validator = Some(AssertUnwindSafe(validator));
-        }
+        self.replica.validator = Some(AssertUnwindSafe(validator));
     }
 }
 

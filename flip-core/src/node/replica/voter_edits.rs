@@ -42,7 +42,7 @@ impl Replica {
                 "cannot change {count} voters at once ({ids}); change one at a time, or use --force"
             ));
         }
-        if self.voter_changes.is_proposing() || self.storing.is_some() {
+        if self.voter_changes.is_proposing() || self.store.is_writing() {
             return Err("a voter change is already in progress on this server; wait for it to finish".into());
         }
         // A request that has got its consent is queued again with `voters_agreed`, and then passes.
@@ -94,12 +94,13 @@ impl Replica {
 }
 
 impl ReplicaManager {
-    /// Returns the servers that are to get a vote, ascending. Beside older releases, or without a
-    /// replica of the config, this is the list that `cx` has already.
+    /// Returns the servers that are to get a vote, ascending. Beside older releases, this is
+    /// the list that `cx` has already.
     pub(crate) fn pending_voters(&self, cx: &Ctx) -> Vec<usize> {
-        match &self.replica {
-            Some(replica) if !cx.voting.is_legacy() => replica.pending_voters(&cx.config),
-            _ => cx.pending_voters.clone(),
+        if cx.voting.is_legacy() {
+            cx.pending_voters.clone()
+        } else {
+            self.replica.pending_voters(&cx.config)
         }
     }
 }

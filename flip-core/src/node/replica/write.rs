@@ -14,65 +14,45 @@
 //! Two files appear here. The catalog is stored in a file in the state dir. `batch.file` is
 //! something else: a new version of the operator's config file, on which the catalog is based.
 
-use std::time::Duration;
-
-use super::apply::{ApplyUrgency, debounces_server_changes, min_apply_interval};
+use super::apply::{debounces_server_changes, min_apply_interval};
 use super::{QueuedChanges, Replica, ReplicaManager, WriteBatch, WrittenBatch, exchange};
 use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::catalog::{self, CatalogEntry, LocalSettings};
-use crate::interface::{CommandFailure, StateWrite};
+use crate::catalog::{CatalogEntry, LocalSettings};
+use crate::interface::CommandFailure;
 use crate::node::items::base::LowerLayers;
-
-/// Delay of the digest broadcast after a change, so that several changes share one.
-const DIGEST_DELAY: Duration = Duration::from_millis(100);
-
-/// The shortest pause after a failed write, before the disk is tried again.
-const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// That pause grows with the catalog, because each try writes all of it.
-const PER_ENTRY_WRITE_RETRY_DELAY: Duration = Duration::from_micros(100);
 
 /// More entries than this keep each member busy for some milliseconds.
 const MAX_LIGHT_BATCH_LEN: usize = 1024;
-
-/// The estimated length of a record on disk.
-const ESTIMATED_RECORD_LEN: usize = 64;
-
-/// The catalog's file is not compacted before this many bytes were appended to it.
-const MIN_COMPACTION_LEN: usize = 1 << 20;
 
 impl ReplicaManager {
     /// Begins to write the changes that wait, unless a write is under way.
     pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
         // If this node has fetched a whole catalog to replace its own, that write goes first.
         self.store_fetched_catalog(&mut base.cx);
-        let Some(mut replica) = self.replica.take() else { return };
+        let replica = &mut self.replica;
 
-        let mut answers = Vec::new();
-        if replica.storing.is_none() && replica.batched_joins_due(base).is_none_or(|due| due <= base.cx.now) {
-            // `start_batch` has no access to the rest of the node, so it gets copies of these two
+        let mut refusals = Vec::new();
+        let is_due = replica.batched_joins_due(base).is_none_or(|due| due <= base.cx.now);
+        if !replica.store.is_writing() && is_due {
+            // `next_batch` has no access to the rest of the node, so it gets copies of these two
             // facts.
             replica.agreement.awaits_first_voter_set = base.cx.voting.is_unfounded();
             replica.has_balancer = base.expects_balancer();
-            answers = replica.start_batch(&self.adoption.wanted);
-            if let Some(write) = replica.next_write() {
-                base.cx.emit(write);
+            if let Some(batch) = replica.next_batch(&self.adoption.wanted, &mut refusals) {
+                base.cx.emit(replica.store.begin(batch, &replica.catalog));
             }
         }
 
         // If nothing has to be written, the entries that others have pushed are on disk already,
         // and can be acknowledged at once.
-        let is_idle = replica.storing.is_none();
+        let is_idle = !replica.store.is_writing();
         let acks = if is_idle { std::mem::take(&mut replica.queued.acks) } else { Vec::new() };
         let count = replica.catalog.count();
         replica.save_loaded(&mut base.cx);
-        self.replica = Some(replica);
 
-        // `self.replica` must be put back before this, because `answer_edit` records there that the
-        // merge of the config file at the start was refused.
-        for (requester, result) in answers {
+        for (requester, result) in refusals {
             self.answer_edit(base, requester, result.map_err(CommandFailure::from));
         }
         self.acknowledge(base, acks, count);
@@ -89,27 +69,24 @@ impl ReplicaManager {
         id: u64,
         result: Result<(), String>,
     ) -> Option<WrittenBatch> {
-        let replica = self.replica.as_mut()?;
-        let mut batch = replica.storing.take_if(|batch| batch.id == id)?;
+        let replica = &mut self.replica;
+        let mut batch = replica.store.finish(id)?;
         if let Err(why) = result {
             self.on_write_failed(base, batch, why);
             return None;
         }
         // This was the write of a fetched catalog, which replaces the present one as a whole.
         if let Some(catalog) = batch.replacement {
-            return self.switch_catalog(base, *catalog);
+            return Some(self.switch_catalog(base, *catalog));
         }
 
-        replica.write_error = None;
-        replica.write_retry_due = None;
-        replica.push_pending = true;
+        replica.store.on_success();
+        replica.pushes.expect_push();
         replica.agreement.is_forced |= batch.forces_voters;
-        replica.file_may_be_damaged = false;
         // The catalog changes, so earlier comparisons with other servers no longer count.
         if !batch.entries.is_empty() || batch.file.is_some() {
-            replica.in_sync.clear();
-            replica.matching_incomplete.clear();
-            replica.digest_due.get_or_insert(base.cx.now + DIGEST_DELAY);
+            replica.completeness.forget_matches();
+            replica.peers.on_own_change(base.cx.now);
         }
 
         // A config file with a higher version cancels the edits of the old file's entries. The
@@ -146,7 +123,7 @@ impl ReplicaManager {
             let ended = ended.iter().map(ToString::to_string).collect();
             base.cx.event(Event::CatalogFile { version, from, ended });
         }
-        let apply_now = min_apply_interval(base).is_zero() || replica.urgency > ApplyUrgency::Debounced;
+        let apply_now = min_apply_interval(base).is_zero() || replica.applier.is_urgent();
         if is_rumor {
             self.spread_rumor(base);
         }
@@ -158,10 +135,8 @@ impl ReplicaManager {
     /// Refuses the edits of a batch that could not be written, and arranges for the rest of it to
     /// come again.
     fn on_write_failed(&mut self, base: &mut LowerLayers, batch: WriteBatch, why: String) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
 
-        // A part of the batch may be on disk.
-        replica.file_may_be_damaged = true;
         // The batch may have had this server's new address, which then has to be recorded again.
         base.members.removal.address_changed |= replica.local.has_moved();
         // The batch may have had pages of a pull. The later pages do not make up for the lost ones,
@@ -169,11 +144,9 @@ impl ReplicaManager {
         replica.agreement.finished_pull_start.clear();
         replica.pulls.retry_after_failed_write(&base.cx);
         replica.queued.caught_up_with.clear();
-        replica.schedule_write_retry(base.cx.now);
 
         let message = format!("cannot write to the state dir: {why}; nothing was changed");
-        let is_new_error = replica.write_error.as_deref() != Some(&message);
-        replica.write_error = Some(message.clone());
+        let is_new_error = replica.store.on_failure(&message, &replica.catalog, base.cx.now);
         if is_new_error {
             base.cx.event(Event::CatalogNotStored { why });
         }
@@ -185,19 +158,14 @@ impl ReplicaManager {
         // If the batch was to store whether the catalog is complete, a later write does that. The
         // flag is set after `write_next`, which would otherwise retry without end on a failing
         // disk.
-        if let Some(replica) = &mut self.replica
-            && batch.saves_completeness
-        {
-            replica.completeness_unsaved = true;
+        if batch.saves_completeness {
+            self.replica.completeness.request_write();
         }
         self.schedule_catalog_timer(base);
     }
 
     /// Sends a stored batch to the others, after the config that follows from it took effect.
     pub(crate) fn replicate_batch(&mut self, base: &mut LowerLayers, mut written: WrittenBatch) {
-        if let Some(replica) = &mut self.replica {
-            replica.push_pending = false;
-        }
         self.acknowledge(base, std::mem::take(&mut written.acks), written.count);
         self.push_own_entries(base, written);
         self.drive_pull(base);
@@ -207,27 +175,6 @@ impl ReplicaManager {
 }
 
 impl Replica {
-    fn schedule_write_retry(&mut self, now: Time) {
-        let pause = WRITE_RETRY_DELAY + PER_ENTRY_WRITE_RETRY_DELAY * self.catalog.len() as u32;
-        self.write_retry_due = Some(now + pause);
-    }
-
-    /// Asks for a write if it is time to try the disk again. Only a write that succeeds clears
-    /// `write_error`, and no other one may come for a long time.
-    pub(super) fn poll_write_retry(&mut self, now: Time) {
-        if self.write_retry_due.take_if(|due| *due <= now).is_none() || self.write_error.is_none() {
-            return;
-        }
-
-        // While other servers have more entries, the pulls try the disk. A write without those
-        // entries may fit where they do not, and would hide the error.
-        if self.out_of_sync.is_empty() {
-            self.retries_write = true;
-        } else {
-            self.schedule_write_retry(now);
-        }
-    }
-
     /// Returns the time until which the queued changes are held back; none if they need not wait.
     /// Only joins to a large cluster wait. Each batch costs a datagram between all members, so
     /// servers that join at the same time should share few batches.
@@ -237,48 +184,21 @@ impl Replica {
             && file.is_none()
             && !requests.is_empty()
             && requests.iter().all(|request| request.requester.is_join());
-        if !debounces_server_changes(base) || !has_only_joins || self.storing.is_some() {
+        if !debounces_server_changes(base) || !has_only_joins || self.store.is_writing() {
             return None;
         }
 
         let pause = limits::PER_SERVER_ADOPTION_DELAY * base.cx.config.servers.len() as u32;
-        Some(self.last_applied? + 2 * pause)
-    }
-
-    /// Returns the write for the batch that was begun. It appends to the file, or replaces the
-    /// whole file if that may be damaged, has purged records, or consists mostly of overwritten
-    /// records.
-    fn next_write(&mut self) -> Option<StateWrite> {
-        let batch = self.storing.as_ref()?;
-        let bytes = catalog::disk::frame(batch.file.as_ref(), &self.catalog, batch.entries.clone());
-
-        let live_bytes = self.catalog.len() * ESTIMATED_RECORD_LEN + self.catalog.file().text.len();
-        let is_mostly_overwritten = self.appended_bytes >= MIN_COMPACTION_LEN + 4 * live_bytes;
-        if !self.file_may_be_damaged && !self.needs_compaction && !is_mostly_overwritten {
-            self.appended_bytes += bytes.len();
-            return Some(StateWrite::Catalog { id: batch.id, bytes, whole: false });
-        }
-
-        let mut all = self.catalog.clone();
-        if let Some(file) = &batch.file {
-            all.set_file(file.clone());
-        }
-        for (key, record) in &batch.entries {
-            all.merge(key.clone(), record.clone());
-        }
-
-        self.appended_bytes = 0;
-        self.needs_compaction = false;
-        Some(StateWrite::Catalog { id: batch.id, bytes: catalog::disk::encode_file(&all), whole: true })
+        Some(self.applier.last_applied()? + 2 * pause)
     }
 
     fn merge_stored_entries(&mut self, entries: Vec<CatalogEntry>) {
         for (key, record) in entries {
             let is_merged = self.catalog.merge(key.clone(), record);
-            if !is_merged && let Some(composed) = &mut self.composed {
+            if !is_merged {
                 // The catalog has purged old removals during the write, and now refuses a record of
                 // that age. The config that was composed with the record must be corrected.
-                composed.outdate([key]);
+                self.applier.outdate([key]);
             }
         }
     }

@@ -207,7 +207,7 @@ impl VoterAgreement {
 
     /// Computes the goal again if the catalog or the config has changed, or if there is none yet.
     fn refresh_goal(&mut self, base: &LowerLayers, replica: &ReplicaManager) {
-        let inputs = replica.catalog_digest().map(|catalog| (catalog, base.cx.config_digest()));
+        let inputs = Some((replica.catalog_digest(), base.cx.config_digest()));
         // While many servers join, each join changes the catalog, and to compute the goal takes a
         // pass over all servers. So a large cluster waits until the changes are applied.
         let awaits_config = base.cx.is_large_cluster() && replica.has_debounced_changes();

@@ -74,7 +74,7 @@ impl VoterAgreement {
         // report then does not count as that voter's.
         self.settlement.on_stored(name, status.disk, promises_end, now);
 
-        if replica.catalog_digest().is_some_and(|own| own.records == status.catalog) {
+        if replica.catalog_digest().records == status.catalog {
             // The server's catalog equals this node's, so there is nothing to fetch from it.
             self.settlement.mark_fetched(|reporter, _| reporter == name);
         }

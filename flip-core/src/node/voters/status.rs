@@ -68,7 +68,7 @@ impl VoterAgreement {
         // edits that it has acknowledged, and would not know how long leases are. The catalog does
         // not count either if its cluster has met another cluster and yielded to it.
         let catalog = replica.catalog_digest();
-        let has_catalog = catalog.is_some_and(|catalog| catalog.complete) && !replica.has_yielded();
+        let has_catalog = catalog.complete && !replica.has_yielded();
         let goal = match &self.goal {
             Some(goal) if has_catalog => goal.hash(),
             _ => 0,
@@ -89,7 +89,7 @@ impl VoterAgreement {
             is_caught_up: self.set().is_some_and(|set| self.settlement.is_caught_up(set)),
             can_vote: has_catalog && stored.is_some() && !is_disk_failing && base.leases.can_grant(now),
             highest_token: base.leases.token_counter.highest,
-            catalog: catalog.map_or(0, |catalog| catalog.records),
+            catalog: catalog.records,
             goal,
         }
     }

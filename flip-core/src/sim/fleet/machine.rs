@@ -127,8 +127,7 @@ impl Machine {
 
     /// Returns whether its node reports that it cannot write the catalog.
     pub(in crate::sim) fn has_catalog_write_error(&self) -> bool {
-        let replica = self.node.as_ref().and_then(|node| node.parts.replica.replica.as_ref());
-        replica.is_some_and(|replica| replica.write_error.is_some())
+        self.node.as_ref().is_some_and(|node| node.parts.replica.write_error().is_some())
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Time> {

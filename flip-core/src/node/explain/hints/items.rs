@@ -211,7 +211,7 @@ impl Observer<'_> {
             self.items.sticky_items(self.base).filter_map(|at| self.manual_failback_hint(at)).collect();
         // The server on which an item stays is recorded in the catalog, the replicated config, and
         // `replica` is this node's copy of that.
-        if self.cluster.replica.is_none() && self.items.sticky_items(self.base).next().is_some() {
+        if self.cluster.catalog().is_none() && self.items.sticky_items(self.base).next().is_some() {
             hints.push(OperatorHint::new(
                 "`failback` has no effect: this program runs without a catalog, so it cannot record which \
                  server holds each item",

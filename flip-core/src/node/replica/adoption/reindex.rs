@@ -115,7 +115,7 @@ impl ReplicaManager {
     /// Tells this node's replica of the catalog (the replicated config) which servers vote. In a
     /// cluster with an older release, also notes which servers wait for a vote.
     fn update_replica_voters(&mut self, cx: &mut Ctx, config: &Config) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
 
         replica.agreement.agreed_voters = cx.voting.set().map(|set| {
             let voters = config.voters.iter().map(|voter| config.servers.hash_at(*voter));

@@ -26,7 +26,11 @@ enum Role {
 impl ReplicaManager {
     /// Returns the goal in this founding; none if the catalog makes no valid config.
     pub(crate) fn voter_goal(&self, founding: u64) -> Option<VoterGoal> {
-        let replica = self.replica.as_ref().filter(|replica| replica.config_error.is_none())?;
+        if self.config_error().is_some() {
+            return None;
+        }
+
+        let replica = &self.replica;
         let config = &self.adoption.wanted;
         let rules = RoleRules {
             catalog: &replica.catalog,

@@ -71,7 +71,7 @@ impl Replica {
         changes: &mut CatalogTransaction,
     ) -> Result<(), String> {
         let has_forget_after =
-            self.composed.as_ref().is_some_and(|composed| composed.config().forget_after.is_some());
+            self.applier.composed().is_some_and(|composed| composed.config().forget_after.is_some());
 
         for edit in edits {
             let mut stamp = self.next_stamp(changes);

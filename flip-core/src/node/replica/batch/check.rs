@@ -193,7 +193,7 @@ impl Replica {
         // A *note* is an entry that one server leaves for the others, and is no part of the config.
         // So a batch that changes only notes can reuse the present config.
         if staged.local.is_none()
-            && let Some(composed) = self.composed.as_ref().filter(|composed| composed.is_current())
+            && let Some(composed) = self.applier.composed().filter(|composed| composed.is_current())
             && composed.has_file_of(&self.catalog)
             && changes.keys().all(CatalogKey::is_note)
         {
@@ -202,7 +202,7 @@ impl Replica {
 
         // With the same local settings, the present config is updated for the changed keys.
         // Otherwise the config is composed from scratch.
-        let composed = match (&staged.local, &self.composed) {
+        let composed = match (&staged.local, self.applier.composed()) {
             (None, Some(composed)) => composed.after(&self.catalog, &self.local, changes.keys()),
             (local, _) => ComposedConfig::new(&self.catalog, local.as_ref().unwrap_or(&self.local)),
         };
@@ -276,7 +276,7 @@ impl Replica {
         start: usize,
         composed: &'c ComposedConfig,
     ) -> impl Iterator<Item = &'c EntryWarning> + use<'c> {
-        let known = self.composed.as_ref().map_or(&[][..], ComposedConfig::warnings);
+        let known = self.applier.composed().map_or(&[][..], ComposedConfig::warnings);
         let mut changed: BTreeSet<CatalogKey> = changes.keys().skip(start).cloned().collect();
 
         // Warnings about the list `voters` may be wrong, because the voters may agree on another

@@ -29,7 +29,7 @@ impl ReplicaManager {
             return self.on_entries(base, server, entries);
         }
 
-        let Some(replica) = &self.replica else { return };
+        let replica = &self.replica;
         if exchange.sums.len() != BUCKETS {
             return;
         }

@@ -108,7 +108,7 @@ struct ReceivedPage {
 impl ReplicaManager {
     /// Starts the next pull or retransmits the current request, if that is due.
     pub(crate) fn drive_pull(&mut self, base: &mut LowerLayers) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         let delay = disk_busy_delay(replica.is_busy());
         let pulls = &mut replica.pulls;
         let position_if_up = |peer| base.cx.server_with(peer).filter(|at| base.members.view.is_up(*at));
@@ -159,7 +159,7 @@ impl ReplicaManager {
         after: PageCursor,
         full: Option<FullSyncProgress>,
     ) {
-        let Some(Replica { pulls, .. }) = &mut self.replica else { return };
+        let pulls = &mut self.replica.pulls;
         debug_assert!(pulls.in_flight.is_none(), "only one pull may be in flight");
 
         pulls.request_count += 1;
@@ -174,7 +174,7 @@ impl ReplicaManager {
 
     /// Sends the request that waits for its answer.
     fn send_pull(&mut self, base: &mut LowerLayers, server: usize) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         let Some(request) = &mut replica.pulls.in_flight else { return };
 
         let timeout = PULL_TIMEOUT * base.members.overload_factor(&base.cx);
@@ -202,7 +202,7 @@ impl ReplicaManager {
         exchange: CatalogExchange,
     ) -> bool {
         let peer = base.cx.hash_of(server);
-        let Some(replica) = &mut self.replica else { return false };
+        let replica = &mut self.replica;
         let answered =
             replica.pulls.in_flight.take_if(|request| request.server == peer && request.id == exchange.asker);
         let Some(mut request) = answered else { return false };
@@ -237,7 +237,7 @@ impl ReplicaManager {
             None => self.schedule_catalog_timer(base),
         }
         self.write_next(base);
-        self.replica.as_ref().is_some_and(|replica| !replica.is_busy())
+        !self.replica.is_busy()
     }
 }
 
@@ -357,7 +357,7 @@ impl PullSchedule {
 
     /// Makes all pulls from now on full syncs. A pull of differences that is under way is dropped,
     /// because its response would not show what was removed.
-    pub(super) fn switch_to_full_sync(&mut self) {
+    pub(in crate::node::replica) fn switch_to_full_sync(&mut self) {
         self.needs_full_sync = true;
         self.in_flight.take_if(|request| request.full.is_none());
     }

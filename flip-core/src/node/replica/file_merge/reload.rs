@@ -69,7 +69,7 @@ impl ReplicaManager {
 
     /// Keeps a reload until this server has the latest edits.
     fn queue_reload(&mut self, base: &mut LowerLayers, request: EditRequest) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
 
         // The file with which this server has started may still wait to be merged. If the reloaded
         // file differs, the waiting one is outdated, and is dropped so that it is not merged after
@@ -94,11 +94,11 @@ impl ReplicaManager {
     /// passed. Unless it is forced or its file is unchanged, a reload is ready once this server has
     /// all edits from before its arrival (`since`). `has_latest_edits` also starts to pull them.
     pub(super) fn poll_reloads(&mut self, base: &mut LowerLayers) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         for (request, since) in std::mem::take(&mut replica.file_merges.reloads) {
             let is_ready =
                 request.force || self.reloads_same_file(&request) || self.has_latest_edits(base, since);
-            let Some(replica) = &mut self.replica else { return };
+            let replica = &mut self.replica;
 
             if is_ready {
                 // The wait may have used up most of the first deadline, so the edit gets a new one.
@@ -120,9 +120,7 @@ impl ReplicaManager {
 
     /// Returns whether a reload is only for scripts or local settings, which needs no other server.
     fn reloads_same_file(&self, request: &EditRequest) -> bool {
-        let (Some(replica), RequestedChange::MergeFile(merge)) = (&self.replica, &request.change) else {
-            return false;
-        };
-        merge.scope == MergeScope::Changes && replica.catalog.has_loaded(&merge.file)
+        let RequestedChange::MergeFile(merge) = &request.change else { return false };
+        merge.scope == MergeScope::Changes && self.replica.catalog.has_loaded(&merge.file)
     }
 }

@@ -34,7 +34,7 @@ impl ReplicaManager {
     /// Schedules the merge of the file with which this server has started. If that file has
     /// `"reload": "replace"`, forgets the file that an earlier run has loaded instead.
     pub(crate) fn start_file_merge(&mut self, base: &mut LowerLayers) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         if replica.local.merges {
             self.schedule_catalog_timer(base);
         } else {
@@ -50,9 +50,10 @@ impl ReplicaManager {
     /// everything that the other servers had at the last contact.
     pub(super) fn poll_startup_merge(&mut self, base: &mut LowerLayers) {
         let now = base.cx.now;
-        let Some(replica) = self.replica.as_mut().filter(|replica| replica.catalog.is_complete()) else {
+        let replica = &mut self.replica;
+        if !replica.catalog.is_complete() {
             return;
-        };
+        }
         let Some(file) = replica.catalog.own_files.unmerged.clone() else { return };
 
         // No file has been loaded yet, and this one equals the base file. The base file is either
@@ -82,9 +83,7 @@ impl ReplicaManager {
         if let Some(why) = older_members::new_key_refusal(base, &change) {
             return self.on_startup_merge_done(&mut base.cx, Err(why.into()));
         }
-        if let Some(replica) = &mut self.replica {
-            replica.queue_startup_merge(&mut base.cx, change);
-        }
+        self.replica.queue_startup_merge(&mut base.cx, change);
     }
 
     /// Logs the result of the merge at a start. After a failure, the server is degraded and tries
@@ -94,7 +93,7 @@ impl ReplicaManager {
         cx: &mut Ctx,
         result: Result<String, CommandFailure>,
     ) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         replica.file_merges.startup = StartupMerge::Due;
 
         match result {
@@ -115,10 +114,9 @@ impl ReplicaManager {
 
     /// Returns whether the file of the start has changes that have been neither merged nor refused.
     pub(crate) fn has_pending_file(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| {
-            let unmerged = replica.catalog.own_files.unmerged.as_ref();
-            replica.catalog.file_rejection.is_none() && unmerged.is_some_and(|file| !replica.is_base(file))
-        })
+        let catalog = &self.replica.catalog;
+        let unmerged = catalog.own_files.unmerged.as_ref();
+        catalog.file_rejection.is_none() && unmerged.is_some_and(|file| !self.replica.is_base(file))
     }
 }
 

@@ -20,10 +20,8 @@ impl ReplicaManager {
     /// moved. Without a complete catalog or a quorum it does nothing, and a later summary repeats
     /// the check.
     pub(crate) fn record_address_changes(&mut self, base: &mut LowerLayers, server: usize) {
-        let Some(replica) = self.replica.as_ref().filter(|replica| replica.catalog.is_complete()) else {
-            return;
-        };
-        if !base.members.has_quorum {
+        let replica = &self.replica;
+        if !replica.catalog.is_complete() || !base.members.has_quorum {
             return;
         }
 
@@ -33,7 +31,7 @@ impl ReplicaManager {
         // from this server's own file, and the files of the others may lack it.
         let own_address = base.cx.local_addr();
         let must_record_own_address = base.members.removal.address_changed
-            && replica.write_error.is_none()
+            && replica.store.error().is_none()
             && (stored_address(&replica.catalog, &base.cx.config.my().id) != Some(own_address)
                 || !replica.catalog.file_conflicts().is_empty());
         let other_address = if base.cx.is_voter() { base.cx.take_address_change(server) } else { None };

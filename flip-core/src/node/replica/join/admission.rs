@@ -175,8 +175,7 @@ impl ReplicaManager {
         // A request has a single address. If the config file gives this server a host name or
         // several addresses, the file's `ip` is kept.
         let key = CatalogKey::Server(id.into());
-        if let Some(replica) = &self.replica
-            && let Some(text) = replica.catalog.file().value(&key)
+        if let Some(text) = self.replica.catalog.file().value(&key)
             && let Ok(mut in_file) = serde_json::from_str::<Map<String, Value>>(&text)
             && entry_address(&in_file).is_none()
             && let Some(ip) = in_file.remove("ip")
@@ -186,8 +185,7 @@ impl ReplicaManager {
 
         let mut edits = Vec::new();
         if !settings.contains_key(VOTES) {
-            let file_lists_voters =
-                self.replica.as_ref().is_some_and(|replica| replica.catalog.file_lists_voters());
+            let file_lists_voters = self.replica.catalog.file_lists_voters();
             let Config { servers, voters, .. } = &*base.cx.config;
             let replaces_voter =
                 replaced.is_some_and(|old| voters.iter().any(|at| servers[*at].id == old.id));

@@ -104,8 +104,8 @@ impl ReplicaManager {
     /// Returns the replica if it may lack members: its disk may have been lost, or the members that
     /// it knows and reaches are no quorum.
     fn replica_if_recovering(&self, base: &LowerLayers) -> Option<&Replica> {
-        let replica = self.replica.as_ref()?;
-        if base.cx.is_federation || base.members.leaving.is_some() || self.has_yielded() {
+        let replica = &self.replica;
+        if base.cx.is_federation || base.members.leaving.is_some() || !self.shares_catalog() {
             return None;
         }
 
@@ -114,8 +114,8 @@ impl ReplicaManager {
         // another one, one of the two *yields*: its members join the other cluster (rule V18), and
         // the catalogs are not merged here.
         let has_bootstrapped = replica.local.joins && base.cx.voting.set().is_some();
-        let may_be_lost =
-            (replica.count_at_start == 0 && !has_bootstrapped) || !replica.catalog.is_complete();
+        let may_be_lost = (replica.completeness.was_blank_at_start() && !has_bootstrapped)
+            || !replica.catalog.is_complete();
         let is_isolated = !base.members.has_quorum && !base.members.is_quorum_lost_to_overload(&base.cx);
         (may_be_lost || is_isolated).then_some(replica)
     }
@@ -128,7 +128,7 @@ impl ReplicaManager {
         else {
             return;
         };
-        let Some(replica) = &self.replica else { return };
+        let replica = &self.replica;
 
         // The sender is looked up in its own catalog, because this node's config may give it
         // another short id.
@@ -149,12 +149,12 @@ impl ReplicaManager {
     /// Stores the records of a member's catalog that this server lacks. If this server's catalog is
     /// marked as incomplete here, the regular comparison with the voters makes it complete later.
     fn merge_recovered(&mut self, base: &mut LowerLayers, sender: &str, theirs: &Catalog) {
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
 
         // The catalog becomes incomplete if it is blank, or if the sender has purged removals that
         // this server may never have seen (its floor is above `gapless_count`). Otherwise this
         // server has only missed a join, and a complete catalog stays complete.
-        let is_blank = replica.count_at_start == 0 && !replica.has_caught_up;
+        let is_blank = replica.completeness.was_blank_at_start() && !replica.completeness.has_caught_up();
         if is_blank || !replica.catalog.is_complete() || theirs.floor() > replica.gapless_count() {
             replica.set_complete(false);
             // This server was not the only voter after all, so it may have accepted a change of the
@@ -181,7 +181,9 @@ impl ReplicaManager {
     pub(super) fn may_still_find_cluster(&self, base: &LowerLayers) -> bool {
         let is_alone = self.adoption.wanted.servers.len() == 1;
         // A server that has caught up with another server's complete catalog has found its cluster.
-        if !is_alone || self.replica_if_recovering(base).is_none_or(|replica| replica.has_caught_up) {
+        if !is_alone
+            || self.replica_if_recovering(base).is_none_or(|replica| replica.completeness.has_caught_up())
+        {
             return false;
         }
 
@@ -199,7 +201,7 @@ impl ReplicaManager {
     /// removed since.
     pub(crate) fn verify_recovery(&mut self, cx: &mut Ctx, server: usize, theirs: CatalogDigest) {
         if self.joins.recovery.floor.is_some_and(|floor| theirs.complete && theirs.floor > floor)
-            && self.replica.as_ref().is_some_and(|replica| !replica.catalog.is_complete())
+            && !self.replica.catalog.is_complete()
         {
             self.joins.recovery.start_fetch(cx, cx.addr_of(server), cx.short_of(server));
         }

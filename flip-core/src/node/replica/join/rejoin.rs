@@ -27,10 +27,11 @@ use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{self, Catalog, History};
-use crate::interface::{Alert, NodeOutput, StateWrite};
+use crate::interface::{Alert, NodeOutput};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::apply::ApplyUrgency;
+use crate::node::replica::exchange::PeerCatalogs;
 use crate::node::replica::{Replica, ReplicaManager, WriteBatch, WrittenBatch};
 use crate::rules::join::{JoinStep, Joiner};
 
@@ -81,7 +82,7 @@ impl ReplicaManager {
     /// calls this whenever a member's reply shows the need, and so repeats an attempt that failed.
     pub(crate) fn rejoin(&mut self, cx: &mut Ctx, member: SocketAddr) {
         let Rejoin { attempt, fetched, .. } = &self.joins.rejoin;
-        let is_storing = self.replica.as_ref().is_some_and(Replica::is_storing_fetched_catalog);
+        let is_storing = self.replica.is_storing_fetched_catalog();
         let is_asking = attempt.as_ref().is_some_and(|attempt| cx.now < attempt.expires);
         if is_asking || fetched.is_some() || is_storing {
             return;
@@ -146,7 +147,10 @@ impl ReplicaManager {
     /// Begins to write the fetched catalog, if there is one and the disk is free.
     pub(in crate::node::replica) fn store_fetched_catalog(&mut self, cx: &mut Ctx) {
         let history = self.history();
-        let Some(replica) = self.replica.as_mut().filter(|replica| replica.storing.is_none()) else { return };
+        let replica = &mut self.replica;
+        if replica.store.is_writing() {
+            return;
+        }
         let Some(mut catalog) = self.joins.rejoin.fetched.take() else { return };
 
         catalog.set_file(catalog.file().localized(&replica.local));
@@ -164,10 +168,8 @@ impl ReplicaManager {
             cx.emit(Alert::SystemsNotMerged { systems: left_out });
         }
 
-        let id = replica.next_id;
-        replica.next_id += 1;
-        cx.emit(StateWrite::Catalog { id, bytes: catalog::disk::encode_file(&catalog), whole: true });
-        replica.storing = Some(WriteBatch { id, replacement: Some(catalog), ..WriteBatch::default() });
+        let batch = WriteBatch { replacement: Some(catalog), ..WriteBatch::default() };
+        cx.emit(replica.store.begin(batch, &replica.catalog));
     }
 
     /// Goes on with a catalog that has replaced the former one on the disk.
@@ -175,13 +177,14 @@ impl ReplicaManager {
         &mut self,
         base: &mut LowerLayers,
         catalog: Catalog,
-    ) -> Option<WrittenBatch> {
-        let former = self.replica.take()?;
+    ) -> WrittenBatch {
+        let fresh = Replica::new(catalog, self.replica.local.clone(), self.replica.generation);
+        let former = std::mem::replace(&mut self.replica, fresh);
         // The new replica forgets how far the former catalog was exchanged with others. It keeps
         // what does not depend on the catalog: the counter of ids, the means to check edits, the
         // requests and reloads that still wait, and the state of the agreement on the voters.
-        let mut replica = Replica::new(catalog, former.local, former.generation);
-        replica.next_id = former.next_id;
+        let replica = &mut self.replica;
+        replica.store = former.store.successor();
         replica.retained_privileges = former.retained_privileges;
         replica.validator = former.validator;
         replica.queued.requests = former.queued.requests;
@@ -191,18 +194,16 @@ impl ReplicaManager {
         // fetches no longer count.
         replica.agreement.finished_pull_start.clear();
         // The new catalog becomes the running config at once, and its digest goes to the members.
-        replica.apply_pending = true;
-        replica.urgency = ApplyUrgency::Immediate;
-        replica.digest_due = Some(base.cx.now);
+        replica.applier.request(ApplyUrgency::Immediate);
+        replica.peers = PeerCatalogs::unannounced(base.cx.now);
 
         let count = replica.catalog.count();
-        self.replica = Some(replica);
         self.joins.rejoin = Rejoin::default();
         base.members.forget_removal(&mut base.cx);
 
         // These edits were sent out from the former catalog, and still wait for acknowledgements.
         // The new replica does not track them, so their requesters get an answer now.
-        for waiter in former.pushes.into_values().flat_map(|push| push.waiters) {
+        for waiter in former.pushes.into_waiters() {
             let progress = format!(
                 "{}, but this server had to rejoin its cluster; check the config, and repeat the edit \
                  if it is missing",
@@ -210,12 +211,12 @@ impl ReplicaManager {
             );
             self.answer_unconfirmed(base, waiter.requester, progress);
         }
-        Some(WrittenBatch { count, apply_now: true, ..WrittenBatch::default() })
+        WrittenBatch { count, apply_now: true, ..WrittenBatch::default() }
     }
 }
 
 impl Replica {
     fn is_storing_fetched_catalog(&self) -> bool {
-        self.storing.as_ref().is_some_and(|batch| batch.replacement.is_some())
+        self.store.batch().is_some_and(|batch| batch.replacement.is_some())
     }
 }

@@ -35,7 +35,7 @@ impl ReplicaManager {
     /// a vote.
     pub(crate) fn schedule_promotion(&mut self, base: &mut LowerLayers, server: usize) {
         let (cx, members) = (&base.cx, &base.members);
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         let short = cx.config.servers[server].short;
         if !cx.pending_voters.contains(&server)
             || replica.voter_changes.scheduled_promotions.contains_key(&short)
@@ -57,15 +57,14 @@ impl ReplicaManager {
     pub(crate) fn propose_due_promotions(&mut self, base: &LowerLayers) {
         let newcomers = base.cx.pending_voters.iter().copied();
         let ready: Vec<_> = newcomers.filter(|server| self.may_promote(base, *server)).collect();
-        let Some(replica) = &mut self.replica else { return };
-        let Replica { voter_changes, queued, storing, .. } = replica;
+        let Replica { voter_changes, queued, store, .. } = &mut self.replica;
         let cx = &base.cx;
 
         voter_changes
             .scheduled_promotions
             .retain(|short, _| cx.pending_voters.iter().any(|at| cx.config.servers[*at].short == *short));
 
-        let mut is_busy = voter_changes.proposal.is_some() || storing.is_some();
+        let mut is_busy = voter_changes.proposal.is_some() || store.is_writing();
         for (short, at) in voter_changes.scheduled_promotions.iter_mut().filter(|(_, at)| **at <= cx.now) {
             let server = cx.config.server_index(*short).filter(|server| base.members.view.is_up(*server));
             let Some(server) = server.filter(|server| !is_busy && ready.contains(server)) else {

@@ -22,7 +22,7 @@ impl ReplicaManager {
     pub(crate) fn on_entries(&mut self, base: &mut LowerLayers, server: usize, pushed: EntriesPush) {
         let EntriesPush { push, mut entries } = pushed;
         let peer = base.cx.hash_of(server);
-        let Some(replica) = &mut self.replica else { return };
+        let replica = &mut self.replica;
         // A push with an oversized entry or an impossible stamp is dropped as a whole.
         if !entries.iter().all(Catalog::is_sound) {
             return;
@@ -52,7 +52,7 @@ impl ReplicaManager {
         } else {
             // A repeated push is queued only once.
             let is_being_stored =
-                replica.storing.as_ref().is_some_and(|batch| batch.acks.contains(&(peer, push)));
+                replica.store.batch().is_some_and(|batch| batch.acks.contains(&(peer, push)));
             if !is_being_stored && !replica.queued.acks.contains(&(peer, push)) {
                 replica.queued.entries.extend(entries);
                 replica.queued.acks.push((peer, push));
@@ -69,11 +69,12 @@ impl ReplicaManager {
     /// with this server could contradict an earlier majority. The authors repeat the pushes that
     /// get no answer.
     pub(crate) fn acknowledge(&mut self, base: &mut LowerLayers, acks: Vec<(ServerHash, u64)>, count: u64) {
-        let Some(replica) = self.replica.as_ref().filter(|replica| replica.catalog.is_complete()) else {
+        let replica = &self.replica;
+        if !replica.catalog.is_complete() {
             return;
-        };
+        }
 
-        let is_applied = replica.config_error.is_none();
+        let is_applied = replica.applier.error().is_none();
         for (server, push) in acks {
             let Some(server) = base.cx.server_with(server) else { continue };
             let ack = EntriesAck { push, count, beaten: false, runs: is_applied };

@@ -360,7 +360,7 @@ fn a_reload_that_waits_during_a_rejoin_is_answered() {
     assert!(!cluster.answers.contains_key(&asker), "it waits for the other voters");
 
     let parts = &mut cluster.nodes[0].as_mut().expect("it runs").parts;
-    let catalog = parts.replica.replica.as_ref().expect("a replica").catalog.clone();
+    let catalog = parts.replica.replica.catalog.clone();
     parts.replica.switch_catalog(&mut parts.base, catalog);
     cluster.run(SECOND * 60);
 

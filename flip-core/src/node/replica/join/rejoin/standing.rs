@@ -29,7 +29,7 @@ impl ReplicaManager {
     /// say where it belongs.
     pub(crate) fn note_yielded(&mut self, own_founding: Option<u64>) {
         let rejoin = &mut self.joins.rejoin;
-        if !rejoin.has_yielded && self.replica.as_ref().is_some_and(|replica| replica.local.joins) {
+        if !rejoin.has_yielded && self.replica.local.joins {
             rejoin.has_yielded = true;
             rejoin.yielded_founding = own_founding;
         }
@@ -67,13 +67,18 @@ impl ReplicaManager {
         self.joins.rejoin.has_yielded
     }
 
+    /// Returns whether this node exchanges catalog entries at all.
+    pub(crate) const fn shares_catalog(&self) -> bool {
+        self.has_catalog && !self.has_yielded()
+    }
+
     /// Returns whether this node exchanges catalog entries with a server. After a rejoin, this
     /// node's config keeps the members of its former cluster for a while, marked as `retired`.
     /// Those that still have another founding are left out, because their catalog has diverged.
     pub(crate) fn shares_catalog_with(&self, base: &LowerLayers, server: usize) -> bool {
         let LowerLayers { cx, members, .. } = base;
         let is_left_behind = cx.config.servers[server].retired && members.has_other_founding(cx, server);
-        !self.has_yielded() && !is_left_behind
+        self.shares_catalog() && !is_left_behind
     }
 
     /// Cancels any rejoin, and declares that this catalog lacks nothing. It is called when this
@@ -81,9 +86,7 @@ impl ReplicaManager {
     /// fetch.
     pub(crate) fn trust_own_catalog(&mut self, base: &mut LowerLayers) {
         self.joins.rejoin = Rejoin::default();
-        if let Some(replica) = &mut self.replica {
-            replica.set_complete(true);
-        }
+        self.replica.set_complete(true);
         self.write_next(base);
     }
 
@@ -91,7 +94,7 @@ impl ReplicaManager {
     /// does so after its own cluster has yielded. A server whose file says to join also does so if
     /// `forget_after` is set, because the cluster then removes members merely for being away.
     pub(crate) fn may_rejoin(&self, cx: &Ctx) -> bool {
-        let joins = self.replica.as_ref().is_some_and(|replica| replica.local.joins);
+        let joins = self.replica.local.joins;
         self.has_yielded() || (joins && cx.config.forget_after.is_some())
     }
 }

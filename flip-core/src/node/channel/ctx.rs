@@ -65,10 +65,6 @@ pub(crate) struct Ctx {
     /// A hash of the servers, the voters and the quorum. Each vote that a server is down carries
     /// this hash, so that the vote is counted against the same voters everywhere.
     pub(crate) voters_hash: u32,
-    /// Servers that become voters as soon as they have stored the catalog (the replicated config),
-    /// in ascending order. They already grant leases, so that no holder loses a lease when their
-    /// grants begin to count.
-    pub(crate) pending_voters: Vec<usize>,
     /// The *voter set*, a list of voters on which the servers have agreed at run time, if there is
     /// one. In that case, `config.voters` is overwritten with the voters of the set.
     pub(crate) voting: ActiveVoters,
@@ -111,7 +107,6 @@ impl Ctx {
             started: now,
             generation,
             voters_hash: config.voters_hash(),
-            pending_voters: Vec::new(),
             voting: ActiveVoters::default(),
             content_hash,
             content_hash_of_a7e94e9,
@@ -260,24 +255,6 @@ impl Ctx {
     /// Returns whether the config lets no server have an item.
     pub(crate) fn has_no_eligible_server(&self, at: ItemRef) -> bool {
         self.config.is_unplaceable(at.system, self.config.item_at(at))
-    }
-
-    /// Returns the servers that grant leases. Normally the voter set names them. In *legacy mode*,
-    /// which serves clusters with members of an older release, there is no set. Then they are the
-    /// voters of the config and the `pending_voters`.
-    pub(crate) fn lease_granters(&self) -> Vec<usize> {
-        if !self.voting.is_legacy() {
-            return self.voting.granters.keys().copied().collect();
-        }
-        self.config.voters.iter().chain(&self.pending_voters).copied().collect()
-    }
-
-    /// Returns whether a server grants leases.
-    pub(crate) fn grants_leases(&self, server: usize) -> bool {
-        if !self.voting.is_legacy() {
-            return self.voting.granters.contains_key(&server);
-        }
-        self.config.voters.binary_search(&server).is_ok() || self.pending_voters.contains(&server)
     }
 
     /// Returns the ids of all other servers.

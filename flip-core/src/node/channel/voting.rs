@@ -15,8 +15,11 @@
 //!
 //! Rule R9 is in `docs/internals/guarantees.md`, and rule V3 in `rules::voters`.
 
+mod rule;
+
 use std::collections::BTreeMap;
 
+use self::rule::LegacyVoters;
 use crate::base::quorum::majority;
 use crate::base::voter_set::{DiskId, SetId, Voter, VoterSet, names};
 use crate::catalog::FEATURE_VERSION;
@@ -40,6 +43,8 @@ pub(crate) struct ActiveVoters {
     /// True if this server has accepted a proposal in Paxos. Without a set, that is a proposal for
     /// the first set, which may have been chosen already.
     pub(crate) has_accepted_proposal: bool,
+    /// Present while the config lists the voters.
+    pub(crate) legacy: Option<LegacyVoters>,
 }
 
 /// The voters of one set.
@@ -63,12 +68,16 @@ impl ActiveVoters {
     /// Returns voters without positions. [`Self::apply_to`] finds them.
     pub(crate) fn new(disk: Option<DiskId>, source: VoterSource<VoterSet>) -> Self {
         let current = VoterPositions { majority: 1, ..VoterPositions::default() };
-        Self { disk, source, granters: BTreeMap::new(), current, former: None, has_accepted_proposal: false }
-    }
-
-    /// Returns whether the config alone says who votes (rule R9).
-    pub(crate) const fn is_legacy(&self) -> bool {
-        matches!(self.source, VoterSource::Legacy { .. })
+        let legacy = matches!(source, VoterSource::Legacy { .. }).then(LegacyVoters::default);
+        Self {
+            disk,
+            source,
+            legacy,
+            granters: BTreeMap::new(),
+            current,
+            former: None,
+            has_accepted_proposal: false,
+        }
     }
 
     pub(crate) const fn is_unfounded(&self) -> bool {
@@ -79,7 +88,7 @@ impl ActiveVoters {
     /// After it has accepted a proposal it may not, because a voter set may have replaced that list
     /// already.
     pub(crate) const fn may_consent(&self) -> bool {
-        self.is_legacy() && !self.has_accepted_proposal
+        self.legacy.is_some() && !self.has_accepted_proposal
     }
 
     /// Returns the *feature version* that this node announces, which tells the others which

@@ -229,10 +229,8 @@ impl NodeLeases {
     /// The missing grant is urgent in a rolling restart: the next voter may stop right after the
     /// previous one has begun to grant again, and the lease then depends on the previous one.
     fn slow_down_granted_claims(&mut self, cx: &Ctx) {
-        // In *legacy* mode the config lists the voters, and `lease_granters` also has servers that
-        // are only about to become voters. A claim does not stay pending for those. Tokens exist
-        // only if the servers have agreed on a voter set.
-        let voters = if cx.voting.is_legacy() { cx.config.voters.clone() } else { cx.lease_granters() };
+        let voters = cx.voter_rule().counted_granters(&cx.config);
+        // Tokens exist only if the servers have agreed on a voter set.
         let has_token =
             |position: usize| cx.voting.set().is_none() || self.tokens[position].confirmed.is_some();
         self.pending_claims.retain(|position, _| {

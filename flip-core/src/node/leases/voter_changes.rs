@@ -28,21 +28,16 @@ use crate::rules::lease::{max_requested_lease, promise_duration};
 use crate::wire::voters::VoterSource;
 
 impl NodeLeases {
-    /// Tells `self.holder` whose grants count, and how many of them a lease needs. In legacy mode,
-    /// the holder keeps the voters of the config.
+    /// Tells `self.holder` whose grants count, and how many of them a lease needs.
     pub(crate) fn apply_voter_set(&mut self, cx: &Ctx) {
         // Valid leases are normally *attached* to one shared deadline. That deadline rests on the
         // old voters, so each lease is tracked by itself again.
         self.detach_all();
 
-        let voting = &cx.voting;
-        let former = voting.former.as_ref().map(|former| (&former.granters[..], former.majority));
+        let former = cx.voting.former.as_ref().map(|former| (&former.granters[..], former.majority));
         self.holder.set_former_voters(former);
-        if !voting.is_legacy() {
-            // The config's `quorum` may demand more than a majority, but never less. Without a set,
-            // that key does not apply.
-            let custom_quorum = if voting.set().is_some() { cx.config.quorum } else { 0 };
-            self.holder.set_voters(&voting.current.granters, voting.current.majority.max(custom_quorum));
+        if let Some((voters, quorum)) = cx.voter_rule().lease_quorum(&cx.config) {
+            self.holder.set_voters(voters, quorum);
         }
     }
 

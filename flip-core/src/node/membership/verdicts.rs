@@ -88,9 +88,10 @@ impl Membership {
         server: usize,
         verdict: &Verdict,
     ) -> bool {
-        // In legacy mode (a member runs an older release), the config alone says who votes.
-        // `on_invalid_verdict` handles an unverifiable verdict on this node.
-        if cx.voting.is_legacy() || server == cx.config.me || self.knows_voter_set(cx, verdict.electorate) {
+        // Voters that the config lists do not change by a death. `on_invalid_verdict` handles an
+        // unverifiable verdict on this node.
+        let has_fixed_voters = !cx.voter_rule().is_agreed();
+        if has_fixed_voters || server == cx.config.me || self.knows_voter_set(cx, verdict.electorate) {
             return false;
         }
         self.view.get(server).life == Liveness::Unknown || self.has_agreed_on_same_voters(cx, from)

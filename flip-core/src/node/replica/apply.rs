@@ -274,7 +274,7 @@ pub(super) fn min_apply_interval(base: &LowerLayers) -> Duration {
 /// cluster, but not while a member runs an older release (rule R9), because the config itself then
 /// says who votes.
 pub(super) fn debounces_server_changes(base: &LowerLayers) -> bool {
-    base.cx.is_large_cluster() && !base.cx.voting.is_legacy()
+    base.cx.is_large_cluster() && base.cx.voter_rule().is_agreed()
 }
 
 /// Returns whether an entry changes neither the voters nor a system.

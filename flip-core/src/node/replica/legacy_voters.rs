@@ -48,11 +48,15 @@ mod promotions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::id::ShortId;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
+use crate::config::Config;
 use crate::interface::{CommandFailure, FailureKind};
+use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
+use crate::node::leases::NodeLeases;
 use crate::node::membership::verdict_quorums::VerdictQuorum;
 use crate::node::replica::{EditRequest, ReplicaManager};
 use crate::wire::message::{Message, ProposalRequest, ProposalResponse};
@@ -167,6 +171,23 @@ impl VoterChanges {
 }
 
 impl ReplicaManager {
+    /// Follows a change from the config `old` to the running one. Nodes change their configs at
+    /// different moments, so a voter that sees the list change promises no new lease until all
+    /// leases that a former quorum may have granted are over.
+    pub(super) fn follow_listed_voters(&self, cx: &mut Ctx, leases: &mut NodeLeases, old: &Config) {
+        self.list_pending_voters(cx);
+        if cx.voting.legacy.is_some() && VerdictQuorum::of(old) != VerdictQuorum::of(&cx.config) {
+            reached!("config: the voter set changed");
+            leases.voter_set_changed(&cx.config, cx.now);
+        }
+    }
+
+    pub(super) fn list_pending_voters(&self, cx: &mut Ctx) {
+        if let Some(legacy) = &mut cx.voting.legacy {
+            legacy.pending = self.replica.pending_voters(&cx.config);
+        }
+    }
+
     /// Sends a new proposal to the voters, if there is one.
     pub(crate) fn propose(&mut self, base: &mut LowerLayers) {
         let proposal = self.replica.voter_changes.proposal.as_ref();
@@ -208,7 +229,8 @@ impl ReplicaManager {
         let since = *proposal.first_sent.get_or_insert(base.cx.now);
         // A voter's acceptance counts for `PROPOSAL_TTL`. The proposer gives up after half of that,
         // and leaves the other half for writing the change to the disks.
-        let is_stale = base.cx.voting.is_legacy() && base.cx.now.since(since) >= limits::PROPOSAL_TTL / 2;
+        let is_stale =
+            base.cx.voting.legacy.is_some() && base.cx.now.since(since) >= limits::PROPOSAL_TTL / 2;
         if is_stale || base.cx.now >= proposal.request.deadline {
             let requester = proposal.request.requester;
             let failure = proposal.failure(base.cx.config.voters.len());

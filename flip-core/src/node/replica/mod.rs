@@ -339,7 +339,7 @@ impl ReplicaManager {
     pub(crate) fn restore_catalog(&mut self, base: &mut LowerLayers, catalog: Catalog, local: LocalSettings) {
         self.replica = Replica::new(catalog, local, base.cx.generation);
         self.has_catalog = true;
-        base.cx.pending_voters = self.replica.pending_voters(&base.cx.config);
+        self.list_pending_voters(&mut base.cx);
         self.start_file_merge(base);
     }
 

@@ -94,14 +94,9 @@ impl Replica {
 }
 
 impl ReplicaManager {
-    /// Returns the servers that are to get a vote, ascending. Beside older releases, this is
-    /// the list that `cx` has already.
+    /// Returns the servers that are to get a vote, ascending.
     pub(crate) fn pending_voters(&self, cx: &Ctx) -> Vec<usize> {
-        if cx.voting.is_legacy() {
-            cx.pending_voters.clone()
-        } else {
-            self.replica.pending_voters(&cx.config)
-        }
+        self.replica.pending_voters(&cx.config)
     }
 }
 

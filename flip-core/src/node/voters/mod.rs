@@ -141,7 +141,6 @@ impl VoterAgreement {
         // The node fetches the set from `changed_active_voters` at its first input. Until then, the
         // other parts of the node count no voters.
         base.cx.voting = ActiveVoters::new(Some(state.disk), VoterSource::Unfounded);
-        base.cx.pending_voters.clear();
         base.leases.apply_voter_set(&base.cx);
 
         Self {

@@ -2,22 +2,13 @@
 //! health checks by their positions in the config, and an [`IndexMap`] translates the old positions
 //! to the new ones. `apply_config` calls `reindex`, which passes that map to each part of the node:
 //! the channel, the membership, the gossip, the leases, the items and the timers.
-//!
-//! Every node changes its config at its own moment, and some may keep the previous one
-//! ([`crate::node::items::config_skew`]). Normally the servers agree on their voters separately
-//! from the config. But in a cluster with an older release (`is_legacy`), the config itself lists
-//! the voters, so two nodes may count different quorums for a while. Therefore a voter that sees
-//! this list change promises no new lease until all leases that a former quorum may have granted
-//! are over (rule R9 in `docs/internals/guarantees.md`). This is safe only if the voters change one
-//! server at a time, and the next only after a quorum of the previous voters has switched.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::coverage::reached;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
-use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::channel::paths::PATH_REPORT_INTERVAL;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -54,11 +45,12 @@ impl ReplicaManager {
         // The second hash is computed as an older release does it.
         (cx.content_hash, cx.content_hash_of_a7e94e9) = self.adoption.wanted.content_hashes();
         cx.config_changed_at = cx.now;
-        // The servers that wait for a vote are listed by position. `update_replica_voters` lists
-        // them anew.
-        cx.pending_voters.clear();
 
-        self.update_replica_voters(cx, &config);
+        self.replica.agreement.agreed_voters = cx.voting.set().map(|set| {
+            let voters = config.voters.iter().map(|voter| config.servers.hash_at(*voter));
+            AgreedVoters { founding: set.founding.id, voters: voters.collect() }
+        });
+        self.follow_listed_voters(cx, leases, old);
 
         // The index of the items is rebuilt only if the items have changed.
         let old_index = if index_map.keeps_items() {
@@ -66,10 +58,6 @@ impl ReplicaManager {
         } else {
             Some(std::mem::replace(&mut cx.item_index, ItemIndex::new(&config)))
         };
-        if cx.voting.is_legacy() && VerdictQuorum::of(old) != VerdictQuorum::of(&config) {
-            reached!("config: the voter set changed");
-            leases.voter_set_changed(&config, cx.now);
-        }
 
         // The channel is told which servers this node has heard itself. A server that is up only
         // according to others may have moved to another address meanwhile.
@@ -110,19 +98,5 @@ impl ReplicaManager {
         // need another kernel lifetime, the time for which they outlive this daemon.
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + Duration::from_millis(1));
         new_checks
-    }
-
-    /// Tells this node's replica of the catalog (the replicated config) which servers vote. In a
-    /// cluster with an older release, also notes which servers wait for a vote.
-    fn update_replica_voters(&mut self, cx: &mut Ctx, config: &Config) {
-        let replica = &mut self.replica;
-
-        replica.agreement.agreed_voters = cx.voting.set().map(|set| {
-            let voters = config.voters.iter().map(|voter| config.servers.hash_at(*voter));
-            AgreedVoters { founding: set.founding.id, voters: voters.collect() }
-        });
-        if cx.voting.is_legacy() {
-            cx.pending_voters = replica.pending_voters(config);
-        }
     }
 }

@@ -197,9 +197,8 @@ impl ReplicaManager {
 
             // A server without a vote is marked as a spare. So is a server that has found room for
             // a vote, because other members may admit servers at the same time, and each may see
-            // the same room. The voters then agree to promote only as many spares as they need. In
-            // legacy mode there is no such agreement: the config alone says who votes.
-            if !file_lists_voters && !inherits_vote && (!votes || !base.cx.voting.is_legacy()) {
+            // the same room. The voters then agree to promote only as many spares as they need.
+            if !file_lists_voters && !inherits_vote && (!votes || base.cx.voter_rule().is_agreed()) {
                 edits.push(Edit::SetNote { name: catalog::spare_vote_note(id), text: Some("true".into()) });
             }
         }

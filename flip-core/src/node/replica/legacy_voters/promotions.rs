@@ -35,9 +35,10 @@ impl ReplicaManager {
     /// a vote.
     pub(crate) fn schedule_promotion(&mut self, base: &mut LowerLayers, server: usize) {
         let (cx, members) = (&base.cx, &base.members);
+        let Some(legacy) = &cx.voting.legacy else { return };
         let replica = &mut self.replica;
         let short = cx.config.servers[server].short;
-        if !cx.pending_voters.contains(&server)
+        if !legacy.pending.contains(&server)
             || replica.voter_changes.scheduled_promotions.contains_key(&short)
         {
             return;
@@ -55,14 +56,15 @@ impl ReplicaManager {
 
     /// Proposes the promotions that are due.
     pub(crate) fn propose_due_promotions(&mut self, base: &LowerLayers) {
-        let newcomers = base.cx.pending_voters.iter().copied();
+        let pending = base.cx.voting.legacy.as_ref().map_or(&[][..], |legacy| &legacy.pending);
+        let newcomers = pending.iter().copied();
         let ready: Vec<_> = newcomers.filter(|server| self.may_promote(base, *server)).collect();
         let Replica { voter_changes, queued, store, .. } = &mut self.replica;
         let cx = &base.cx;
 
         voter_changes
             .scheduled_promotions
-            .retain(|short, _| cx.pending_voters.iter().any(|at| cx.config.servers[*at].short == *short));
+            .retain(|short, _| pending.iter().any(|at| cx.config.servers[*at].short == *short));
 
         let mut is_busy = voter_changes.proposal.is_some() || store.is_writing();
         for (short, at) in voter_changes.scheduled_promotions.iter_mut().filter(|(_, at)| **at <= cx.now) {

@@ -181,19 +181,21 @@ impl StartingServer {
         let seed_addresses = seed_addresses(env, &server.file).await;
         let entropy = random(env).map_err(io::Error::other)?;
 
+        // A generation without a disk is the wall clock. The disk may have a higher one.
+        let wall_clock_ms = env.generation();
         let (stored, generation, store) = match dir {
             Some(dir) => {
                 let stored = dir.load_node_state()?;
-                let generation = dir.next_generation_at(env.generation())?;
+                let generation = dir.next_generation_at(wall_clock_ms)?;
                 let store =
                     StateStore::open(dir, &server.stored, &startup.config, generation, stored.longest_lease)?;
                 (stored, generation, Some(store))
             }
-            None => (StoredNodeState::EMPTY, env.generation(), None),
+            None => (StoredNodeState::EMPTY, wall_clock_ms, None),
         };
 
         let setup =
-            server.node_setup(NodeRun { startup, local, seed_addresses, stored, generation, entropy });
+            server.node_setup(NodeRun { startup, local, seed_addresses, stored, generation, wall_clock_ms, entropy });
         Ok(RestoredNode { setup, store })
     }
 }

@@ -27,7 +27,7 @@ use super::join::JoinResult;
 use super::listener::BeaconListener;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::catalog::BootstrapSettings;
+use crate::catalog::{BootstrapSettings, Catalog};
 use crate::config::JoinConfig;
 use crate::rules::join::{Bootstrap, BootstrapStep, Joiner};
 
@@ -45,6 +45,8 @@ pub(super) struct BootstrapRounds {
     silent_since: BTreeMap<SocketAddr, Time>,
     /// Since when the seeds have lacked most of the founders for which this server has voted.
     lacks_founders_since: Option<Time>,
+    /// The time of the first input, before which the driver has bound this server's port.
+    bound_at: Option<Time>,
     state: State,
 }
 
@@ -78,6 +80,7 @@ impl BootstrapRounds {
             listener: None,
             silent_since: BTreeMap::new(),
             lacks_founders_since: None,
+            bound_at: None,
             state: State::Pausing(cx.now),
         }
     }
@@ -85,6 +88,13 @@ impl BootstrapRounds {
     /// Makes this server listen for an existing cluster before it takes part in a bootstrap.
     pub(super) fn listen_first(&mut self, cx: &mut Context) {
         self.listener = Some(BeaconListener::start(cx));
+    }
+
+    /// Returns since when this server has had its port, if `catalog` is that of a cluster which it
+    /// has voted for and is a founder of. Only the first founder starts by itself: the others learn
+    /// of the choice by joining it.
+    pub(super) fn founder_since(&self, catalog: &Catalog) -> Option<Time> {
+        self.bound_at.filter(|_| self.bootstrap.is_founder_of(catalog))
     }
 
     /// Returns when the listening ends, if it still lasts.
@@ -104,6 +114,7 @@ impl BootstrapRounds {
     /// Handles one input. Returns the catalog (the cluster's config) or an error once the rounds
     /// have ended.
     pub(super) fn handle(&mut self, cx: &mut Context, input: LifecycleInput) -> Option<JoinResult> {
+        self.bound_at.get_or_insert(cx.now);
         if self.deadline.is_some_and(|deadline| deadline <= cx.now) {
             return Some(Err(JoinError::Failed("timed out waiting for the seeds".into())));
         }

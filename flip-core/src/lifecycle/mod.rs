@@ -83,6 +83,9 @@ impl Lifecycle {
             (Phase::Deciding(_), LifecycleInput::Timeout) if is_due => self.decide(is_local),
             (Phase::Joining(rounds), input) => {
                 if let Some(result) = rounds.handle(&mut self.cx, input) {
+                    if let (Rounds::Bootstrap(rounds), Ok(catalog)) = (rounds, &result) {
+                        self.server.founder_since = rounds.founder_since(catalog);
+                    }
                     self.on_join_end(result, is_local);
                 }
             }
@@ -131,7 +134,7 @@ impl Lifecycle {
 
     /// Begins to get a catalog.
     fn begin_join_or_bootstrap(&mut self) {
-        let Server { file, stored } = &self.server;
+        let Server { file, stored, .. } = &self.server;
         let ServerFile { config, entry, seeds, .. } = file.clone();
         let knows_cluster = stored.catalog.is_some();
 

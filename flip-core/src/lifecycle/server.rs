@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::interface::WaitReason;
+use crate::base::time::Time;
 use crate::catalog::{
     self, Catalog, CatalogKey, FileLayer, InvalidCatalog, LocalSettings, MergePreview, MergeScope,
     StartupState,
@@ -93,6 +94,8 @@ pub struct NodeRun {
     pub stored: StoredNodeState,
     /// As [`NodeSetup::generation`].
     pub generation: u64,
+    /// As [`NodeSetup::wall_clock_ms`].
+    pub wall_clock_ms: u64,
     /// As [`NodeSetup::seed`].
     pub entropy: [u8; 32],
 }
@@ -102,6 +105,8 @@ pub struct NodeRun {
 pub struct Server {
     pub file: ServerFile,
     pub stored: StoredMembership,
+    /// As [`NodeSetup::founder_since`].
+    pub(super) founder_since: Option<Time>,
 }
 
 /// Why a server that needs no catalog cannot start.
@@ -117,7 +122,7 @@ impl Server {
     pub fn new(mut file: ServerFile, stored: StoredMembership) -> Self {
         stored.hosts.apply(&mut file.config);
         file.local = file.local.with_answers(stored.hosts.clone());
-        Self { file, stored }
+        Self { file, stored, founder_since: None }
     }
 
     /// Returns whether the node can start without a word from another server.
@@ -258,7 +263,7 @@ impl Server {
     /// flip as a library (`HostSetup::in_process`).
     #[must_use]
     pub fn node_setup(&self, run: NodeRun) -> NodeSetup {
-        let NodeRun { mut startup, local, seed_addresses, stored, generation, entropy } = run;
+        let NodeRun { mut startup, local, seed_addresses, stored, generation, wall_clock_ms, entropy } = run;
         let StoredNodeState { mut keys, flags, longest_lease, voter_state, has_leftover_commands } = stored;
 
         // A program that embeds flip may accept a second key while it changes its secret. That key
@@ -280,6 +285,9 @@ impl Server {
             config: Arc::new(startup.config),
             seed: entropy,
             generation,
+            wall_clock_ms,
+            // A disk that names a lease is that of an earlier voter, for which rule R4 holds in full.
+            founder_since: self.founder_since.filter(|_| longest_lease.is_none()),
             protocol: Protocol::Agreement { catalog: startup.catalog, local, voter_state },
             keys,
             flags,

@@ -46,6 +46,11 @@ pub struct NodeSetup {
     pub seed: [u8; 32],
     /// Larger than every earlier generation of this server, and at least 1.
     pub generation: u64,
+    /// The milliseconds since 1970 at the start.
+    pub wall_clock_ms: u64,
+    /// If this process has just bootstrapped the cluster with the other seeds: since when it has had
+    /// its port.
+    pub founder_since: Option<Time>,
     /// How the cluster changes while it runs.
     pub protocol: Protocol,
     /// The last [`StateWrite::Keys`].
@@ -113,12 +118,13 @@ impl Node {
     #[doc(hidden)]
     #[must_use]
     pub fn restore(setup: NodeSetup, now: Time) -> Self {
-        let NodeSetup { config, seed, generation, protocol, keys, flags, longest_lease, host, is_federation } =
+        let NodeSetup { config, seed, generation, wall_clock_ms, founder_since, protocol, keys, flags, longest_lease, host, is_federation } =
             setup;
         let HostSetup { is_fenced, leftovers, has_leftover_commands, retained_privileges, validator } = host;
 
         let mut parts = NodeParts::new(config, generation, seed, keys, now);
         parts.base.cx.is_federation = is_federation;
+        parts.base.cx.wall_clock_at_start_ms = wall_clock_ms;
         if let Some(flags) = flags {
             parts.base.gossip.load_flags(&parts.base.cx, &flags);
         }
@@ -137,9 +143,12 @@ impl Node {
                 // After its start, a voter normally grants nothing until the leases of its earlier
                 // run have expired (the *quarantine*). A standalone member of the library has no
                 // socket, so no other member can hold such a lease.
+                let LowerLayers { cx, leases, .. } = &mut parts.base;
                 if local.library.is_some_and(|library| library.is_standalone) {
-                    parts.base.cx.is_standalone = true;
-                    parts.base.leases.end_quarantine();
+                    cx.is_standalone = true;
+                    leases.end_quarantine_at(Time::ZERO);
+                } else if let Some(bound_at) = founder_since {
+                    leases.shorten_quarantine_of_founder(&cx.config, is_fenced, bound_at);
                 }
                 parts.restore_catalog(catalog, local);
                 parts.restore_voter_state(&voter_state);

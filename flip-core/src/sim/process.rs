@@ -26,6 +26,7 @@ use crate::wire::seal::{NEXT_WIRE_VERSION, WIRE_VERSION};
 pub(super) struct DaemonRun {
     pub(super) stored: StoredNodeState,
     pub(super) generation: u64,
+    pub(super) wall_clock_ms: u64,
     pub(super) entropy: [u8; 32],
 }
 
@@ -35,6 +36,8 @@ impl DaemonRun {
             config: Arc::new(config),
             seed: self.entropy,
             generation: self.generation,
+            wall_clock_ms: self.wall_clock_ms,
+            founder_since: None,
             protocol: Protocol::FixedConfig,
             keys: self.stored.keys,
             flags: self.stored.flags,
@@ -97,7 +100,7 @@ impl SimWorld {
             voter_state: host.voter_state.clone(),
             has_leftover_commands: false,
         };
-        let run = DaemonRun { stored, generation, entropy: seed };
+        let run = DaemonRun { stored, generation, wall_clock_ms: wall, entropy: seed };
         let mut setup = match server {
             Some(server) => match self.setup_with_catalog(&server, run) {
                 Ok(setup) => setup,
@@ -145,7 +148,7 @@ impl SimWorld {
         server: &Server,
         run: DaemonRun,
     ) -> Result<NodeSetup, InvalidCatalog> {
-        let DaemonRun { stored, generation, entropy } = run;
+        let DaemonRun { stored, generation, wall_clock_ms, entropy } = run;
         let mut local = server.file.local.clone();
         let startup = server.startup(&mut local, &|addr| addr == server.file.config.my().addr)?;
         let setup = server.node_setup(NodeRun {
@@ -154,6 +157,7 @@ impl SimWorld {
             seed_addresses: Vec::new(),
             stored,
             generation,
+            wall_clock_ms,
             entropy,
         });
 

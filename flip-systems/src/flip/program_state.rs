@@ -71,6 +71,8 @@ impl ProgramState {
             config: Arc::clone(config),
             seed,
             generation,
+            wall_clock_ms: clock::wall_millis(),
+            founder_since: None,
             protocol,
             keys: self.keys,
             flags: self.flags,

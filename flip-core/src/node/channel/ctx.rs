@@ -21,7 +21,7 @@ pub(crate) use crate::node::channel::timer::NodeTimer;
 use crate::base::event::Event;
 use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::limits;
-use crate::base::time::Time;
+use crate::base::time::{Time, millis};
 use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
 use crate::interface::{CommandFailure, Effect, NodeOutput};
 use crate::node::channel::Channel;
@@ -47,6 +47,8 @@ pub(crate) struct Ctx {
     pub(crate) now: Time,
     /// When this node started.
     pub(crate) started: Time,
+    /// The milliseconds since 1970 at that time.
+    pub(crate) wall_clock_at_start_ms: u64,
     /// The current config. It also has the servers and items of earlier configs that are still
     /// needed, marked as `retired`.
     pub(crate) config: Arc<Config>,
@@ -105,6 +107,8 @@ impl Ctx {
         Self {
             now,
             started: now,
+            // A driver of the released interface gives no clock, but begins its generation there.
+            wall_clock_at_start_ms: generation,
             generation,
             voters_hash: config.voters_hash(),
             voting: ActiveVoters::default(),
@@ -155,10 +159,13 @@ impl Ctx {
         (self.config.timing.window() * 3).max(Duration::from_secs(1))
     }
 
-    /// Returns an estimate of the seconds since 1970. The generation is at least the wall clock at
-    /// the start, in milliseconds, so adding the uptime gives the present time.
+    /// Returns the milliseconds since 1970, by the wall clock at the start and the uptime.
+    pub(crate) fn wall_clock_ms(&self) -> u64 {
+        self.wall_clock_at_start_ms.saturating_add(millis(self.now.since(self.started)))
+    }
+
     pub(crate) fn wall_clock_seconds(&self) -> u64 {
-        self.generation / 1000 + self.now.since(self.started).as_secs()
+        self.wall_clock_ms() / 1000
     }
 
     pub(crate) fn is_large_cluster(&self) -> bool {

@@ -21,7 +21,7 @@ use crate::rules::lease::{MIN_UNFENCED_LEASE_TTL, UNFENCED_LEASE_TTL, max_reques
 pub(super) struct LeaseConditions {
     /// True if a fence cuts addresses off when their lease expires.
     pub(super) is_fenced: bool,
-    is_overloaded: bool,
+    pub(super) is_overloaded: bool,
 }
 
 impl LeaseConditions {

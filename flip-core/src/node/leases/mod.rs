@@ -64,6 +64,8 @@ pub(crate) struct NodeLeases {
     /// True once the other voters have been seen with this node's config. Until then, a longer
     /// lease in a new config or a claim extends the quarantine; see [`quarantine`].
     is_config_confirmed: bool,
+    /// True if nothing extends the quarantine, because the cluster is no older than this process.
+    is_quarantine_final: bool,
     /// The addresses that the leases cover. An edit can move an address to another item, so a voter
     /// promises each address under only one item at a time.
     addresses: LeasedAddresses,
@@ -139,6 +141,7 @@ impl NodeLeases {
             voter: LeaseVoter::new(items, max_requested_lease(config), now),
             longest_promise: LongestPromise::new(Duration::ZERO, now),
             is_config_confirmed: false,
+            is_quarantine_final: false,
             addresses: LeasedAddresses::new(config),
             promised_versions: BTreeSet::new(),
             clock_drift: ClockDriftMonitor::default(),

@@ -15,11 +15,13 @@ use std::time::Duration;
 
 use crate::base::limits;
 use crate::base::time::Time;
+use crate::config::Config;
+use crate::node::leases::length::LeaseConditions;
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
-use crate::rules::lease::{LongestPromise, quarantine_duration};
+use crate::rules::lease::{LongestPromise, promise_duration, quarantine_duration};
 
 /// Returns whether a server last advertised the config that this node runs.
 pub(super) fn runs_this_config(members: &Membership, server: usize) -> bool {
@@ -38,16 +40,23 @@ impl NodeLeases {
             .all(|voter| voter == cx.config.me || members.is_gone(voter) || runs_this_config(members, voter));
     }
 
-    /// Ends the quarantine of a voter that cannot have had an earlier run.
-    pub(crate) const fn end_quarantine(&mut self) {
-        self.is_config_confirmed = true;
-        self.voter.end_quarantine();
+    /// Ends the quarantine at this time, whatever longer lease appears later.
+    pub(crate) const fn end_quarantine_at(&mut self, end: Time) {
+        self.is_quarantine_final = true;
+        self.voter.end_quarantine_at(end);
+    }
+
+    /// Sets the quarantine of a process that has just bootstrapped its cluster. An earlier run at
+    /// this address has promised nothing since the port was bound, so one lease from then is enough.
+    pub(crate) fn shorten_quarantine_of_founder(&mut self, config: &Config, is_fenced: bool, bound_at: Time) {
+        let lease = LeaseConditions { is_fenced, ..LeaseConditions::default() }.lease(config);
+        self.end_quarantine_at(bound_at + promise_duration(lease));
     }
 
     /// Extends the quarantine to cover `lease`, if an earlier generation may have promised that.
     pub(crate) fn extend_quarantine(&mut self, cx: &mut Ctx, lease: Duration) {
         let remaining = self.voter.quarantine_left(cx.now);
-        let may_predate_start = !self.is_config_confirmed || !remaining.is_zero();
+        let may_predate_start = !self.is_quarantine_final && (!self.is_config_confirmed || !remaining.is_zero());
         if may_predate_start && cx.started + quarantine_duration(lease) > cx.now + remaining {
             // The voter must assume that it has forgotten promises of this length at its start.
             self.voter.restart_quarantine(lease, cx.started);

@@ -36,6 +36,7 @@ impl NodeLeases {
             voter,
             longest_promise: _,
             is_config_confirmed: _,
+            is_quarantine_final: _,
             addresses: _,
             promised_versions,
             clock_drift,

@@ -101,8 +101,7 @@ impl ReplicaManager {
         // the others would then discard the new entry.
         if !replica.catalog.is_complete() && !force {
             let why = if replica.local.library.is_some() {
-                "this member still waits for the cluster's state from the others; if they are gone for good, \
-                 call `Cluster::force_quorum`"
+                "this member still waits for the cluster's state from the others"
             } else {
                 "this server still waits for the cluster's config from the others; try again when one of them \
                  is up, or ask another server. If they are gone for good, use --force"

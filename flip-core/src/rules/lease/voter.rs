@@ -216,9 +216,8 @@ impl LeaseVoter {
         self.quarantined_until
     }
 
-    /// Ends the quarantine of a voter that cannot have had an earlier run.
-    pub(crate) const fn end_quarantine(&mut self) {
-        self.quarantined_until = Time::ZERO;
+    pub(crate) const fn end_quarantine_at(&mut self, end: Time) {
+        self.quarantined_until = end;
     }
 
     pub(crate) const fn skip_quarantine(&mut self, skips: bool) {

@@ -192,13 +192,15 @@ impl Fleet {
         if machine.protocol == SimProtocol::Legacy {
             machine.disk.voter = StoredVoterState::OlderRelease;
         }
-        let generation = Start::next_generation(machine.disk.generation, self.now.as_nanos() / 1_000_000);
+        let wall_clock_ms = self.now.as_nanos() / 1_000_000;
+        let generation = Start::next_generation(machine.disk.generation, wall_clock_ms);
         let setup = server.node_setup(NodeRun {
             startup,
             local,
             seed_addresses,
             stored: machine.disk.node_state(),
             generation,
+            wall_clock_ms,
             entropy: self.rng.random(),
         });
         let setup = NodeSetup { protocol: machine.protocol.replace(setup.protocol), ..setup };

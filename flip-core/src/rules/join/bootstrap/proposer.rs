@@ -26,7 +26,7 @@ use rand::{RngExt, seq::IndexedRandom};
 
 use super::{Bootstrap, BootstrapStep};
 use crate::base::{hash::shuffle_key, quorum::majority};
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, FileLayer};
 use crate::wire::bootstrap::{Founder, SeedMessage, SeedVote};
 use crate::wire::join::JoinDirection::{Answer, Question};
 use crate::wire::voters::ProposalNumber;
@@ -203,15 +203,26 @@ impl<'a> Bootstrap<'a> {
     /// Ends the round after these founders were chosen. A founder starts with a catalog (the
     /// cluster's replicated config) that names them all, and any other server waits to join them.
     fn start_if_founder(&self, founders: &[Founder]) -> BootstrapStep {
-        let entries = founders.iter().map(|founder| (&*founder.id, &*founder.entry));
-        if founders.contains(&self.own_state.sender)
-            && let Some(file) = self.settings.first_file(entries)
-        {
+        if let Some(file) = self.first_file_as_founder(founders) {
             return BootstrapStep::Found(Catalog::new(file).into());
         }
 
         let ids: Vec<_> = founders.iter().map(|founder| &founder.id).collect();
         BootstrapStep::Wait(format!("waiting for one of the initial voters {ids:?}"))
+    }
+
+    /// Returns whether a catalog begins with the founders for which this server has voted, and this
+    /// server is one of them.
+    pub(crate) fn is_founder_of(&self, catalog: &Catalog) -> bool {
+        let Some((_, founders)) = &self.own_state.vote.accepted else { return false };
+        self.first_file_as_founder(founders).is_some_and(|file| file.hash == catalog.file().hash)
+    }
+
+    fn first_file_as_founder(&self, founders: &[Founder]) -> Option<FileLayer> {
+        if !founders.contains(&self.own_state.sender) {
+            return None;
+        }
+        self.settings.first_file(founders.iter().map(|founder| (&*founder.id, &*founder.entry)))
     }
 
     /// Asks these seeds, each with its session, for a vote.

@@ -149,10 +149,24 @@ impl Cluster {
     /// on the other side of a partition, each item has two holders** until it heals.
     ///
     /// # Errors
-    /// If this process is leaving, or no longer a member.
+    /// [`TimedOut`](ErrorKind::TimedOut) if most [seeds](crate::Builder::seeds) do not answer,
+    /// besides the missing voters and the members that have left, or if one of them still has a
+    /// quorum. Nothing has changed then, and the text names them. It also fails if this process is
+    /// leaving, or cannot store the new voters.
     pub async fn force_quorum(&self) -> Result<(), Error> {
-        self.0.force_quorum().await.map_err(|error| Error::of_command(error, ErrorKind::Stopped))?;
-        Ok(())
+        let vouches_for_seeds = false;
+        self.0.force_quorum(vouches_for_seeds).await
+    }
+
+    /// Like [`force_quorum`](Self::force_quorum), without asking the seeds. Call it if that has
+    /// named seeds of which you know that they are down. **If the cluster still runs there, each
+    /// item has two holders** until the partition heals.
+    ///
+    /// # Errors
+    /// If this process is leaving, or cannot store the new voters.
+    pub async fn force_quorum_without_seeds(&self) -> Result<(), Error> {
+        let vouches_for_seeds = true;
+        self.0.force_quorum(vouches_for_seeds).await
     }
 
     /// Revokes all leases, waits for the handlers, hands over this member's vote, and leaves. The

@@ -49,6 +49,9 @@ pub enum NodeInput<'a> {
     /// The program vouches that the silent voters are gone. The answer is a
     /// [`NodeOutput::Response`].
     ForceQuorum { request: u64 },
+    /// The operator or the program vouches that no cluster runs at the seeds that do not answer.
+    /// That applies to the force that follows.
+    VouchForSeeds,
     /// Another config of the same cluster, for a node without a catalog.
     Config(Arc<Config>),
 
@@ -58,10 +61,13 @@ pub enum NodeInput<'a> {
     Unreachable { addr: SocketAddr },
     /// A peer has sent a frame over TCP. The node answers at once or never.
     StreamRequest { conn: u64, data: &'a [u8] },
-    /// The answer to a [`NodeOutput::Stream`].
+    /// The answer to a [`NodeOutput::Stream`] or a [`NodeOutput::Poll`].
     StreamReply { data: &'a [u8] },
     /// A [`NodeOutput::Stream`] got no answer.
     StreamFailed { to: SocketAddr, fault: StreamFault },
+    /// The host of a [`NodeOutput::Poll`] has reset the connection, so nothing listens there. A
+    /// firewall's ICMP error does not count.
+    PortClosed { addr: SocketAddr },
     /// The result of a [`NodeOutput::Lookup`].
     LookedUp { name: String, result: Result<Vec<IpAddr>, String> },
 
@@ -145,6 +151,8 @@ pub enum NodeOutput {
     Datagram { to: SocketAddr, data: Vec<u8> },
     /// Send a frame over TCP, and read one.
     Stream { to: SocketAddr, data: Vec<u8> },
+    /// Like [`Self::Stream`], but the only failure that is reported is [`NodeInput::PortClosed`].
+    Poll { to: SocketAddr, data: Vec<u8> },
     /// The answer to a [`NodeInput::StreamRequest`].
     StreamReply { conn: u64, data: Vec<u8> },
     /// Resolve a host name.
@@ -242,7 +250,10 @@ pub enum Alert {
     /// These systems of this server's former cluster conflict with the config of its new one.
     SystemsNotMerged { systems: Vec<String> },
     /// A node that is embedded as a library has no quorum, because these voters are missing.
-    NoQuorum { missing: Vec<String> },
+    /// `recover_after` waits for the silent addresses in `listed`.
+    NoQuorum { missing: Vec<String>, listed: Vec<SocketAddr> },
+    /// A forced change of the voters is in the config, but has no effect, for this reason.
+    ForceRefused(String),
     /// This member has given up on these voters, and has started a new set of voters without them.
     Recovered { missing: Vec<String>, cause: RecoveryCause },
 }
@@ -280,7 +291,15 @@ impl fmt::Display for Alert {
                  again",
                 systems.join(", ")
             ),
-            Self::NoQuorum { missing } => write!(
+            Self::NoQuorum { missing, listed } if !listed.is_empty() => write!(
+                f,
+                "no quorum, so no leases: waiting for the voters {}; `recover_after` waits while DNS lists {}, \
+                 where voters may still run; if those pods are gone for good, delete them",
+                missing.join(", "),
+                list_addresses(listed)
+            ),
+            Self::ForceRefused(why) => write!(f, "cannot go on without the missing voters: {why}"),
+            Self::NoQuorum { missing, .. } => write!(
                 f,
                 "no quorum, so no leases: waiting for the voters {}; if they run, check that UDP reaches the \
                  addresses that they `advertise`; if they are gone for good, call `Cluster::force_quorum` on \
@@ -290,12 +309,25 @@ impl fmt::Display for Alert {
             Self::Recovered { missing, cause } => {
                 let why = match cause {
                     RecoveryCause::Forced => "`force_quorum` was called",
-                    RecoveryCause::Unlisted => "they have been absent from DNS for `recover_after`",
+                    RecoveryCause::Unlisted => {
+                        "they have lost their state or been absent from DNS for `recover_after`"
+                    }
                     RecoveryCause::PortClosed => "the port of the last voter to stop is closed",
                 };
                 write!(f, "continuing without the voters {}: {why}", missing.join(", "))
             }
         }
+    }
+}
+
+/// Returns the first of these addresses, for a message.
+pub(crate) fn list_addresses(addresses: &[SocketAddr]) -> String {
+    const MAX_LISTED: usize = 8;
+
+    let first: Vec<_> = addresses.iter().take(MAX_LISTED).map(SocketAddr::to_string).collect();
+    match addresses.len() - first.len() {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
     }
 }
 
@@ -330,6 +362,8 @@ pub enum FailureKind {
     CatalogIncomplete,
     /// Nothing has changed, because the voters accept no change of their set for some seconds.
     VotersBusy,
+    /// Nothing has changed, because a cluster may still run at the seeds.
+    SeedsMayRun,
     /// A concurrent edit has replaced this one.
     Overwritten,
     /// The edit is in effect and on this disk, but has not reached a majority in time.

@@ -66,6 +66,7 @@ enum Completion {
     CatalogStored(u64, Result<(), String>),
     VoterStateStored(Result<(), String>),
     LookupDone(String, Result<Vec<IpAddr>, String>),
+    PollDone(SocketAddr, io::Result<Vec<u8>>),
 }
 
 /// A node with its sockets and its clock.
@@ -310,6 +311,12 @@ impl Driver {
                 self.log_lookup(&name, &result);
                 self.deliver(app, NodeInput::LookedUp { name, result });
             }
+            Completion::PollDone(_, Ok(data)) => self.deliver(app, NodeInput::StreamReply { data: &data }),
+            Completion::PollDone(addr, Err(error)) => {
+                if error.kind() == io::ErrorKind::ConnectionRefused {
+                    self.deliver(app, NodeInput::PortClosed { addr });
+                }
+            }
         }
     }
 
@@ -357,6 +364,7 @@ impl Driver {
                 NodeOutput::Stream { to, data } => {
                     tokio::spawn(self.sockets.ask(to, data, self.frame_sender.clone()));
                 }
+                NodeOutput::Poll { to, data } => self.start_poll(to, data),
                 NodeOutput::StreamReply { data, .. } => {
                     if let Some(reply) = self.stream_reply.take() {
                         // The peer may be gone.
@@ -375,6 +383,15 @@ impl Driver {
                 NodeOutput::Stopped(reason) => self.on_stopped(reason),
             }
         }
+    }
+
+    fn start_poll(&self, to: SocketAddr, data: Vec<u8>) {
+        let exchange = self.env.exchange(to, data);
+        let completions = self.completion_sender.clone();
+        tokio::spawn(async move {
+            // The loop may have stopped meanwhile.
+            let _ = completions.send(Completion::PollDone(to, exchange.await));
+        });
     }
 
     fn start_lookup(&self, name: String) {

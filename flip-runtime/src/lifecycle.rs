@@ -194,8 +194,15 @@ impl StartingServer {
             None => (StoredNodeState::EMPTY, wall_clock_ms, None),
         };
 
-        let setup =
-            server.node_setup(NodeRun { startup, local, seed_addresses, stored, generation, wall_clock_ms, entropy });
+        let setup = server.node_setup(NodeRun {
+            startup,
+            local,
+            seed_addresses,
+            stored,
+            generation,
+            wall_clock_ms,
+            entropy,
+        });
         Ok(RestoredNode { setup, store })
     }
 }

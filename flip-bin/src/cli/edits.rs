@@ -151,6 +151,10 @@ pub struct EditArgs {
     /// majority. Also allows a change that requires a restart to gain privileges.
     #[arg(long)]
     pub force: bool,
+    /// Forces a quorum even if most addresses in `join` do not answer. Use only if the servers there
+    /// are down.
+    #[arg(long, requires = "force")]
+    pub without_seeds: bool,
     /// Time to wait until a majority of the voters has saved the change: 1 to 60.
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=60))]
     pub timeout: u64,
@@ -187,6 +191,10 @@ pub struct ReloadArgs {
     pub replace: bool,
     #[command(flatten)]
     pub force: ForceArgs,
+    /// Forces a quorum even if most addresses in `join` do not answer. Use only if the servers there
+    /// are down.
+    #[arg(long, requires = "force")]
+    pub without_seeds: bool,
     #[command(flatten)]
     pub daemon: ClientArgs,
 }

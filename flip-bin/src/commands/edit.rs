@@ -183,9 +183,14 @@ pub fn submit_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Outc
 
 /// Sends edits, which take effect together or not at all, and prints which servers have saved them.
 pub(super) fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(), ClientError> {
-    let body = json!({
+    let mut body = json!({
         "edits": edits, "local": args.local, "force": args.force, "timeout_ms": args.timeout * 1000,
     });
+    // A daemon of an older release refuses a key that it does not know.
+    if args.without_seeds {
+        body["without_seeds"] = true.into();
+    }
+
     let began = Instant::now();
     let response = post_edits(client, &body, Duration::from_secs(args.timeout))?;
 

@@ -30,12 +30,15 @@ fn send_item_command(args: ItemArgs, action: &str) -> Outcome {
 }
 
 pub fn reload(args: &ReloadArgs) -> Outcome {
-    // A daemon of an older release knows no `replace`, so it is sent only if it is set.
-    let path = if args.replace {
-        format!("/v1/reload?replace=true&force={}", args.force.force)
-    } else {
-        args.force.append_query("/v1/reload")
-    };
+    // A daemon of an older release refuses a flag that it does not know, so only those that are set
+    // are sent.
+    let flags =
+        [("replace", args.replace), ("force", args.force.force), ("without_seeds", args.without_seeds)];
+    let query: Vec<_> =
+        flags.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| format!("{name}=true")).collect();
+    let path =
+        if query.is_empty() { "/v1/reload".to_owned() } else { format!("/v1/reload?{}", query.join("&")) };
+
     let method = if args.dry_run { Method::GET } else { Method::POST };
     send_command(&args.daemon, method, &path, None, RELOAD_TIMEOUT)
 }

@@ -38,6 +38,8 @@ pub type ConfigKeyId = Arc<Mutex<Option<String>>>;
 pub struct ReloadOptions {
     /// True to proceed without unreachable servers.
     pub force: bool,
+    /// True if the operator vouches for the seeds that do not answer.
+    pub without_seeds: bool,
     pub scope: MergeScope,
 }
 
@@ -150,6 +152,9 @@ impl ConfigReloader {
         self.engine.replace(scripts.clone().or(&applied.scripts));
         let script_changes = describe_script_changes(&applied.scripts, &scripts, &restarted);
 
+        if options.without_seeds {
+            self.node.vouch_for_seeds().await;
+        }
         let command = Command::File { text: text.clone(), scripts: known_scripts.clone() };
         let command = if options.force { Command::ByForce(Box::new(command)) } else { command };
         let result = match (options.scope, ReloadMode::of_text(&text)) {

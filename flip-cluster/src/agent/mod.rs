@@ -42,7 +42,7 @@ use arc_swap::ArcSwap;
 use flip_core::config::Config;
 use flip_core::event::Event;
 use flip_core::id::ItemId;
-use flip_core::internal::{Effect, NodeInput, StateWrite};
+use flip_core::internal::{CommandFailure, Effect, NodeInput, StateWrite};
 use flip_core::{Command, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
 use flip_runtime::environment::{Environment, Host};
@@ -75,7 +75,10 @@ pub(crate) enum Request {
     /// Asks for the config. The answer comes at the end of the turn, after the snapshots.
     Config(oneshot::Sender<Arc<Config>>),
     Command(Command, CommandReply),
-    ForceQuorum(CommandReply),
+    ForceQuorum {
+        vouches_for_seeds: bool,
+        reply: oneshot::Sender<Result<String, CommandFailure>>,
+    },
     Declare(String, DeclaredSystem),
     Broadcast(Vec<u8>),
     WatchMembers(mpsc::Sender<()>),
@@ -260,7 +263,12 @@ impl EffectHandler for Agent {
         match request {
             Request::Config(reply) => self.config_readers.push(reply),
             Request::Command(command, reply) => driver.submit(self, command, reply),
-            Request::ForceQuorum(reply) => driver.force_quorum(self, reply),
+            Request::ForceQuorum { vouches_for_seeds, reply } => {
+                if vouches_for_seeds {
+                    driver.deliver(self, NodeInput::VouchForSeeds);
+                }
+                driver.force_quorum(self, reply);
+            }
             Request::Declare(name, system) => {
                 self.systems.insert(name, system);
                 self.systems_changed = true;

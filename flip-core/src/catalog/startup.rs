@@ -80,8 +80,8 @@ pub fn load_at_start(
 
     let mut composed = compose::config(&catalog, local);
     // This flag allows the running node to force a change of the voters. It may be true only if the
-    // file changes the voters at this very start, which `replace_file_or_keep_last` finds out.
-    catalog.has_edited_voters = false;
+    // file deletes voters at this very start, which `replace_file_or_keep_last` finds out.
+    catalog.has_deleted_voters = false;
     if !local.merges && replaces_file(file, &catalog) {
         composed = replace_file_or_keep_last(&mut catalog, file, local, composed, &mut notes);
     }
@@ -135,7 +135,7 @@ fn replace_file_or_keep_last(
             return last;
         }
         (Ok(new_config), Ok(last_config)) => {
-            with_file.has_edited_voters = voter_ids(last_config) != voter_ids(new_config);
+            with_file.has_deleted_voters = new_config.voters.len() < last_config.voters.len();
             notes.extend(multi_voter_change_warning(last_config, new_config));
         }
         _ => {}

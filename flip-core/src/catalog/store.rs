@@ -52,9 +52,9 @@ pub struct Catalog {
     complete: bool,
     /// Servers whose file has the same version and other content.
     file_conflicts: BTreeMap<ServerHash, ConflictingFile>,
-    /// True if the server has started with a file that names other voters than before.
-    /// `node::voters` then treats that change like an edit with `--force`. It is not stored.
-    pub(crate) has_edited_voters: bool,
+    /// True if the server has started with a file that names fewer voters than before, which
+    /// counts like an edit with `--force`. It is not stored.
+    pub(crate) has_deleted_voters: bool,
     /// Why this server's own file was rejected, for the status. It is not stored.
     pub(crate) file_rejection: Option<String>,
     /// This server's own config files. They are not replicated.
@@ -133,7 +133,7 @@ impl Catalog {
             max_tombstone_count: 0,
             complete: false,
             file_conflicts: BTreeMap::new(),
-            has_edited_voters: false,
+            has_deleted_voters: false,
             file_rejection: None,
             own_files: OwnFiles::default(),
         }

@@ -30,10 +30,7 @@ use crate::base::time::Time;
 use crate::catalog::{BootstrapSettings, Catalog};
 use crate::config::JoinConfig;
 use crate::rules::join::{Bootstrap, BootstrapStep, Joiner};
-
-/// How long a bootstrap waits for an address that DNS lists, but at which nobody answers. It waits
-/// as long for founders that DNS no longer lists.
-const DEAD_SEED_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::rules::voters::gate::DEAD_SEED_TIMEOUT;
 
 pub(super) struct BootstrapRounds {
     /// The rules, which decide each next step.

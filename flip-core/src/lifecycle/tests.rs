@@ -59,7 +59,8 @@ fn start_node(server: &Server, seed_addresses: Vec<SocketAddr>) -> Node {
     let mut local = server.file.local.clone();
     let startup = server.startup(&mut local, &|_| true).unwrap();
     let stored = StoredNodeState::EMPTY;
-    let run = NodeRun { startup, local, seed_addresses, stored, generation: 1, wall_clock_ms: 1, entropy: [1; 32] };
+    let run =
+        NodeRun { startup, local, seed_addresses, stored, generation: 1, wall_clock_ms: 1, entropy: [1; 32] };
     Node::restore(server.node_setup(run), START)
 }
 

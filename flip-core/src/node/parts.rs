@@ -32,7 +32,6 @@ use crate::node::discovery::Discovery;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
-use crate::node::replica::requester::Requester;
 use crate::node::voters::VoterAgreement;
 
 /// The parts of a node. Each one knows only those before it.
@@ -72,15 +71,10 @@ impl NodeParts {
             NodeInput::Leave => self.on_leave(),
             NodeInput::Command { request, command } => self.on_command(request, &command),
             NodeInput::ReplaceConfig { request, command } => {
-                replica.on_file_command(base, Requester::Command(request), &command, MergeScope::Everything);
+                self.on_catalog_command(request, &command, MergeScope::Everything);
             }
-            NodeInput::ForceQuorum { request } => {
-                let handled =
-                    self.with_discovery(|discovery, parts| discovery.on_force_quorum(parts, request));
-                if handled.is_none() {
-                    self.base.cx.complete_command(request, Err("this node has no voter set".into()));
-                }
-            }
+            NodeInput::ForceQuorum { request } => self.on_force_quorum(request),
+            NodeInput::VouchForSeeds => self.discovery.vouch_for_seeds(now),
             NodeInput::Config(config) => {
                 // `switch_config` ends with `settle`, so the last stages are not repeated below.
                 let config = replica.with_resolved_hosts(config);
@@ -98,8 +92,9 @@ impl NodeParts {
             NodeInput::Unreachable { addr } => {
                 let (addr, _) = base.cx.channel.paths.origin(addr);
                 base.members.on_unreachable(&mut base.cx, addr);
-                self.discovery.on_port_closed(addr, now);
+                self.discovery.on_unreachable(addr, now);
             }
+            NodeInput::PortClosed { addr } => self.discovery.on_port_closed(addr, now),
             NodeInput::StreamRequest { conn, data } => self.on_stream_request(conn, data),
             NodeInput::StreamReply { data } => self.on_stream_reply(data),
             NodeInput::StreamFailed { to, fault } => base.members.on_stream_failed(&mut base.cx, to, &fault),

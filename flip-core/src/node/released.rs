@@ -246,7 +246,7 @@ pub fn internal_input(input: Input<'_>) -> NodeInput<'_> {
 pub fn released_output(output: NodeOutput) -> Option<Output> {
     Some(match output {
         NodeOutput::Datagram { to, data } => Output::Datagram { to, data },
-        NodeOutput::Stream { to, data } => Output::Stream { to, data },
+        NodeOutput::Stream { to, data } | NodeOutput::Poll { to, data } => Output::Stream { to, data },
         NodeOutput::StreamReply { conn, data } => Output::StreamReply { conn, data },
         NodeOutput::Lookup { .. } | NodeOutput::Alert(_) => return None,
         NodeOutput::Store(write) => released_write(write)?,

@@ -118,8 +118,19 @@ impl Node {
     #[doc(hidden)]
     #[must_use]
     pub fn restore(setup: NodeSetup, now: Time) -> Self {
-        let NodeSetup { config, seed, generation, wall_clock_ms, founder_since, protocol, keys, flags, longest_lease, host, is_federation } =
-            setup;
+        let NodeSetup {
+            config,
+            seed,
+            generation,
+            wall_clock_ms,
+            founder_since,
+            protocol,
+            keys,
+            flags,
+            longest_lease,
+            host,
+            is_federation,
+        } = setup;
         let HostSetup { is_fenced, leftovers, has_leftover_commands, retained_privileges, validator } = host;
 
         let mut parts = NodeParts::new(config, generation, seed, keys, now);
@@ -243,7 +254,7 @@ impl NodeParts {
     /// Makes a node with a catalog take part in the agreement on the voters.
     pub(super) fn restore_voter_state(&mut self, stored: &StoredVoterState) {
         if self.replica.catalog().is_some() {
-            self.voters = Some(VoterAgreement::new(&mut self.base, &self.replica, stored));
+            self.voters = Some(VoterAgreement::new(&mut self.base, stored));
         }
     }
 }

@@ -85,7 +85,11 @@ impl SimWorld {
         let addr = SocketAddr::new(here.addr.ip(), port);
         let generation = first.stored.unwrap_or(1) + self.rng.random_range(0..1_000);
         let stored = StoredNodeState { keys: first.keys.clone(), ..StoredNodeState::EMPTY };
-        let setup = self.setup_of_second(server, addr, DaemonRun { stored, generation, wall_clock_ms: generation, entropy: seed });
+        let setup = self.setup_of_second(
+            server,
+            addr,
+            DaemonRun { stored, generation, wall_clock_ms: generation, entropy: seed },
+        );
         let mut node = Box::new(Node::restore(setup, here.clock.local(self.now)));
         let was_first_known = first.node.as_ref().is_some_and(|node| node.parts.base.members.ever_had_quorum);
         if first.next_release {
@@ -275,6 +279,7 @@ impl SimWorld {
             }
             // It never starts again. Its streams and its witness do not matter, and it holds nothing to refresh.
             NodeOutput::Stream { .. }
+            | NodeOutput::Poll { .. }
             | NodeOutput::StreamReply { .. }
             | NodeOutput::Lookup { .. }
             | NodeOutput::Alert(_)

@@ -565,7 +565,7 @@ impl SimWorld {
                     None => self.transmit_to_second(index, to, data),
                 }
             }
-            NodeOutput::Stream { to, data } => {
+            NodeOutput::Stream { to, data } | NodeOutput::Poll { to, data } => {
                 self.trace.bytes(&data);
                 let Some(to) = self.by_addr.get(&to).copied() else { return };
                 let there = &self.hosts[to];

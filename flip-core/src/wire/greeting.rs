@@ -57,7 +57,7 @@ pub(crate) struct MemberSummary {
     /// whose catalog is newer.
     pub(crate) catalog_count: u64,
     /// True if it has lost its quorum and takes the missing voters for gone, so that it agrees to
-    /// bootstrap the cluster anew without them (`node::discovery::recovery`).
+    /// bootstrap the cluster anew without them (`node::discovery::gate`).
     pub(crate) agrees_to_recover: bool,
 }
 

@@ -35,7 +35,11 @@ impl Driver {
     /// Makes the node go on without the voters that are silent, and later passes the result to
     /// `reply`.
     #[doc(hidden)]
-    pub fn force_quorum(&mut self, app: &mut impl EffectHandler, reply: CommandReply) {
+    pub fn force_quorum(
+        &mut self,
+        app: &mut impl EffectHandler,
+        reply: oneshot::Sender<Result<String, CommandFailure>>,
+    ) {
         let request = self.register_requester(reply);
         self.deliver(app, NodeInput::ForceQuorum { request });
     }
@@ -84,6 +88,7 @@ impl From<CommandFailure> for CommandError {
             FailureKind::Refused
             | FailureKind::CatalogIncomplete
             | FailureKind::VotersBusy
+            | FailureKind::SeedsMayRun
             | FailureKind::Overwritten => Self::Refused(failure.message),
         }
     }

@@ -1,13 +1,41 @@
-//! The error queue of a UDP socket, in which Linux keeps ICMP errors (ip(7), IP_RECVERR). `UdpPort`
+//! The error queue of a socket, in which Linux keeps ICMP errors (ip(7), IP_RECVERR). `UdpPort`
 //! reads it for "port unreachable", which shows within one round trip that a peer's daemon has
-//! died.
+//! died. For a TCP connection, it tells a firewall from a closed port.
 
 use std::io;
 use std::mem::{size_of, zeroed};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use socket2::{SockAddr, SockAddrStorage};
+
+/// A second descriptor of a TCP socket, which outlives a failed attempt to connect.
+pub(super) struct WatchedConnection(OwnedFd);
+
+/// Makes a TCP socket keep the ICMP errors of its attempt to connect.
+///
+/// # Errors
+/// Those of setsockopt(2) and dup(2).
+pub(super) fn watch_connection(socket: BorrowedFd<'_>, is_ipv6: bool) -> io::Result<WatchedConnection> {
+    enable_error_queue(socket, is_ipv6)?;
+    socket.try_clone_to_owned().map(WatchedConnection)
+}
+
+impl WatchedConnection {
+    /// Corrects the error of a connection that a firewall has rejected. The kernel reports both the
+    /// firewall's "port unreachable" and a host's reset as `ECONNREFUSED`, but only the former
+    /// leaves an entry in the queue.
+    pub(super) fn explain<T>(self, connected: io::Result<T>) -> io::Result<T> {
+        connected.map_err(|error| {
+            let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
+            if is_refused && take_queued_error(self.0.as_fd()).is_ok() {
+                io::Error::new(io::ErrorKind::HostUnreachable, "a firewall has rejected the connection")
+            } else {
+                error
+            }
+        })
+    }
+}
 
 /// Asks the kernel to keep ICMP errors of `socket` in its error queue (ip(7), IP_RECVERR).
 ///

@@ -19,6 +19,8 @@ mod limiter;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+#[cfg(target_os = "linux")]
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -197,7 +199,8 @@ pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: FrameSende
 /// # Errors
 /// When there is no answer within [`EXCHANGE_TIMEOUT`], with a hint about the MTU if the connection
 /// was established. A peer that refuses the frame closes the connection:
-/// [`io::ErrorKind::UnexpectedEof`].
+/// [`io::ErrorKind::UnexpectedEof`]. [`io::ErrorKind::ConnectionRefused`] means that the peer's host
+/// has reset the connection, and not that a firewall has answered by ICMP.
 pub async fn exchange(from: Option<IpAddr>, to: SocketAddr, data: &[u8]) -> io::Result<Vec<u8>> {
     connect_and_exchange(from, to, data).await.map_err(|FailedExchange { error, connected_at }| {
         let is_stuck = error.kind() == io::ErrorKind::TimedOut && connected_at.is_some();
@@ -234,7 +237,13 @@ async fn connect(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> 
     if let Some(from) = from {
         socket.bind((from, 0).into())?;
     }
-    socket.connect(to).await
+
+    #[cfg(target_os = "linux")]
+    let watched = super::error_queue::watch_connection(socket.as_fd(), to.is_ipv6())?;
+    let connected = socket.connect(to).await;
+    #[cfg(target_os = "linux")]
+    let connected = watched.explain(connected);
+    connected
 }
 
 /// Sends one frame on a connection and reads one.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use axum::response::Response;
 use flip_core::Command;
 use flip_core::catalog::MergeScope;
@@ -143,6 +144,9 @@ pub struct ReloadQuery {
     /// Proceed even if servers whose agreement is needed are unreachable.
     #[serde(default)]
     force: bool,
+    /// With `force`: proceed even if most addresses in `join` do not answer.
+    #[serde(default)]
+    without_seeds: bool,
     /// Make the running config equal to the file, which must have `"reload": "merge"`.
     #[serde(default)]
     replace: bool,
@@ -151,7 +155,7 @@ pub struct ReloadQuery {
 impl ReloadQuery {
     const fn options(&self) -> ReloadOptions {
         let scope = if self.replace { MergeScope::Everything } else { MergeScope::Changes };
-        ReloadOptions { force: self.force, scope }
+        ReloadOptions { force: self.force, without_seeds: self.without_seeds, scope }
     }
 }
 
@@ -163,6 +167,14 @@ impl ReloadQuery {
     responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
 pub async fn reload(State(api): State<ApiState>, QueryParams(query): QueryParams<ReloadQuery>) -> ApiResult {
+    if query.without_seeds && !query.force {
+        return Err(ApiError::new(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "invalid",
+            "without_seeds requires force",
+        ));
+    }
+
     // Spawned, so that the reload continues if the client disconnects.
     let reload = reloader(&api)?;
     let run = tokio::spawn(async move { reload.run(query.options()).await });

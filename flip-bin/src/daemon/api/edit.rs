@@ -44,6 +44,9 @@ pub struct EditRequestBody {
     /// Change voters without their agreement, and several at once.
     #[serde(default)]
     pub force: bool,
+    /// With `force`: proceed even if most addresses in `join` do not answer.
+    #[serde(default)]
+    pub without_seeds: bool,
     /// The time to wait until a majority has saved the edits, in ms: 1 to 60000, default 10000.
     pub timeout_ms: Option<u64>,
 }
@@ -63,7 +66,7 @@ pub struct EditRequestBody {
     responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
 pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequestBody>) -> ApiResult {
-    let EditRequestBody { edits, local, force, timeout_ms } = body;
+    let EditRequestBody { edits, local, force, without_seeds, timeout_ms } = body;
     let invalid = |message: String| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", message);
 
     if edits.is_empty() || edits.len() > MAX_EDITS_PER_COMMAND {
@@ -77,6 +80,10 @@ pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequ
         return Err(invalid(format!("timeout_ms: found {}, expected 1 to {max_ms}", timeout.as_millis())));
     }
 
+    if without_seeds && !force {
+        return Err(invalid("without_seeds requires force".to_owned()));
+    }
+
     // Some edits must wait while this cluster joins or leaves a federation of clusters.
     if let Some(federation) = &api.federation
         && let Some(why) = federation.refusal_reason(&edits).await
@@ -88,6 +95,9 @@ pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequ
     let me = &config.my().id;
     let warning = warn_about_interfaces(&edits, me) + &warn_about_files(&edits, me);
 
+    if without_seeds {
+        api.node.vouch_for_seeds().await;
+    }
     let command = Command::Edit { edits, local, force, timeout };
     let result = async { api.node.command(command).await.map(|done| done + &warning) };
     await_command(timeout + EDIT_TIMEOUT_MARGIN, result).await

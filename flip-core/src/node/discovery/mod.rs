@@ -5,21 +5,22 @@
 //! *greeting* by TCP to addresses at which no peer answers:
 //!
 //! - *seeds*, the addresses at which a server looks for its cluster
-//! - members that are silent
+//! - members that are silent, or were removed for that
 //! - servers that have greeted this node with other voters, or sent datagrams under an unknown id
 //!
 //! The reply shows the other side's *voter set*, its numbered list of voters. The module `merge`
 //! compares that with this node's set. If the other cluster wins, this node *yields*: it adopts
 //! that cluster's set, and must then *rejoin* to get its *catalog* (the replicated config). If the
-//! voters are gone for good, the module `recovery` may bootstrap the cluster anew without them.
+//! voters are gone for good, the module `gate` may bootstrap the cluster anew without them.
 //!
 //! While the cluster has its quorum, only three members (the *greeters*) greet, so the cost does
 //! not grow with its size. Numbers such as V17 are the rules in `rules::voters`. A node is
 //! *listening* right after its start: it looks for an existing cluster, and grants no lease yet.
 
+mod gate;
 mod merge;
 mod outage;
-mod recovery;
+mod vote;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,11 +30,14 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
-use self::recovery::QuorumRecovery;
+use self::gate::Gate;
+use self::outage::Reply;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
+use crate::catalog::MergeScope;
 use crate::interface::NodeOutput;
+use crate::io::Command;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
@@ -80,7 +84,7 @@ pub(crate) struct Discovery {
     unknown_sender_greeted_at: Option<Time>,
     /// When this node last heard a majority of its voters, or started.
     majority_heard_at: Time,
-    recovery: QuorumRecovery,
+    gate: Gate,
 }
 
 struct PendingGreeting {
@@ -108,11 +112,11 @@ impl Discovery {
             unknown_sender_credit: 0,
             unknown_sender_greeted_at: None,
             majority_heard_at: now,
-            recovery: QuorumRecovery::default(),
+            gate: Gate::default(),
         }
     }
 
-    /// Sends a round of greetings if one is due, and continues a rejoin or a forced recovery.
+    /// Sends a round of greetings if one is due, and continues a rejoin.
     ///
     /// The node also calls this whenever it pings the servers that are not up (`NodeTimer::Greet`).
     /// That is often enough for a cluster at rest, so only a node with unfinished work sets a
@@ -120,7 +124,6 @@ impl Discovery {
     pub(crate) fn advance(&mut self, parts: &mut ClusterParts<'_>) {
         let now = parts.base.cx.now;
         parts.replica.poll_rejoin(&mut parts.base.cx);
-        self.recovery.run_forced_recoveries(parts);
         if !may_merge(parts) {
             return;
         }
@@ -136,7 +139,7 @@ impl Discovery {
 
         let is_at_rest = has_majority
             && self.suspected_clusters.is_empty()
-            && !self.recovery.is_under_way()
+            && self.gate.outage.is_none()
             && !parts.replica.has_yielded()
             && !parts.voters.is_listening(parts.base);
         if !is_at_rest {
@@ -151,27 +154,43 @@ impl Discovery {
         self.suspected_clusters.retain(|_, until| now < *until);
         self.encounters.retain(|_, period| now.since(period.last) < SUSPECTED_CLUSTER_TTL);
 
-        let mut addresses = self.addresses_to_greet(parts);
-        addresses.extend(self.recovery.advance(parts));
-        addresses.sort_unstable();
-        addresses.dedup();
-        for to in addresses {
+        let mut polled = self.gate.advance_recovery(parts);
+        let mut greeted = self.addresses_to_greet(parts);
+        greeted.retain(|addr| !polled.contains(addr));
+        self.poll_all(parts, &mut polled);
+
+        greeted.sort_unstable();
+        greeted.dedup();
+        for to in greeted {
             self.greet(parts, to);
         }
     }
 
-    fn addresses_to_greet(&mut self, parts: &ClusterParts<'_>) -> Vec<SocketAddr> {
-        let LowerLayers { cx, members, .. } = &*parts.base;
+    /// Asks addresses for their vote at the gate.
+    fn poll_all(&mut self, parts: &mut ClusterParts<'_>, addresses: &mut Vec<SocketAddr>) {
+        addresses.sort_unstable();
+        addresses.dedup();
+        for to in addresses.iter().copied() {
+            if let Some(data) = self.seal_greeting(parts, to) {
+                parts.base.cx.emit(NodeOutput::Poll { to, data });
+            }
+        }
+    }
+
+    fn addresses_to_greet(&mut self, parts: &mut ClusterParts<'_>) -> Vec<SocketAddr> {
+        let is_listening = parts.voters.is_listening(parts.base);
+        let LowerLayers { cx, members, .. } = &mut *parts.base;
         let mut addresses: Vec<_> = self.suspected_clusters.keys().copied().collect();
 
         if members.is_greeter(cx) {
             addresses.extend(members.absent_seeds(cx).into_iter().sample(&mut self.rng, MAX_GREETINGS));
+            addresses.extend(members.former.take_due_greetings(cx.now));
 
             // This node and some of its peers may have been removed by force while they were down,
             // and may still be a quorum among themselves. They must learn of their removal before
             // they grant a lease. So a node that is still listening greets many silent servers at
             // once.
-            let count = if parts.voters.is_listening(parts.base) { MAX_GREETINGS } else { 1 };
+            let count = if is_listening { MAX_GREETINGS } else { 1 };
             let silent =
                 cx.others().filter(|server| !members.view.is_up(*server) && !members.has_left(*server));
             for server in silent.sample(&mut self.rng, count) {
@@ -197,8 +216,15 @@ impl Discovery {
     }
 
     fn greet(&mut self, parts: &mut ClusterParts<'_>, to: SocketAddr) {
+        if let Some(data) = self.seal_greeting(parts, to) {
+            parts.base.cx.emit(NodeOutput::Stream { to, data });
+        }
+    }
+
+    /// Returns a greeting whose reply is awaited from now on; none if nobody else can be at `to`.
+    fn seal_greeting(&mut self, parts: &ClusterParts<'_>, to: SocketAddr) -> Option<Vec<u8>> {
         if to.ip().is_unspecified() || to == parts.base.cx.local_addr() {
-            return;
+            return None;
         }
 
         let greeting = Greeting {
@@ -208,12 +234,14 @@ impl Discovery {
             set: parts.voters.set().map(VoterSet::id),
             has_majority: parts.voters.sees_majority(parts.base),
         };
-        let cx = &mut parts.base.cx;
+        let cx = &parts.base.cx;
         self.pending.insert(greeting.nonce, PendingGreeting { to, sent_at: cx.now });
+        if let Some(outage) = &mut self.gate.outage {
+            outage.record_question(to, cx.now);
+        }
 
         let random = self.rng.random();
-        let data = greeting.seal(cx.key_for_non_member(random), &cx.config.cluster_id, random);
-        cx.emit(NodeOutput::Stream { to, data });
+        Some(greeting.seal(cx.key_for_non_member(random), &cx.config.cluster_id, random))
     }
 
     /// Handles a datagram with a valid header MAC whose sender is not in the config, by greeting
@@ -233,13 +261,44 @@ impl Discovery {
         }
     }
 
-    /// Handles the report of a host that nothing listens at an address.
-    pub(crate) fn on_port_closed(&mut self, addr: SocketAddr, now: Time) {
-        self.recovery.on_port_closed(addr, now);
+    /// Handles an ICMP error for a datagram.
+    pub(crate) fn on_unreachable(&mut self, addr: SocketAddr, now: Time) {
+        if let Some(outage) = &mut self.gate.outage {
+            outage.record_unreachable(addr, now);
+        }
     }
 
-    pub(crate) fn on_force_quorum(&mut self, parts: &mut ClusterParts<'_>, request: u64) {
-        self.recovery.on_force_quorum(parts, request);
+    /// Handles the reset of a connection by the host at an address.
+    pub(crate) fn on_port_closed(&mut self, addr: SocketAddr, now: Time) {
+        if let Some(outage) = &mut self.gate.outage {
+            outage.record_reply(addr, Reply::PortClosed, now);
+        }
+    }
+
+    pub(crate) fn vouch_for_seeds(&mut self, now: Time) {
+        self.gate.vouch_for_seeds(now);
+    }
+
+    pub(crate) fn on_force_quorum(&mut self, request: u64, now: Time) {
+        self.gate.on_force_quorum(request, now);
+    }
+
+    /// Takes a command that may force a quorum, to carry it out if the seeds agree. Returns false
+    /// for any other command.
+    pub(crate) fn take_forced_command(
+        &mut self,
+        parts: &ClusterParts<'_>,
+        request: u64,
+        command: &Command,
+        scope: MergeScope,
+    ) -> bool {
+        self.gate.take_command(parts, request, command, scope)
+    }
+
+    /// Takes the next step of each force.
+    pub(crate) fn advance_forces(&mut self, parts: &mut ClusterParts<'_>) {
+        let mut polled = self.gate.advance_forces(parts);
+        self.poll_all(parts, &mut polled);
     }
 
     /// Answers a frame, if it is a greeting. Returns whether it is one.
@@ -282,7 +341,7 @@ impl Discovery {
             has_majority: can_admit && voters.sees_majority(base),
             knows_sender: servers.with_id(sender_id).is_some_and(|server| !servers[server].retired),
             catalog_count: replica.catalog_count(),
-            agrees_to_recover: self.recovery.has_evidence(),
+            agrees_to_recover: self.gate.outage.as_ref().is_some_and(|outage| outage.cause().is_some()),
         }
     }
 
@@ -303,7 +362,9 @@ impl Discovery {
         let Some(reply) = opened else { return false };
         let Some(PendingGreeting { to: from, .. }) = self.pending.remove(&reply.nonce) else { return true };
 
-        self.recovery.on_reply(from, reply.member.as_ref(), cx.now);
+        if let Some(outage) = &mut self.gate.outage {
+            outage.record_reply(from, Reply::of(reply.member.as_ref()), cx.now);
+        }
         if let Some(member) = &reply.member
             && let Some(set) = &member.set
             && may_merge(parts)

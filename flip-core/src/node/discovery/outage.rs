@@ -1,16 +1,8 @@
-//! The evidence that this member collects while its cluster has no quorum.
-//! [`recovery`](super::recovery) asks two questions in each round of *greetings*, its TCP queries
-//! to other addresses:
-//!
-//! 1. `find_cause`: are the missing voters gone for good? Either DNS has not listed them for
-//!    `recover_after`, or the port of the only voter is closed.
-//! 2. `count_agreements`: have the other members found the same, and is this member the one to
-//!    bootstrap the cluster anew?
-//!
-//! A *seed* is an address at which a server looks for its cluster. A *disk* is the random id of a
-//! server's state dir, and the *catalog* is the replicated config.
+//! The evidence that a member collects while its cluster has no quorum: what DNS lists, and what
+//! the seeds reply. A member of the library may conclude from it that the missing voters are gone
+//! for good (rule V19 in `rules::voters`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -35,105 +27,156 @@ const CLOSED_PORT_TTL: Duration = Duration::from_secs(6);
 /// How long a reply counts.
 const REPLY_TTL: Duration = Duration::from_secs(30);
 
-/// How many addresses are asked for their agreement in a round.
-const MAX_POLLED_ADDRESSES: usize = 64;
-
 /// A time in which too few voters answer.
 pub(super) struct Outage {
-    since: Time,
-    /// The id of the bootstrap whose voters are missing, if this node has a voter set.
+    pub(super) since: Time,
+    /// The id of the founding whose voters are missing, if this node has a voter set.
     pub(super) founding: Option<u64>,
-    /// The voters that the log has named.
-    reported: Vec<String>,
+    /// The last alert that the log has got.
+    reported: Option<Alert>,
     /// Since when DNS has listed too few of the voters for a quorum.
     unlisted_since: Option<Time>,
-    closed_ports: BTreeMap<SocketAddr, Period>,
-    replies: BTreeMap<SocketAddr, Reply>,
-    /// The evidence that the last round has found.
-    pub(super) cause: Option<RecoveryCause>,
+    /// The listed addresses to which the voters may have handed their seats behind a partition.
+    /// None until the first lookup if this node has missed the beginning of the outage.
+    heirs: Option<BTreeSet<SocketAddr>>,
+    /// The last reply from each address, and for how long it has replied like that.
+    replies: BTreeMap<SocketAddr, (Reply, Period)>,
+    /// The addresses that have been asked without a reply, and since when.
+    silent_since: BTreeMap<SocketAddr, Time>,
+    /// When ICMP last reported a closed UDP port at an address.
+    unreachable_at: BTreeMap<SocketAddr, Time>,
+    cause: Option<RecoveryCause>,
 }
 
-/// The last reply from an address.
-#[derive(Clone, Copy)]
-struct Reply {
-    at: Time,
-    /// None from a server that waits to get into a cluster.
-    member: Option<MemberReply>,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reply {
+    /// The host has reset the connection.
+    PortClosed,
+    /// A server that waits to get into a cluster.
+    Starting,
+    Member(MemberReply),
 }
 
-#[derive(Clone, Copy)]
-struct MemberReply {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct MemberReply {
     disk: DiskId,
+    pub(super) has_majority: bool,
     /// The highest Lamport stamp in its catalog. A higher one means a newer catalog.
-    catalog_count: u64,
+    pub(super) catalog_count: u64,
     /// True if that member takes the missing voters for gone too.
-    agrees: bool,
+    pub(super) has_cause: bool,
 }
 
-/// How far the others have agreed to a recovery by this member.
-pub(super) enum Agreement {
-    /// These addresses are asked again.
-    Awaited(Vec<SocketAddr>),
-    Complete,
+impl Reply {
+    pub(super) fn of(member: Option<&MemberSummary>) -> Self {
+        member.map_or(Self::Starting, |member| {
+            Self::Member(MemberReply {
+                disk: member.disk,
+                has_majority: member.has_majority,
+                catalog_count: member.catalog_count,
+                has_cause: member.agrees_to_recover,
+            })
+        })
+    }
+
+    const fn ttl(self) -> Duration {
+        match self {
+            Self::PortClosed => CLOSED_PORT_TTL,
+            Self::Starting | Self::Member(_) => REPLY_TTL,
+        }
+    }
 }
 
 impl Outage {
-    pub(super) const fn new(since: Time, founding: Option<u64>) -> Self {
+    pub(super) fn new(parts: &ClusterParts<'_>, founding: Option<u64>) -> Self {
+        let LowerLayers { cx, members, .. } = &*parts.base;
         Self {
-            since,
+            since: cx.now,
             founding,
-            reported: Vec::new(),
+            reported: None,
             unlisted_since: None,
-            closed_ports: BTreeMap::new(),
+            heirs: members.ever_had_quorum.then(BTreeSet::new),
             replies: BTreeMap::new(),
+            silent_since: BTreeMap::new(),
+            unreachable_at: BTreeMap::new(),
             cause: None,
         }
     }
 
-    /// Records the reply to a greeting, which also shows that the port at `from` is open.
-    pub(super) fn record_reply(&mut self, from: SocketAddr, member: Option<&MemberSummary>, now: Time) {
-        let member = member.map(|member| MemberReply {
-            disk: member.disk,
-            catalog_count: member.catalog_count,
-            agrees: member.agrees_to_recover,
-        });
-        self.replies.insert(from, Reply { at: now, member });
-        self.closed_ports.remove(&from);
+    pub(super) fn record_question(&mut self, to: SocketAddr, now: Time) {
+        self.silent_since.entry(to).or_insert(now);
     }
 
-    pub(super) fn record_closed_port(&mut self, addr: SocketAddr, now: Time) {
-        let closed = self.closed_ports.entry(addr).or_insert(Period { first: now, last: now });
-        closed.last = now;
+    pub(super) fn record_reply(&mut self, from: SocketAddr, reply: Reply, now: Time) {
+        let same = self.replies.get(&from).filter(|(last, _)| *last == reply);
+        let first = same.map_or(now, |(_, period)| period.first);
+        self.replies.insert(from, (reply, Period { first, last: now }));
+        self.silent_since.remove(&from);
     }
 
-    pub(super) fn expire_evidence(&mut self, now: Time) {
-        self.closed_ports.retain(|_, closed| now.since(closed.last) <= CLOSED_PORT_TTL);
-        self.replies.retain(|_, reply| now.since(reply.at) <= REPLY_TTL);
+    pub(super) fn record_unreachable(&mut self, addr: SocketAddr, now: Time) {
+        self.unreachable_at.insert(addr, now);
     }
 
-    /// Reports the missing voters once the outage has lasted a while, and again when they change.
-    pub(super) fn report(&mut self, cx: &mut Ctx, missing: &[Voter]) {
-        let missing = names(missing);
-        if cx.now.since(self.since) >= REPORT_DELAY && missing != self.reported {
-            self.reported.clone_from(&missing);
-            cx.emit(Alert::NoQuorum { missing });
-        }
+    /// Returns the last reply from an address, unless that came before `since`.
+    pub(super) fn reply_since(&self, addr: SocketAddr, since: Time) -> Option<Reply> {
+        self.replies.get(&addr).filter(|(_, period)| period.last >= since).map(|(reply, _)| *reply)
     }
 
-    /// Records whether DNS lists too few of the voters for a quorum. A DNS answer that lacks even
-    /// this member is not trusted.
-    pub(super) fn check_dns_listing(&mut self, parts: &ClusterParts<'_>) {
-        let cx = &parts.base.cx;
-        let seeds = &parts.base.members.seeds;
-        let listed = seeds.addresses();
+    /// Returns for how long an address has been asked without a reply.
+    pub(super) fn silence_of(&self, addr: SocketAddr, now: Time) -> Duration {
+        self.silent_since.get(&addr).map_or(Duration::ZERO, |since| now.since(*since))
+    }
 
-        let is_usable = seeds.is_dns_current() && listed.contains(&cx.local_addr());
-        if is_usable
-            && !parts.voters.could_agree_if_running(parts.base, |voter| self.may_run(cx, &listed, voter))
-        {
+    /// Returns whether the server at an address may be a voter of a set that this node has missed.
+    pub(super) fn may_have_a_seat(&self, addr: SocketAddr) -> bool {
+        self.heirs.as_ref().is_none_or(|heirs| heirs.contains(&addr))
+    }
+
+    /// Returns the evidence that the missing voters are gone, as of the last update.
+    pub(super) const fn cause(&self) -> Option<RecoveryCause> {
+        self.cause
+    }
+
+    /// Drops the evidence that has expired, and judges the rest.
+    pub(super) fn update(&mut self, parts: &ClusterParts<'_>, recover_after: Option<Duration>) {
+        let LowerLayers { cx, members, .. } = &*parts.base;
+        let listed = members.seeds.addresses();
+        self.replies.retain(|_, (reply, period)| cx.now.since(period.last) <= reply.ttl());
+        self.unreachable_at.retain(|_, at| cx.now.since(*at) <= CLOSED_PORT_TTL);
+        self.silent_since.retain(|addr, _| listed.contains(addr));
+
+        // A DNS answer that lacks even this member is not trusted.
+        let is_usable = members.seeds.is_dns_current() && listed.contains(&cx.local_addr());
+        let may_have_quorum =
+            parts.voters.could_agree_if_running(parts.base, |voter| self.may_run(cx, &listed, voter));
+        if is_usable && !may_have_quorum {
             self.unlisted_since.get_or_insert(cx.now);
         } else {
             self.unlisted_since = None;
+        }
+
+        if is_usable && members.seeds.is_resolved_since(self.since) {
+            self.track_heirs(parts.base, &listed, may_have_quorum);
+        }
+        self.cause = self.find_cause(parts, recover_after);
+    }
+
+    /// Notes who may have got a seat. While the voters may run behind a partition, as in a rolling
+    /// update, they may hand their seats to any listed address. And so may those that got them.
+    fn track_heirs(&mut self, base: &LowerLayers, listed: &[SocketAddr], may_have_quorum: bool) {
+        let LowerLayers { cx, members, .. } = base;
+        let is_silent = |addr: &SocketAddr| {
+            let is_peer = cx.server_at(*addr).is_some_and(|server| members.is_up_and_responsive(server));
+            *addr != cx.local_addr() && !is_peer && !self.replies.contains_key(addr)
+        };
+        let may_hand_over =
+            may_have_quorum || listed.iter().any(|addr| self.may_have_a_seat(*addr) && is_silent(addr));
+
+        let heirs = self.heirs.get_or_insert_default();
+        heirs.retain(|addr| listed.contains(addr));
+        if may_hand_over {
+            heirs.extend(listed);
         }
     }
 
@@ -145,94 +188,84 @@ impl Outage {
             return false;
         }
 
-        // Another pod may have got its address.
         match self.replies.get(&addr) {
-            Some(reply) => reply.member.is_some_and(|member| Some(member.disk) == voter.disk),
-            None => true,
+            // Its pod is still there, and may start it again with its disk.
+            None | Some((Reply::PortClosed, _)) => true,
+            // Another pod may have got its address.
+            Some((Reply::Starting, _)) => false,
+            Some((Reply::Member(member), _)) => Some(member.disk) == voter.disk,
+        }
+    }
+
+    /// Returns the addresses of the missing voters that keep `recover_after` from counting.
+    pub(super) fn listed_voters(&self, parts: &ClusterParts<'_>, missing: &[Voter]) -> Vec<SocketAddr> {
+        if self.unlisted_since.is_some() {
+            return Vec::new();
+        }
+
+        let LowerLayers { cx, members, .. } = &*parts.base;
+        let listed = members.seeds.addresses();
+        let running = missing.iter().filter(|voter| self.may_run(cx, &listed, voter));
+        running.map(|voter| address_of(cx, voter)).collect()
+    }
+
+    /// Reports the outage once it has lasted a while, and again when it changes.
+    pub(super) fn report(&mut self, cx: &mut Ctx, missing: &[Voter], listed: Vec<SocketAddr>) {
+        let alert = Alert::NoQuorum { missing: names(missing), listed };
+        if cx.now.since(self.since) >= REPORT_DELAY && self.reported.as_ref() != Some(&alert) {
+            self.reported = Some(alert.clone());
+            cx.emit(alert);
         }
     }
 
     /// Returns the evidence that the missing voters are gone, if there is any.
-    pub(super) fn find_cause(
-        &self,
-        parts: &ClusterParts<'_>,
-        recover_after: Option<Duration>,
-    ) -> Option<RecoveryCause> {
-        let cx = &parts.base.cx;
+    fn find_cause(&self, parts: &ClusterParts<'_>, recover_after: Option<Duration>) -> Option<RecoveryCause> {
+        let now = parts.base.cx.now;
         if let Some((since, delay)) = self.unlisted_since.zip(recover_after) {
             // A program without a quorum may be restarted before it has waited for `recover_after`
             // itself. So the word of a member that has waited that long counts too.
-            let is_confirmed_by_member = self
-                .replies
-                .values()
-                .any(|reply| reply.at >= since && reply.member.is_some_and(|member| member.agrees));
-            if cx.now.since(since) >= delay || is_confirmed_by_member {
+            let is_confirmed_by_member = self.replies.values().any(|(reply, period)| {
+                period.last >= since && matches!(reply, Reply::Member(member) if member.has_cause)
+            });
+            if now.since(since) >= delay || is_confirmed_by_member {
                 return Some(RecoveryCause::Unlisted);
             }
         }
 
-        // A closed port is evidence only in a set with a single voter.
-        let [voter] = &parts.voters.set()?.voters[..] else { return None };
-        let closed = self.closed_ports.get(&address_of(cx, voter))?;
-        (cx.now.since(closed.first) >= CLOSED_PORT_TIMEOUT).then_some(RecoveryCause::PortClosed)
+        // Both ports must be closed. A firewall can pretend that of either, and does so for UDP by
+        // default.
+        let addr = sole_voter(parts)?;
+        let Some((Reply::PortClosed, closed)) = self.replies.get(&addr) else { return None };
+        let is_closed =
+            now.since(closed.first) >= CLOSED_PORT_TIMEOUT && self.unreachable_at.contains_key(&addr);
+        is_closed.then_some(RecoveryCause::PortClosed)
     }
 
-    /// Returns a seed to ask whether it has seen the voters unlisted for longer. They take turns.
-    pub(super) fn next_member_to_consult(&self, parts: &ClusterParts<'_>) -> Option<SocketAddr> {
-        let cx = &parts.base.cx;
-        let seconds = usize::try_from(cx.now.since(self.unlisted_since?).as_secs()).ok()?;
-        let seeds = parts.base.members.seeds.other_addresses(cx);
-
-        let turn = (cx.config.me + seconds).checked_rem(seeds.len())?;
-        Some(seeds[turn])
-    }
-
-    /// Counts the agreements. Of all members that agree, the one with the newest catalog goes
-    /// ahead, and the higher address breaks a tie.
-    pub(super) fn count_agreements(&self, parts: &ClusterParts<'_>, cause: RecoveryCause) -> Agreement {
+    /// Returns the addresses whose reply may show a cause: that of a sole voter, and a seed that may
+    /// have seen the voters unlisted for longer. The seeds take turns.
+    pub(super) fn addresses_to_watch(
+        &self,
+        parts: &ClusterParts<'_>,
+        recover_after: Option<Duration>,
+    ) -> Vec<SocketAddr> {
         let LowerLayers { cx, members, .. } = &*parts.base;
-        let mut asked = members.seeds.other_addresses(cx);
-        // Besides the seeds, all members that respond are asked. An address with a closed port
-        // cannot reply, so it is not awaited.
-        if cause == RecoveryCause::PortClosed {
-            let peers = cx.others().filter(|server| members.is_up_and_responsive(*server));
-            asked.extend(peers.map(|server| cx.addr_of(server)));
-            asked.retain(|addr| !self.closed_ports.contains_key(addr));
-        }
+        let mut addresses = Vec::from_iter(sole_voter(parts));
 
-        let own_rank = (parts.replica.catalog_count(), cx.local_addr());
-        let mut awaited = Vec::new();
-        let mut has_second_member = false;
-        for addr in asked {
-            let Some(reply) = self.replies.get(&addr) else {
-                awaited.push(addr);
-                continue;
-            };
-            // A server that is no member yet will join whichever cluster results, so it is not
-            // asked to agree.
-            let Some(member) = reply.member else { continue };
-
-            if !member.agrees {
-                awaited.push(addr);
-            } else if (member.catalog_count, addr) > own_rank {
-                // That member outranks this one, so the bootstrap is left to it.
-                return Agreement::Awaited(vec![addr]);
-            } else {
-                has_second_member = true;
-            }
+        if let Some(since) = self.unlisted_since.filter(|_| recover_after.is_some()) {
+            let seeds = members.seeds.other_addresses(cx);
+            let turn = cx.config.me + cx.now.since(since).as_secs() as usize;
+            addresses.extend(turn.checked_rem(seeds.len()).map(|turn| seeds[turn]));
         }
-
-        // A closed port needs a second member that agrees. Otherwise this member alone would
-        // overrule the only voter, one against one.
-        if awaited.is_empty() && (has_second_member || cause != RecoveryCause::PortClosed) {
-            return Agreement::Complete;
-        }
-        awaited.truncate(MAX_POLLED_ADDRESSES);
-        Agreement::Awaited(awaited)
+        addresses
     }
 }
 
-fn address_of(cx: &Ctx, voter: &Voter) -> SocketAddr {
+fn sole_voter(parts: &ClusterParts<'_>) -> Option<SocketAddr> {
+    let [voter] = &parts.voters.set()?.voters[..] else { return None };
+    Some(address_of(&parts.base.cx, voter))
+}
+
+pub(super) fn address_of(cx: &Ctx, voter: &Voter) -> SocketAddr {
     cx.config.servers.with_id(&voter.name).map_or(voter.addr, |server| cx.addr_of(server))
 }
 

@@ -16,10 +16,10 @@ use std::time::Duration;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::node::leases::length::LeaseConditions;
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
+use crate::node::leases::length::LeaseConditions;
 use crate::node::membership::Membership;
 use crate::rules::lease::{LongestPromise, promise_duration, quarantine_duration};
 
@@ -56,7 +56,8 @@ impl NodeLeases {
     /// Extends the quarantine to cover `lease`, if an earlier generation may have promised that.
     pub(crate) fn extend_quarantine(&mut self, cx: &mut Ctx, lease: Duration) {
         let remaining = self.voter.quarantine_left(cx.now);
-        let may_predate_start = !self.is_quarantine_final && (!self.is_config_confirmed || !remaining.is_zero());
+        let may_predate_start =
+            !self.is_quarantine_final && (!self.is_config_confirmed || !remaining.is_zero());
         if may_predate_start && cx.started + quarantine_duration(lease) > cx.now + remaining {
             // The voter must assume that it has forgotten promises of this length at its start.
             self.voter.restart_quarantine(lease, cx.started);

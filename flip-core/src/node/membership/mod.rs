@@ -27,6 +27,7 @@ pub(crate) mod damping;
 mod departed;
 pub(crate) mod duplicate;
 pub(crate) mod feature_versions;
+mod former;
 mod frames;
 mod generations;
 mod greetings;
@@ -71,6 +72,7 @@ use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::cases::Case;
 use crate::node::membership::duplicate::DuplicateReport;
+use crate::node::membership::former::FormerMembers;
 use crate::node::membership::greetings::INITIAL_DISCOVERY_INTERVAL;
 use crate::node::membership::leaving::LeaveState;
 use crate::node::membership::probe_schedule::ProbeSchedule;
@@ -124,6 +126,7 @@ pub(crate) struct Membership {
     /// The queries by which this node finds out whether the cluster has removed it.
     pub(crate) removal: RemovalDetector,
     pub(crate) seeds: SeedDiscovery,
+    pub(crate) former: FormerMembers,
     /// Reports that an older daemon has this server's id, by the member that sent the report.
     duplicate_reports: BTreeMap<usize, DuplicateReport>,
     /// The voter sets of this process's earlier configs.
@@ -158,6 +161,7 @@ impl Membership {
             leaving: None,
             removal: RemovalDetector::new(seed),
             seeds: SeedDiscovery::default(),
+            former: FormerMembers::default(),
             duplicate_reports: BTreeMap::new(),
             former_voter_sets: FormerVoterSets::default(),
             reassigned: ReassignedShortIds::default(),
@@ -191,6 +195,7 @@ impl Membership {
             leaving,
             removal: _,
             seeds: _,
+            former: _,
             duplicate_reports,
             former_voter_sets: _,
             reassigned: _,

@@ -35,7 +35,7 @@ pub(crate) struct SeedDiscovery {
     may_bootstrap: bool,
     lookups: BTreeMap<String, SeedLookup>,
     /// True while too few voters answer, in a member that may go on without them once DNS no longer
-    /// lists them (`recover_after`). `node::discovery::recovery` sets it.
+    /// lists them (`recover_after`). `node::discovery::gate` sets it.
     pub(crate) is_needed_for_recovery: bool,
 }
 
@@ -44,6 +44,7 @@ struct SeedLookup {
     /// The last answer. A failed lookup does not change it.
     addresses: Vec<IpAddr>,
     has_failed: bool,
+    answered_at: Time,
     /// When the next lookup begins; none while a lookup is under way.
     due: Option<Time>,
 }
@@ -68,6 +69,16 @@ impl SeedDiscovery {
     pub(crate) fn is_dns_current(&self) -> bool {
         !self.lookups.is_empty()
             && self.lookups.values().all(|lookup| !lookup.has_failed && !lookup.addresses.is_empty())
+    }
+
+    /// Returns whether each name has been resolved at this time or later.
+    pub(crate) fn is_resolved_since(&self, since: Time) -> bool {
+        self.lookups.values().all(|lookup| lookup.answered_at >= since)
+    }
+
+    /// Returns whether each name has been looked up, with or without success.
+    pub(crate) fn has_looked_up_all(&self) -> bool {
+        self.lookups.values().all(|lookup| lookup.has_failed || !lookup.addresses.is_empty())
     }
 
     /// Returns the addresses of the seeds in this node's address family, without its own.
@@ -108,6 +119,7 @@ impl SeedDiscovery {
 
         if let Ok(addresses) = result {
             lookup.addresses.clone_from(addresses);
+            lookup.answered_at = cx.now;
             // The channel looks for missing servers at these addresses too.
             cx.channel.addresses.current_seeds = self.addresses();
         }

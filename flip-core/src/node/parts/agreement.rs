@@ -12,7 +12,7 @@ use crate::node::parts::NodeParts;
 impl NodeParts {
     /// Takes the steps of the agreement that are due, and hands each new set to the other parts.
     pub(super) fn advance_voter_agreement(&mut self) {
-        let Self { base, items, replica, voters, .. } = self;
+        let Self { base, items, replica, voters, discovery, .. } = self;
         let Some(voters) = voters else { return };
         // `is_due` says that something has happened since the last `advance`, which clears the
         // flag. A step is also needed when this voter has to store a higher *ceiling*, the limit up
@@ -23,6 +23,7 @@ impl NodeParts {
                 replica.apply_voters(base, items, voting);
             }
             voters.advance(base, replica);
+            discovery.advance_forces(&mut ClusterParts { base, replica, voters });
         }
     }
 

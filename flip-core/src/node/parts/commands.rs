@@ -9,6 +9,7 @@ use crate::base::event::Event;
 use crate::base::limits;
 use crate::catalog::MergeScope;
 use crate::io::Command;
+use crate::node::discovery::ClusterParts;
 use crate::node::gossip::script_facts::ScriptFactUpdate;
 use crate::node::items::base::LowerLayers;
 use crate::node::parts::NodeParts;
@@ -17,7 +18,7 @@ use crate::node::replica::requester::Requester;
 impl NodeParts {
     /// Runs a command and answers it. Key changes and edits are answered later, by their parts.
     pub(super) fn on_command(&mut self, request: u64, command: &Command) {
-        let Self { base, items, replica, .. } = self;
+        let Self { base, items, .. } = self;
         let LowerLayers { cx, members, gossip, .. } = base;
         let (plain, force) = command.split_force();
 
@@ -57,24 +58,36 @@ impl NodeParts {
             | Command::KeyRemove { .. } => {
                 return gossip.on_key_command(cx, members, request, plain, force);
             }
-            Command::File { .. } => {
-                return replica.on_file_command(
-                    base,
-                    Requester::Command(request),
-                    command,
-                    MergeScope::Changes,
-                );
-            }
             // `split_force` has removed every `ByForce`, so that pattern only completes the match.
             // The replica gets the original command, from which it reads `force` itself.
-            Command::Edit { .. } | Command::ByForce(_) => {
-                return replica.on_edit_command(base, Requester::Command(request), command);
+            Command::File { .. } | Command::Edit { .. } | Command::ByForce(_) => {
+                return self.on_catalog_command(request, command, MergeScope::Changes);
             }
         };
 
         // The items react to the command, for example to a drain, before the answer goes out.
         items.apply_pending_changes(base);
         base.cx.complete_command(request, result);
+    }
+
+    /// Passes an edit or a config file to the replica. One that may force a quorum has to pass the
+    /// gate first.
+    pub(super) fn on_catalog_command(&mut self, request: u64, command: &Command, scope: MergeScope) {
+        let Self { base, replica, voters, discovery, .. } = self;
+        if let Some(voters) = voters
+            && discovery.take_forced_command(&ClusterParts { base, replica, voters }, request, command, scope)
+        {
+            return self.schedule_voter_agreement();
+        }
+        replica.on_command(base, Requester::Command(request), command, scope);
+    }
+
+    pub(super) fn on_force_quorum(&mut self, request: u64) {
+        if self.voters.is_none() {
+            return self.base.cx.complete_command(request, Err("this node has no voter set".into()));
+        }
+        self.discovery.on_force_quorum(request, self.base.cx.now);
+        self.schedule_voter_agreement();
     }
 
     /// Begins to stop this node in order.

@@ -86,11 +86,6 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns whether the voters in this server's own config file were changed before this start.
-    pub(crate) fn has_edited_voters(&self) -> bool {
-        self.replica.catalog.has_edited_voters
-    }
-
     /// Returns whether an edit has given or taken a vote, or has removed a server. The config's
     /// list may then lack servers that still vote, so a node without a voter set asks all members
     /// for theirs before it founds one.
@@ -103,13 +98,18 @@ impl ReplicaManager {
         })
     }
 
-    pub(crate) fn has_forced_change(&self) -> bool {
-        self.replica.agreement.is_forced
-    }
-
-    /// Returns whether an edit with `--force` has changed the goal since the last call.
+    /// Returns true once after an edit with `--force` has changed the goal.
     pub(crate) fn take_forced_change(&mut self) -> bool {
         std::mem::take(&mut self.replica.agreement.is_forced)
+    }
+
+    /// Returns true once if this server has started with a file that deletes voters.
+    pub(crate) fn take_deleted_voters(&mut self) -> bool {
+        std::mem::take(&mut self.replica.catalog.has_deleted_voters)
+    }
+
+    pub(crate) const fn has_forced_change(&self) -> bool {
+        self.replica.agreement.is_forced || self.replica.catalog.has_deleted_voters
     }
 
     /// Returns whether this disk has everything that a server's catalog had at the time `since`. If

@@ -6,7 +6,7 @@
 //! majority of the voters has stored these entries.
 
 use crate::base::limits;
-use crate::catalog::{FileLayer, LocalSettings, ResolvedScript};
+use crate::catalog::{FileLayer, LocalSettings, MergeScope, ResolvedScript};
 use crate::config::{ConfigSource, Severity};
 use crate::interface::{CommandFailure, FailureKind, NodeOutput};
 use crate::io::Command;
@@ -19,6 +19,20 @@ use crate::node::replica::{
 };
 
 impl ReplicaManager {
+    /// Handles a command with edits or with a config file. `scope` says how much of a file counts.
+    pub(crate) fn on_command(
+        &mut self,
+        base: &mut LowerLayers,
+        requester: Requester,
+        command: &Command,
+        scope: MergeScope,
+    ) {
+        match (command.split_force().0, scope) {
+            (Command::Edit { .. }, MergeScope::Changes) => self.on_edit_command(base, requester, command),
+            _ => self.on_file_command(base, requester, command, scope),
+        }
+    }
+
     /// Queues the edits or the config file of a command, or refuses them. A forced command does not
     /// wait for unreachable servers. It is also accepted if the catalog is incomplete
     /// (`check_editable`), or if some member's release cannot read the change (`check_supported`).

@@ -20,12 +20,12 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::{POLL_INTERVAL, VoterAgreement};
-use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, is_quorum};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::rules::voters::gate::{Tally, Warrant};
 use crate::rules::voters::paxos::Proposer;
 use crate::wire::voters::{Acceptor, Instance, Proposal, ProposalNumber, VoterMessage, VoterSource};
 
@@ -278,6 +278,10 @@ impl VoterAgreement {
             return is_quorum(&set.voters, answer);
         }
         let answers = cx.config.voters.iter().filter_map(|founder| answer(&cx.config.servers[*founder].id));
-        answers.count() >= majority(cx.config.voters.len())
+        Warrant::FixedSeeds.is_carried(Tally {
+            asked: cx.config.voters.len(),
+            agreed: answers.count(),
+            dead: 0,
+        })
     }
 }

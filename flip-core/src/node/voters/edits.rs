@@ -6,17 +6,14 @@
 //! set has both its own `voters` and the former ones, and `all_voters` returns both.
 //!
 //! - `finish_edits` answers the operator's command once the goal is reached.
-//! - `found_anew_if_forced` handles `--force` while the voters cannot agree. It bypasses Paxos, and
-//!   starts a new *founding* (a bootstrap) with the intended voters.
+//! - `forced_voters` names the voters with which `--force` goes on if the present ones cannot agree.
 //!
 //! Numbers such as V10 are the rules in `rules::voters`.
 
 use super::VoterAgreement;
-use crate::base::limits;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::node::replica::agreement::VoterChangeProgress;
-use crate::wire::voters::VoterSource;
 
 impl VoterAgreement {
     /// Answers the edits that wait for a change of the voters, and copies the voters into the
@@ -69,48 +66,16 @@ impl VoterAgreement {
         replica.answer_voter_edits(base, progress);
     }
 
-    /// Founds anew with the voters of the config, if the present voters cannot agree and the
-    /// operator has given permission (V10). There are two ways to give it: an edit with `--force`,
-    /// or a start of this server with a config file that names other voters than before.
-    pub(super) fn found_anew_if_forced(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
-        let now = base.cx.now;
-        // Right after its start, this node has not heard the voters that are up.
-        if !base.members.is_discovery_done(&base.cx, now) {
-            return;
-        }
+    /// Returns the servers that the catalog asks for as voters, if the present voters cannot agree
+    /// on that change themselves.
+    pub(crate) fn forced_voters(&self, base: &LowerLayers, replica: &ReplicaManager) -> Option<Vec<usize>> {
+        let set = self.set().filter(|set| !self.may_have_joint_quorum(base, set))?;
+        let intended = replica.intended_voters(set, self.goal.as_ref()?);
 
-        if replica.take_forced_change() {
-            // The voters may have fallen silent only a moment ago, so the permission lasts until
-            // this node has had the time to notice.
-            self.forced_until = now + limits::PROPOSAL_TTL;
-        }
-
-        // An edited file gives the permission only once, in the first call that gets here.
-        let is_allowed = self.has_edited_voters_in_file || now < self.forced_until;
-        self.has_edited_voters_in_file = false;
-        if !is_allowed {
-            return;
-        }
-        let Some(set) = self.set() else { return };
-        // While both the present and the former voters may have a quorum, Paxos can make the
-        // change.
-        if self.may_have_joint_quorum(base, set) {
-            return;
-        }
-
-        let Some(goal) = &self.goal else { return };
-        let intended = replica.intended_voters(set, goal);
         let differs = set.all_voters().any(|voter| !intended.contains(&voter.name))
             || intended.iter().any(|name| !set.involves(name));
         let servers: Vec<_> =
             intended.iter().filter_map(|name| base.cx.config.servers.with_id(name)).collect();
-
-        if differs && !servers.is_empty() {
-            let set = self.first_set_with(&mut base.cx, &servers, Some(set.founding));
-            // The permission is used up.
-            self.forced_until = now;
-            self.change_source(base, VoterSource::Member(set));
-            self.broadcast_set(base);
-        }
+        (differs && !servers.is_empty()).then_some(servers)
     }
 }

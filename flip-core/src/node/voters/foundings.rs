@@ -5,7 +5,7 @@
 //!
 //! - If two clusters meet, one of them *yields*: its members adopt the other's set (`adopt_set`,
 //!   rule V18 in `rules::voters`).
-//! - If the quorum is lost for good, a member founds anew with itself as the only voter (V19).
+//! - If the quorum is lost for good, a member founds the cluster anew (V10).
 //!
 //! A forced or recovered founding *replaces* the earlier one, and has the same `root`. Foundings
 //! with different roots are unrelated clusters. A *disk* is the random id of a server's state dir,
@@ -104,20 +104,19 @@ impl VoterAgreement {
         }
     }
 
-    /// Founds the cluster anew with this server as its only voter. Later changes of the set give
-    /// votes to the other members.
-    pub(crate) fn found_anew_as_sole_voter(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
-        let me = base.cx.config.me;
+    /// Begins a founding with these voters, in place of the present one. Only the gate calls this
+    /// (V10).
+    pub(crate) fn found_anew(&mut self, base: &mut LowerLayers, voters: &[usize]) {
         let replaced = self.set().map(|set| set.founding);
-        let set = self.first_set_with(&mut base.cx, &[me], replaced);
+        let set = self.first_set_with(&mut base.cx, voters, replaced);
 
-        // Any evidence that this server was removed is void in the new founding.
-        base.members.forget_removal(&mut base.cx);
         // A set that was chosen without this node's knowledge may have granted leases, so nothing
         // new is granted until those have expired.
         base.leases.voter_set_changed(&base.cx.config, base.cx.now);
-        replica.trust_own_catalog(base);
         self.change_source(base, VoterSource::Member(set));
+        // The other voters have yet to hear of the set. Until then, it must not yield for lack of a
+        // majority.
+        self.note_reported_majority(base);
         self.broadcast_set(base);
     }
 

@@ -86,17 +86,12 @@ pub(crate) struct VoterAgreement {
     listens_until: Time,
     /// Until when this node founds no cluster, because an existing one has answered.
     founding_postponed_until: Time,
-    /// Until when an operator's `--force` allows a founding without a quorum (V10).
-    forced_until: Time,
     /// Until when this node believes another member's report that its set has a majority (V18).
     majority_reported_until: Time,
     /// The founding of the last cluster that was reported as having to yield to this one.
     last_rival: Option<u64>,
     /// When a restarted server checks whether it is the only voter, in `renumber_after_restart`.
     renumber_at: Option<Time>,
-    /// True if this server started with a config file that names other voters than before, until
-    /// `found_anew_if_forced` has acted on that (V10).
-    has_edited_voters_in_file: bool,
     /// True if the disk id was drawn in this run, and no set has named it yet. Such a disk has
     /// granted nothing, so `switching` may skip the quarantine.
     has_unused_disk: bool,
@@ -121,7 +116,7 @@ pub(crate) struct VoterAgreement {
 
 impl VoterAgreement {
     /// Starts from the state on the disk. A damaged state counts as a lost disk.
-    pub(crate) fn new(base: &mut LowerLayers, replica: &ReplicaManager, stored: &StoredVoterState) -> Self {
+    pub(crate) fn new(base: &mut LowerLayers, stored: &StoredVoterState) -> Self {
         let (stored, source) = match stored {
             StoredVoterState::Empty => (None, VoterSource::Unfounded),
             StoredVoterState::OlderRelease => (None, VoterSource::Legacy { abandoned: None }),
@@ -154,11 +149,9 @@ impl VoterAgreement {
             promises_end: Time::ZERO,
             listens_until,
             founding_postponed_until: Time::ZERO,
-            forced_until: Time::ZERO,
             majority_reported_until: Time::ZERO,
             last_rival: None,
             renumber_at,
-            has_edited_voters_in_file: replica.has_edited_voters(),
             has_unused_disk,
             announced: None,
             poll_at: Time::ZERO,
@@ -180,7 +173,6 @@ impl VoterAgreement {
         self.refresh_goal(base, replica);
 
         self.settle_if_due(base, replica);
-        self.found_anew_if_forced(base, replica);
         self.renumber_after_restart(base);
         let is_proposing = self.propose(base, replica);
         self.finish_edits(base, replica);
@@ -232,16 +224,20 @@ impl VoterAgreement {
     /// be looked at again soon.
     fn needs_polling(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
         self.set().is_some_and(|set| !set.is_settled())
-            || self.has_edited_voters_in_file
             || replica.has_forced_change()
-            || base.cx.now < self.earliest_founding().max(self.forced_until)
-            || !self.writer.has_stored(&self.state)
+            || base.cx.now < self.earliest_founding()
+            || !self.is_stored()
             || replica.awaits_voters()
             || base.cx.config.my().retired
     }
 
     pub(crate) const fn set(&self) -> Option<&VoterSet> {
         self.state.source.set()
+    }
+
+    /// Returns whether this node's set is on its disk.
+    pub(crate) fn is_stored(&self) -> bool {
+        self.writer.has_stored(&self.state)
     }
 
     /// Returns whether this node takes its voters from the config, as older releases do.

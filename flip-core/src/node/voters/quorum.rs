@@ -13,6 +13,7 @@
 
 use super::VoterAgreement;
 use crate::base::quorum::majority;
+use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, Voter, VoterSet, is_majority, is_quorum};
 use crate::node::items::base::LowerLayers;
 use crate::wire::voters::VoterStatus;
@@ -26,6 +27,23 @@ impl VoterAgreement {
     /// Returns whether the voters that answer now are a quorum.
     pub(crate) fn can_agree(&self, base: &LowerLayers) -> bool {
         self.could_agree_if_running(base, |_| false)
+    }
+
+    /// Returns whether a quorum has answered pings that were sent at `since` or later.
+    pub(crate) fn has_quorum_answered(&self, base: &LowerLayers, since: Time) -> bool {
+        let LowerLayers { cx, members, .. } = base;
+        let has_answered =
+            |server: usize| server == cx.config.me || members.last_proven_alive(server) >= Some(since);
+        let Some(set) = self.set() else {
+            let answered = cx.config.voters.iter().filter(|voter| has_answered(**voter));
+            return answered.count() >= majority(cx.config.voters.len());
+        };
+
+        let answer = |name: &str| {
+            let server = cx.config.servers.with_id(name)?;
+            self.live_disk(base, name).filter(|_| has_answered(server))
+        };
+        std::iter::once(&set.voters).chain(&set.former).all(|voters| is_quorum(voters, answer))
     }
 
     /// Returns whether the voters could agree if the silent ones for which `may_run` is true

@@ -33,7 +33,7 @@
 //! | V7 no pause | A holder keeps its deadline and its grants when it learns of a set. | `node::leases` |
 //! | V8 all names | For V2 and V6, answers from all voters are a quorum too, even if some have lost their disks. So a pair can replace a lost disk. | `base::voter_set` |
 //! | V9 founding | After listening for a cluster, a majority of the config's voters chooses the first set. If the config has only seeds (addresses at which to look for the cluster), the seeds first choose these founders. After a removal or an edit of a vote, all members must first report that they have no set. | `node::voters`, `rules::join::bootstrap` |
-//! | V10 force | Without a quorum, `--force` or an edited file starts a new founding, which prevails over the old one. | `node::voters` |
+//! | V10 gate | A founding needs a vote of the seeds. A first start, a force and a recovery differ in who may be left out. | [`gate`], `node::discovery::gate` |
 //! | V11 tokens | A holder begins with a fencing token that a quorum has accepted as the highest for the item. | `rules::lease::token` |
 //! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter. Spares are spread over zones or subnets. | [`goal`], [`spread`] |
 //! | V13 hand-over | A removed voter stays until a set without it is settled. Spares replace voters that are down, and with `forget_after` those that stop. | [`handover`] |
@@ -42,7 +42,7 @@
 //! | V16 answers | An answer counts only for the request whose number it repeats. | `node::replica::exchange` |
 //! | V17 upgrade | While a member runs an older release, the voters are those that the config lists (R9 in `guarantees.md`). The catalog has a copy of the voters for that. | `node::voters` |
 //! | V18 split brain | Of two clusters that meet, one takes the other's set, and joins with its items. Holders draw tokens above those of both. | [`split_brain`], `node::discovery` |
-//! | V19 recovery | A program that embeds flip starts a new founding if the missing voters are gone: the program says so, DNS no longer lists them, or the only voter's port is closed. | `node::discovery::recovery` |
+//! | V19 recovery | A program that embeds flip goes to the gate by itself if DNS no longer lists the missing voters, or the only voter's port is closed. | `node::discovery::outage` |
 //!
 //! These rules keep two servers from having the lease of one item while the voters change. Each
 //! claimant needs a majority of its own set, and of the previous set too while the two are joint:
@@ -53,6 +53,7 @@
 //! - Otherwise, the set after that of the older claimant has been settled. So a majority of the
 //!   older set refuses that claimant (V5), and the promises that it made before are over (V6).
 
+pub(crate) mod gate;
 pub(crate) mod goal;
 pub(crate) mod handover;
 pub(crate) mod paxos;

@@ -40,8 +40,16 @@ pub(super) struct Connection {
     from: usize,
     run: u64,
     to: SocketAddr,
-    /// The id that a life cycle has given it; none for that of a node.
-    exchange: Option<u64>,
+    purpose: ConnectionPurpose,
+}
+
+/// The output that has asked for a connection.
+#[derive(Clone, Copy)]
+pub(super) enum ConnectionPurpose {
+    /// That of a life cycle, with its id.
+    Exchange(u64),
+    Stream,
+    Poll,
 }
 
 impl Fleet {
@@ -106,8 +114,8 @@ impl Fleet {
         }
     }
 
-    pub(super) fn connect(&mut self, from: usize, to: SocketAddr, exchange: Option<u64>, data: Vec<u8>) {
-        let connection = Connection { from, run: self.machines[from].run, to, exchange };
+    pub(super) fn connect(&mut self, from: usize, to: SocketAddr, purpose: ConnectionPurpose, data: Vec<u8>) {
+        let connection = Connection { from, run: self.machines[from].run, to, purpose };
         let Some(to) = self.machine_at(to) else {
             let error = ExchangeError::Unreachable("no route to host".into());
             return self.finish(connection, ARP_TIMEOUT, Err(error));
@@ -162,9 +170,16 @@ impl Fleet {
     }
 
     pub(super) fn on_reply(&mut self, connection: Connection, result: Result<Vec<u8>, ExchangeError>) {
-        let Connection { from, to, exchange, .. } = connection;
-        if let Some(id) = exchange {
-            return self.feed_lifecycle(from, LifecycleInput::Response { id, result });
+        let Connection { from, to, purpose, .. } = connection;
+        match (purpose, &result) {
+            (ConnectionPurpose::Exchange(id), _) => {
+                return self.feed_lifecycle(from, LifecycleInput::Response { id, result });
+            }
+            (ConnectionPurpose::Poll, Err(ExchangeError::ConnectionRefused(_))) => {
+                return self.feed(from, NodeInput::PortClosed { addr: to });
+            }
+            (ConnectionPurpose::Poll, Err(_)) => return,
+            (ConnectionPurpose::Poll | ConnectionPurpose::Stream, _) => {}
         }
 
         let fault = match result {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
+use super::network::ConnectionPurpose;
 use super::program::DECLARATION_REQUEST;
 use super::{Exit, Fleet, Observation, ObservedHook, RunEvent};
 use crate::base::event::Event;
@@ -41,7 +42,8 @@ impl Fleet {
     fn on_output(&mut self, at: usize, output: NodeOutput) {
         match output {
             NodeOutput::Datagram { to, data } => self.send_datagram(at, to, data),
-            NodeOutput::Stream { to, data } => self.connect(at, to, None, data),
+            NodeOutput::Stream { to, data } => self.connect(at, to, ConnectionPurpose::Stream, data),
+            NodeOutput::Poll { to, data } => self.connect(at, to, ConnectionPurpose::Poll, data),
             NodeOutput::StreamReply { data, .. } => self.reply(Ok(data)),
             NodeOutput::Lookup { name } => self.look_up(at, name),
             NodeOutput::Store(write) => self.store(at, write),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use rand::RngExt;
 
 use super::disk::{DISK_FULL, Disk};
+use super::network::ConnectionPurpose;
 use super::{Exit, Fleet, Observation, RunEvent};
 use crate::catalog::{self, Catalog};
 use crate::config::{self, ClusterKey, ConfigOverrides, ConfigSource};
@@ -158,7 +159,9 @@ impl Fleet {
                 let delay = self.latency();
                 self.schedule_in_run(at, delay, RunEvent::Resolved { id, result });
             }
-            LifecycleOutput::Exchange { id, to, data } => self.connect(at, to, Some(id), data),
+            LifecycleOutput::Exchange { id, to, data } => {
+                self.connect(at, to, ConnectionPurpose::Exchange(id), data)
+            }
             LifecycleOutput::Reply { data } => self.reply(Ok(data)),
             LifecycleOutput::ReceiveDatagram => startup.awaits_datagram = true,
             LifecycleOutput::AcceptConnections => startup.accepts_connections = true,

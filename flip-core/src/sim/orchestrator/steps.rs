@@ -302,7 +302,7 @@ impl Orchestrator {
     }
 
     fn waits_for_gone_voters(&self, member: &Machine) -> bool {
-        let Some(Alert::NoQuorum { missing }) = &member.last_alert else { return false };
+        let Some(Alert::NoQuorum { missing, .. }) = &member.last_alert else { return false };
         let runs = |voter: &Voter| {
             let mut running = self.fleet.machines.iter().filter(|machine| machine.node.is_some());
             running.any(|machine| machine.name == voter.name && machine.disk_id() == voter.disk)

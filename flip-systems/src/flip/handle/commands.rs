@@ -5,7 +5,7 @@
 
 use flip_core::Command;
 use flip_core::catalog::Edit;
-use flip_core::internal::CommandFailure;
+use flip_core::internal::{CommandFailure, NodeInput};
 use flip_runtime::driver::CommandError;
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -53,6 +53,13 @@ impl Handle {
         let (reply, response) = oneshot::channel();
         self.send(move |event_loop, driver| event_loop.replace_config(driver, command, reply)).await;
         response.await.map_err(|_| CommandError::Ended)?
+    }
+
+    /// Lets the forced command that follows go without the seeds that do not answer.
+    #[doc(hidden)]
+    pub async fn vouch_for_seeds(&self) {
+        tracing::info!("asked to force the quorum without the seeds");
+        self.send(|event_loop, driver| driver.deliver(event_loop, NodeInput::VouchForSeeds)).await;
     }
 
     /// Moves all items away from a server, in planned moves, until [`Handle::undrain`].

@@ -65,6 +65,7 @@ impl ReplicaManager {
         cx.channel.reindex(index_map, old, &config, is_heard);
         cx.timers.set_earlier(NodeTimer::PathReport, cx.now + PATH_REPORT_INTERVAL);
 
+        members.note_former_members(cx, old, index_map);
         members.reindex(cx, index_map);
         // A *ballot* is a vote that a server is down. Ballots are counted against one voter set, so
         // those for the old set are dropped.

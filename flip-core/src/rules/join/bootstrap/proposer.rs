@@ -25,8 +25,10 @@ use std::net::{IpAddr, SocketAddr};
 use rand::{RngExt, seq::IndexedRandom};
 
 use super::{Bootstrap, BootstrapStep};
-use crate::base::{hash::shuffle_key, quorum::majority};
+use crate::base::hash::shuffle_key;
+use crate::base::quorum::majority;
 use crate::catalog::{Catalog, FileLayer};
+use crate::rules::voters::gate::{Tally, Warrant};
 use crate::wire::bootstrap::{Founder, SeedMessage, SeedVote};
 use crate::wire::join::JoinDirection::{Answer, Question};
 use crate::wire::voters::ProposalNumber;
@@ -146,7 +148,7 @@ impl<'a> Bootstrap<'a> {
             ))
         } else if seeds < expect {
             Some(format!("found {seeds} of {expect} expected seeds in `join`"))
-        } else if waiting.len() < self.quorum() {
+        } else if !self.is_quorum(waiting.len()) {
             let absent: Vec<_> = self.seeds.iter().filter(|seed| !waiting.contains_key(seed)).collect();
             Some(format!("waiting for seeds: no answer from {absent:?}"))
         } else if !self.has_answered_itself(waiting) {
@@ -163,7 +165,7 @@ impl<'a> Bootstrap<'a> {
         let votes = waiting.values().map(|response| &response.vote);
         let agreeing = votes
             .filter(|vote| vote.promised == promised && (accepted.is_none() || vote.accepted == accepted));
-        if agreeing.clone().count() < self.quorum() {
+        if !self.is_quorum(agreeing.clone().count()) {
             return BootstrapStep::Wait("choosing the initial voters".into());
         }
 
@@ -179,14 +181,12 @@ impl<'a> Bootstrap<'a> {
         self.request_votes(SeedVote { promised, accepted: Some((promised, founders)) }, session_ids(waiting))
     }
 
-    /// Returns how many seeds must agree. If `join` lists only IP addresses, all servers see the
-    /// same seeds, and a majority is enough. A DNS name may show each server only some of the
-    /// seeds, so that two majorities need not overlap. Then all seeds must agree, except for a
-    /// minority that has been silent for long (`dead`).
-    fn quorum(&self) -> usize {
+    /// Returns whether it is enough if so many seeds agree.
+    fn is_quorum(&self, agreed: usize) -> bool {
         let has_only_ip_seeds = self.file.members.iter().all(|seed| seed.host.parse::<IpAddr>().is_ok());
-        let awaited = if has_only_ip_seeds { 0 } else { self.seeds.difference(&self.dead).count() };
-        awaited.max(majority(self.seeds.len()))
+        let warrant = if has_only_ip_seeds { Warrant::FixedSeeds } else { Warrant::DnsSeeds };
+        let dead = self.seeds.intersection(&self.dead).count();
+        warrant.is_carried(Tally { asked: self.seeds.len(), agreed, dead })
     }
 
     /// Returns as many of the waiting seeds as are expected. They are picked by a hash of their

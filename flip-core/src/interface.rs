@@ -338,8 +338,6 @@ pub enum StopReason {
     Left,
     /// The cluster's config no longer names it.
     Removed,
-    /// `forget_after` has removed it while it was away, so it joins again.
-    Forgotten,
     /// The node at this address has the same id.
     Duplicate(SocketAddr),
 }

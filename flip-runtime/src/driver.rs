@@ -50,8 +50,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum Exit {
     /// The node has released its items, and sent its leave message.
     Left,
-    /// Like `Left`, because the cluster removed this server while it was away (`forget_after`). The
-    /// caller should start a node that joins again.
+    /// No longer returned: a node that `forget_after` has removed joins again by itself.
     Forgotten,
     /// The application has called [`Driver::abort`].
     Aborted,
@@ -462,7 +461,6 @@ impl Driver {
     fn on_stopped(&mut self, reason: StopReason) {
         self.exit = match reason {
             StopReason::Left | StopReason::Removed => self.exit.or(Some(Exit::Left)),
-            StopReason::Forgotten => self.exit.or(Some(Exit::Forgotten)),
             StopReason::Duplicate(other) => Some(Exit::Duplicate(other)),
         };
     }

@@ -93,12 +93,6 @@ impl StartingServer {
         &self.server
     }
 
-    /// Uses this catalog as if it had been read from the state dir. It is for a process that joins
-    /// again after the cluster has forgotten it, and still has the catalog of its last node.
-    pub fn continue_from(&mut self, catalog: Catalog) {
-        self.server.stored.catalog = Some(catalog);
-    }
-
     /// Resumes, joins or bootstraps, and returns when the node can start.
     ///
     /// # Errors

@@ -339,7 +339,7 @@ impl Daemon {
             Ok(NodeExit::Left | NodeExit::Aborted) => {
                 recorder.record_shutdown();
                 api.wait_for_in_flight_changes().await;
-                stop_outcome(&node, new_id.get())
+                stop_outcome(new_id.get())
             }
             Err(error @ Error::Refused { .. }) => {
                 Err(Failure { code: EXIT_DUPLICATE_DAEMON, error: error.into() })
@@ -386,14 +386,10 @@ async fn reap_orphans() {
 }
 
 /// Returns the outcome for a node that has stopped normally. A server that was renamed (`new_id`)
-/// or removed for being away too long should run again. So it exits with an error, which makes a
-/// service manager restart the daemon.
-fn stop_outcome(node: &Handle, new_id: Option<&String>) -> Outcome {
+/// should run again. So it exits with an error, which makes a service manager restart the daemon.
+fn stop_outcome(new_id: Option<&String>) -> Outcome {
     if let Some(id) = new_id {
         return Err(anyhow!("this server was renamed to {id}; restart it").into());
-    }
-    if node.was_forgotten() {
-        return Err(anyhow!("this server was removed by `forget_after`; restart it").into());
     }
     Ok(ExitCode::SUCCESS)
 }

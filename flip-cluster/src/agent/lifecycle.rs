@@ -4,22 +4,17 @@
 //! 2. It loads the state dir, if there is one.
 //! 3. It gets into the cluster, by flip-runtime's `StartingServer`.
 //! 4. It creates a node, and runs the event loop until that node stops.
-//!
-//! The cluster *forgets* a member that has been dead for a while. If that member was only cut off
-//! or paused, its node stops when it learns of that, and the member begins again at step 2.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use flip_core::Node;
-use flip_core::catalog::Catalog;
 use flip_core::internal::{ServerFile, WaitReason};
 use flip_runtime::driver::{Driver, Exit};
 use flip_runtime::environment::{Endpoint, Sockets};
 use flip_runtime::internal::{EnterError, LifecycleHost, RestoredNode, StartingServer};
 use flip_runtime::net::udp::RECV_BUFFER_SIZE;
 use flip_runtime::state::StateDir;
-use serde_json::json;
 use tracing::Instrument as _;
 
 use super::{Agent, Settings, ports};
@@ -28,81 +23,53 @@ use crate::error::{Error, ErrorKind};
 /// Runs a member until it leaves, is aborted or fails.
 pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Error> {
     let mut endpoint = ports::bind(&settings).await?;
-    let mut file = settings.server_file(endpoint.addr)?;
+    let file = settings.server_file(endpoint.addr)?;
     let id = file.local.id.clone();
-    let mut last_catalog = None;
 
-    loop {
-        let server = load(&settings, file.clone(), last_catalog.take())?;
-        let RestoredNode { setup, store } = tokio::select! {
-            biased;
-            _ = agent.leave.changed() => return Ok(()),
-            restored = enter(server, &mut endpoint) => restored?,
-        };
+    let server = load(&settings, file)?;
+    let RestoredNode { setup, store } = tokio::select! {
+        biased;
+        _ = agent.leave.changed() => return Ok(()),
+        restored = enter(server, &mut endpoint) => restored?,
+    };
 
-        // Datagrams that came while the member was joining are dropped, because they are not for
-        // the node. Members send them to each seed (an address at which they expect a member) that
-        // is not up, only to show that their cluster exists.
-        while endpoint.sockets.try_recv(&mut [0; RECV_BUFFER_SIZE]).is_some() {}
+    // Datagrams that came while the member was joining are dropped, because they are not for the
+    // node. Members send them to each seed (an address at which they expect a member) that is not
+    // up, only to show that their cluster exists.
+    while endpoint.sockets.try_recv(&mut [0; RECV_BUFFER_SIZE]).is_some() {}
 
-        settings.warn_if_ignored(&setup.config);
-        let node = Node::restore(setup, endpoint.env.now());
-        let mut driver = Driver::with_store(node, store, Arc::clone(&endpoint.env), endpoint.sockets);
+    settings.warn_if_ignored(&setup.config);
+    let node = Node::restore(setup, endpoint.env.now());
+    let mut driver = Driver::with_store(node, store, endpoint.env, endpoint.sockets);
 
-        agent.attach(&mut driver);
-        let exit = driver.drive(&mut agent).instrument(tracing::info_span!("flip", member = id)).await;
-        agent.detach(&driver.node);
-        let unfinished = std::mem::take(&mut agent.unfinished).into_error();
+    agent.attach(&mut driver);
+    let exit = driver.drive(&mut agent).instrument(tracing::info_span!("flip", member = id)).await;
+    agent.detach(&driver.node);
+    let unfinished = std::mem::take(&mut agent.unfinished).into_error();
 
-        let error = match exit.map_err(Error::io)? {
-            Exit::Left => return unfinished.map_or(Ok(()), Err),
-            Exit::Aborted => return Ok(()),
-            Exit::Late => {
-                Error::new(ErrorKind::TimedOut, "left the cluster before all items were handed over")
-            }
-            Exit::Duplicate(other) => Error::new(
-                ErrorKind::Conflict,
-                format!("the member at {other} has the id {id} too; set `id`"),
-            ),
-            Exit::Forgotten => {
-                tracing::warn!("the cluster has forgotten this member while it was away; joining again");
-                // The program does not declare its systems again, so the new entry of this member
-                // has to list them.
-                file.entry.get_or_insert_default().insert("systems".into(), json!(served_systems(&agent)));
-                last_catalog = driver.node.catalog().cloned();
-                endpoint.sockets = driver.sockets;
-                continue;
-            }
-        };
-        tracing::error!("{error}");
-        return Err(error);
-    }
+    let error = match exit.map_err(Error::io)? {
+        Exit::Left | Exit::Forgotten => return unfinished.map_or(Ok(()), Err),
+        Exit::Aborted => return Ok(()),
+        Exit::Late => Error::new(ErrorKind::TimedOut, "left the cluster before all items were handed over"),
+        Exit::Duplicate(other) => {
+            Error::new(ErrorKind::Conflict, format!("the member at {other} has the id {id} too; set `id`"))
+        }
+    };
+    tracing::error!("{error}");
+    Err(error)
 }
 
-/// Returns the names of the systems for which the program has a handler.
-fn served_systems(agent: &Agent) -> Vec<&String> {
-    agent.systems.iter().filter(|(_, declared)| declared.handler.is_some()).map(|(name, _)| name).collect()
-}
-
-/// Opens the state dir, if there is one. `last_catalog` is that of a node that was forgotten.
-fn load(
-    settings: &Settings,
-    file: ServerFile,
-    last_catalog: Option<Catalog>,
-) -> Result<StartingServer, Error> {
+/// Opens the state dir, if there is one.
+fn load(settings: &Settings, file: ServerFile) -> Result<StartingServer, Error> {
     let dir = match &settings.state_dir {
         Some(dir) => Some(StateDir::open_as(&dir.join(&file.local.id), "`state_dir`").map_err(Error::io)?),
         None => None,
     };
 
     let mut notes = Vec::new();
-    let mut server = StartingServer::load(file, dir, &mut notes).map_err(Error::io)?;
+    let server = StartingServer::load(file, dir, &mut notes).map_err(Error::io)?;
     for note in notes {
         tracing::warn!("{note}");
-    }
-
-    if let Some(catalog) = last_catalog {
-        server.continue_from(catalog);
     }
     Ok(server)
 }

@@ -181,21 +181,20 @@ impl Agent {
         }
     }
 
-    /// Prepares a new node for its first turn.
+    /// Prepares the node for its first turn.
     fn attach(&mut self, driver: &mut Driver) {
         self.env = Arc::clone(&driver.env);
         self.config = Some(Arc::new(driver.node.config().clone()));
         self.report_unserved_systems(driver);
 
-        for (key, value) in self.tags.clone() {
+        for (key, value) in std::mem::take(&mut self.tags) {
             // The tags were checked before, so nobody waits for the result.
             let (reply, _) = oneshot::channel::<Result<String, CommandError>>();
             driver.submit(self, Command::SetFact { key, value: Some(value) }, reply);
         }
     }
 
-    /// Ends everything that belongs to a node that has stopped. The member's tags, including those
-    /// set at run time, are kept for the next node.
+    /// Ends everything that belongs to the node, which has stopped.
     fn detach(&mut self, node: &Node) {
         self.publish(node);
 
@@ -210,10 +209,6 @@ impl Agent {
         for system in self.systems.values_mut() {
             system.publish(OwnerSnapshot::default());
             system.has_reached_share = false;
-        }
-
-        if let Some(me) = &self.membership.load().me {
-            self.tags.clone_from(&me.0.facts);
         }
     }
 

@@ -79,15 +79,14 @@ impl ClusterFounding {
         self.root == other.root && self.epoch > other.epoch
     }
 
-    /// Returns whether this founding prevails when it meets another one (V10): the one that
-    /// replaces the other, else the one with a quorum, else the older one.
+    /// Returns whether this founding prevails when it meets another one (V18): the one with a
+    /// quorum, else the one that replaces the other, else the older one.
     pub(crate) fn prevails_over(&self, has_quorum: bool, other: &Self, other_has_quorum: bool) -> bool {
-        if self.replaces(other) || other.replaces(self) {
-            return self.replaces(other);
-        }
-
         if has_quorum != other_has_quorum {
             return has_quorum;
+        }
+        if self.replaces(other) || other.replaces(self) {
+            return self.replaces(other);
         }
         (self.at, self.id) < (other.at, other.id)
     }

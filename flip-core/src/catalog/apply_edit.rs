@@ -222,7 +222,7 @@ impl CatalogTransaction {
     }
 
     /// Removes an item's home, its stay, and the mark that an operator has chosen the home.
-    fn remove_placement_entries(
+    pub(super) fn remove_placement_entries(
         &mut self,
         catalog: &mut Catalog,
         system: &str,

@@ -1,11 +1,11 @@
-//! Copies the systems and items of a server's former catalog into the catalog of the cluster that
-//! it joins again (`node::replica::join::rejoin`). In this file, `self` is the cluster's catalog,
-//! which survives, and `former` is the one that the server had so far.
+//! Carries the additions and removals of a server's former catalog over to the catalog of the
+//! cluster that it joins again (`node::replica::readmission`). In this file, `self` is the
+//! cluster's catalog, which survives, and `former` is the one that the server had so far.
 //!
-//! Two catalogs that were edited apart cannot simply be merged. Each has a *floor*, the stamp
-//! counter up to which it has purged the records of removals, and refuses an unknown entry below
-//! that floor as a removed one. So the missing entries are written again, with new stamps of the
-//! cluster's catalog.
+//! Two catalogs that were edited apart cannot simply be merged, because each refuses an unknown
+//! entry below its floor as a removed one. So one rule decides for each item and system: if one
+//! catalog has it and the other has removed it, the later edit wins
+//! ([`CatalogRecord::edit_time`]). The result is written with new stamps of the cluster's catalog.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,8 +17,10 @@ use super::compose;
 use super::dangling::systems_of;
 use super::edit::Edit;
 use super::effective::EffectiveSystem;
-use super::entry::CatalogKey;
+use super::entry::{CatalogKey, CatalogRecord, LamportStamp};
 use super::file::parse_value;
+use super::forgotten::AUTOMATIC_WRITER;
+use super::homes::{Receivers, preserve_homes_with};
 use super::local::LocalSettings;
 use super::store::Catalog;
 use crate::base::id::ShortId;
@@ -27,22 +29,93 @@ use crate::config::SHARD_COUNT;
 /// How a server's catalog relates to the one that replaces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum History {
-    /// The server has only been away, so what is missing below the new floor was removed.
+    /// The server has only been away, so the cluster has seen all of its edits below the floor.
     Shared,
-    /// Both clusters have acknowledged edits that the other one never saw.
+    /// Both clusters may have acknowledged edits that the other one never saw.
     Separate,
 }
 
 impl Catalog {
-    /// Adds what `former` has and this catalog lacks, and the systems that the server takes part
-    /// in. Returns the systems that were left out, because they make no valid config here.
+    /// Takes over the additions and removals of `former`, and the systems that the server takes
+    /// part in. Returns the systems that were left out, because they make no valid config here.
     pub(crate) fn carry_over(
         &mut self,
         former: &Self,
         history: History,
         local: &LocalSettings,
     ) -> Vec<String> {
-        let writer = ShortId::of(&local.id).0;
+        let original = self.clone();
+
+        self.carry_removals(former, history, local);
+        let left_out = self.carry_additions(former, history, local);
+        if self.digest() != original.digest() {
+            self.preserve_homes_of(&original, local);
+        }
+
+        self.copy_server_systems(former, &local.id, ShortId::of(&local.id).0);
+        left_out
+    }
+
+    /// Carries the removals over, also those of entries that the cluster has never had. Other
+    /// servers that return may still have these.
+    fn carry_removals(&mut self, former: &Self, history: History, local: &LocalSettings) {
+        let tombstones = former.records().filter(|(key, record)| {
+            key.is_item_or_system() && record.value.is_none() && former.value(key).is_none()
+        });
+        let tombstones = tombstones.map(|(key, record)| (key.clone(), record.clone()));
+        let mut removals: Vec<_> = tombstones.chain(former.purged_tombstones()).collect();
+        removals.retain(|(key, record)| {
+            self.may_have_missed(record, history) && self.is_removal_later(key, record)
+        });
+
+        // A system can go only after its items, which sort behind it.
+        removals.sort_unstable_by(|(left, _), (right, _)| right.cmp(left));
+        let mut merged = self.clone();
+        for (key, record) in removals {
+            merged.carry_removal(key, record.edit_time());
+        }
+
+        if compose::config(&merged, local).is_ok() {
+            *self = merged;
+        }
+    }
+
+    /// Returns whether a removal is later than all that this catalog knows of its key.
+    fn is_removal_later(&self, key: &CatalogKey, removal: &CatalogRecord) -> bool {
+        match self.active(key) {
+            // An entry of a config file has no time, and goes only by an edit of that very file.
+            None if self.value(key).is_some() => removal.bound == Some(self.file().version),
+            record => {
+                record.map(CatalogRecord::edit_time).max(self.removal_time(key)) < Some(removal.edit_time())
+            }
+        }
+    }
+
+    fn carry_removal(&mut self, key: CatalogKey, time: u64) {
+        let mut changes = CatalogTransaction::default();
+        let stamp = self.stamp_after(time);
+        match &key {
+            CatalogKey::Item(system, _) if self.has_fixed_shards(system) => return,
+            CatalogKey::Item(system, item) => changes.remove_placement_entries(self, system, item, stamp),
+            CatalogKey::System(name) if self.value(&key).is_some() => {
+                // Items that were added later keep their system.
+                let systems = self.effective().systems;
+                let has_items = systems.iter().any(|system| system.name == *name && !system.items.is_empty());
+                if has_items
+                    || changes.apply(self, &Edit::RemoveSystem { name: name.clone() }, stamp).is_err()
+                {
+                    return;
+                }
+            }
+            _ => {}
+        }
+
+        changes.remove(self, key.clone(), stamp);
+        self.keep_edit_time(key, time);
+    }
+
+    /// Returns the systems that were left out.
+    fn carry_additions(&mut self, former: &Self, history: History, local: &LocalSettings) -> Vec<String> {
         let mut left_out = Vec::new();
         for system in former.effective().systems {
             let missing = self.entries_to_copy(former, &system, history);
@@ -52,10 +125,10 @@ impl Catalog {
 
             let mut merged = self.clone();
             for (key, value) in missing {
-                let stamp = merged.next_stamp(writer);
-                CatalogTransaction::default().set(&mut merged, key, value, stamp);
-                // A transaction does not advance the clock, so the next stamp would be the same.
-                merged.advance_clock(stamp);
+                let time = former.active(&key).map_or(0, CatalogRecord::edit_time);
+                let stamp = merged.stamp_after(time);
+                CatalogTransaction::default().set(&mut merged, key.clone(), value, stamp);
+                merged.keep_edit_time(key, time);
             }
 
             if compose::config(&merged, local).is_ok() {
@@ -64,8 +137,6 @@ impl Catalog {
                 left_out.push(system.name);
             }
         }
-
-        self.copy_server_systems(former, &local.id, writer);
         left_out
     }
 
@@ -76,15 +147,11 @@ impl Catalog {
         system: &EffectiveSystem,
         history: History,
     ) -> Vec<(CatalogKey, Arc<str>)> {
-        let system_key = CatalogKey::System(system.name.clone());
-
-        // In a sharded system, each item is one shard. If the cluster has fixed the number of
-        // shards already, the items of `former` could add shards beyond that number.
-        let present = self.value(&system_key).map(|value| parse_value(&value));
-        if present.is_some_and(|settings| !settings["config"][SHARD_COUNT].is_null()) {
+        if self.has_fixed_shards(&system.name) {
             return Vec::new();
         }
 
+        let system_key = CatalogKey::System(system.name.clone());
         let mut missing = vec![(system_key.clone(), &system.value)];
         for (item, value) in &system.items {
             missing.push((CatalogKey::Item(system.name.clone(), item.clone()), value));
@@ -99,22 +166,56 @@ impl Catalog {
         missing.into_iter().map(|(key, value)| (key, value.clone())).collect()
     }
 
-    /// Returns whether an entry of `former` is missing in the cluster's catalog, and was not
-    /// removed there.
+    /// Returns whether an entry of `former` is missing here, and was not removed after its edit.
     fn should_copy(&self, former: &Self, key: &CatalogKey, history: History) -> bool {
         if self.value(key).is_some() {
             return false;
         }
-        match (history, former.get(key)) {
-            // With a shared history, the usual merge rule decides, including the floor.
-            (History::Shared, record) => record.is_some_and(|record| self.wants(key, record)),
-            // The floor says nothing about a separate history, so only a later tombstone counts as
-            // a removal.
-            (History::Separate, Some(record)) => {
-                self.get(key).is_none_or(|in_cluster| in_cluster.stamp < record.stamp)
+        match former.active(key) {
+            Some(record) => {
+                self.may_have_missed(record, history) && self.removal_time(key) < Some(record.edit_time())
             }
-            // Without a record, the entry comes from the config file of `former`.
-            (History::Separate, None) => self.get(key).is_none(),
+            // The entry comes from the config file of `former`.
+            None => history == History::Separate && self.removal_time(key).is_none(),
+        }
+    }
+
+    fn may_have_missed(&self, record: &CatalogRecord, history: History) -> bool {
+        history == History::Separate || record.stamp.count > self.floor()
+    }
+
+    /// Returns whether the cluster has fixed the items of a system, one for each shard.
+    fn has_fixed_shards(&self, system: &str) -> bool {
+        let settings = self.value(&CatalogKey::System(system.to_owned()));
+        settings.is_some_and(|settings| !parse_value(&settings)["config"][SHARD_COUNT].is_null())
+    }
+
+    /// Takes a new stamp for the copy of an edit that was made at `time`.
+    fn stamp_after(&mut self, time: u64) -> LamportStamp {
+        self.advance_clock_to(time);
+        let stamp = self.next_stamp(AUTOMATIC_WRITER);
+        self.advance_clock(stamp);
+        stamp
+    }
+
+    /// Gives a record that was just written the time of the edit that it copies. Otherwise the copy
+    /// would win against a later edit that another returning server brings.
+    fn keep_edit_time(&mut self, key: CatalogKey, time: u64) {
+        let Some(record) = self.get(&key) else { return };
+        let born = LamportStamp { count: time, writer: AUTOMATIC_WRITER };
+        self.put(key, Some(CatalogRecord { born, ..record.clone() }));
+    }
+
+    /// Stores the homes that keep the items of `original` where they are.
+    fn preserve_homes_of(&mut self, original: &Self, local: &LocalSettings) {
+        let (Ok(before), Ok(mut after)) = (compose::config(original, local), compose::config(self, local))
+        else {
+            return;
+        };
+
+        let stamp = self.stamp_after(0);
+        for (key, server) in preserve_homes_with(&before, &mut after, self, |_| Receivers::Nobody) {
+            CatalogTransaction::default().set(self, key, server.into(), stamp);
         }
     }
 
@@ -171,6 +272,15 @@ mod tests {
         theirs.effective().systems.remove(0).items.into_iter().map(|(name, _)| name).collect()
     }
 
+    /// Returns the catalog after the removal of an item at this time, whose tombstone is purged.
+    fn without(mut catalog: Catalog, count: u64, item: &str) -> Catalog {
+        let edit = Edit::RemoveItem { system: "job".into(), item: item.into() };
+        let stamp = LamportStamp { count, writer: 1 };
+        CatalogTransaction::default().apply(&mut catalog, &edit, stamp).expect("a valid edit");
+        catalog.raise_floor(count);
+        catalog
+    }
+
     #[test]
     fn an_item_below_the_new_floor_counts_as_removed_only_with_a_shared_history() {
         let former = catalog(&json!({}), &[(5, "old"), (30, "new")]);
@@ -178,7 +288,30 @@ mod tests {
         theirs.raise_floor(20);
 
         assert_eq!(items_after(theirs.clone(), &former, History::Shared), ["x", "new"]);
-        assert_eq!(items_after(theirs, &former, History::Separate), ["x", "old", "new"]);
+        assert_eq!(items_after(theirs, &former, History::Separate), ["old", "x", "new"]);
+    }
+
+    #[test]
+    fn the_later_of_an_addition_and_a_removal_wins_on_either_side() {
+        let removed = without(catalog(&json!({}), &[(2, "x"), (3, "y")]), 20, "y");
+        for (added_at, expected) in [(10, &["x"][..]), (30, &["x", "y"])] {
+            let added = catalog(&json!({}), &[(2, "x"), (added_at, "y")]);
+
+            assert_eq!(items_after(removed.clone(), &added, History::Separate), expected);
+            assert_eq!(items_after(added, &removed, History::Separate), expected);
+        }
+    }
+
+    #[test]
+    fn a_removal_wins_in_whatever_order_two_servers_return() {
+        let stale = catalog(&json!({}), &[(2, "x"), (3, "y")]);
+        let informed = without(stale.clone(), 20, "y");
+
+        for (first, second) in [(&stale, &informed), (&informed, &stale)] {
+            let mut theirs = catalog(&json!({}), &[(2, "x"), (50, "z")]);
+            theirs.carry_over(first, History::Separate, &LocalSettings::alone("a", ClusterKey([1; 32])));
+            assert_eq!(items_after(theirs, second, History::Separate), ["x", "z"]);
+        }
     }
 
     #[test]

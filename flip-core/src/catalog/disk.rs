@@ -38,7 +38,8 @@ struct DiskPage {
 /// Returns the whole file for this catalog.
 #[must_use]
 pub fn encode_file(catalog: &Catalog) -> Vec<u8> {
-    let entries: Vec<_> = catalog.records().map(|(key, record)| (key.clone(), record.clone())).collect();
+    let records = catalog.records().map(|(key, record)| (key.clone(), record.clone()));
+    let entries = records.chain(catalog.purged_tombstones()).collect();
     [MAGIC, &frame(Some(catalog.file()), catalog, entries)].concat()
 }
 

@@ -123,6 +123,18 @@ pub enum Edit {
 }
 
 impl Edit {
+    pub(crate) const fn changes_item_or_system(&self) -> bool {
+        matches!(
+            self,
+            Self::SetSystem { .. }
+                | Self::ChangeSystem { .. }
+                | Self::RemoveSystem { .. }
+                | Self::SetItem { .. }
+                | Self::ChangeItem { .. }
+                | Self::RemoveItem { .. }
+        )
+    }
+
     /// Returns the edit that sets the address and port of a server.
     pub(crate) fn set_server_address(id: &str, addr: SocketAddr) -> Self {
         let change = [("ip".into(), addr.ip().to_string().into()), ("port".into(), addr.port().into())];

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::forgotten::AUTOMATIC_WRITER;
 use crate::base::hash::{HashContext, finalize_u64};
 
 /// The key of a catalog entry.
@@ -133,6 +134,10 @@ impl CatalogKey {
         Some(HomeKey::decode(system, name))
     }
 
+    pub(crate) const fn is_item_or_system(&self) -> bool {
+        matches!(self, Self::Item(..) | Self::System(_))
+    }
+
     /// Returns whether [`CatalogKey::note`] made this key. The config does not depend on notes.
     #[must_use]
     pub fn is_note(&self) -> bool {
@@ -233,6 +238,13 @@ pub struct CatalogRecord {
 }
 
 impl CatalogRecord {
+    /// Returns the counter of the edit that this record stands for. For items and systems, that is
+    /// at least the writer's wall clock in microseconds. A record that flip has written again by
+    /// itself has a new stamp, and keeps the earlier counter in `born`.
+    pub(crate) const fn edit_time(&self) -> u64 {
+        if self.stamp.writer == AUTOMATIC_WRITER { self.born.count } else { self.stamp.count }
+    }
+
     /// Returns the hash that stands for this record when servers compare catalogs.
     #[must_use]
     pub fn hash(&self, key: u64) -> u64 {

@@ -20,12 +20,14 @@
 //! each bucket has the sum of the hashes of its records.
 
 mod file_conflicts;
+mod removals;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use self::file_conflicts::ConflictingFile;
+use self::removals::PastRemovals;
 use super::entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
 use super::file::FileLayer;
 use super::merge::LoadedFile;
@@ -48,6 +50,7 @@ pub struct Catalog {
     count: u64,
     /// The largest counter of a tombstone.
     max_tombstone_count: u64,
+    past_removals: PastRemovals,
     /// True if no edit is missing, except for those that are being sent.
     complete: bool,
     /// Servers whose file has the same version and other content.
@@ -131,6 +134,7 @@ impl Catalog {
             floor: 0,
             count: 0,
             max_tombstone_count: 0,
+            past_removals: PastRemovals::default(),
             complete: false,
             file_conflicts: BTreeMap::new(),
             has_deleted_voters: false,
@@ -350,7 +354,12 @@ impl Catalog {
 
     /// Makes the next stamp later than this one.
     pub(super) fn advance_clock(&mut self, stamp: LamportStamp) {
-        self.count = self.count.max(stamp.count);
+        self.advance_clock_to(stamp.count);
+    }
+
+    /// Makes the next stamp later than this counter.
+    pub(crate) fn advance_clock_to(&mut self, count: u64) {
+        self.count = self.count.max(count);
     }
 
     /// Merges a record that comes from the same disk or server as the present floor. Such a record
@@ -359,9 +368,12 @@ impl Catalog {
     pub(crate) fn merge_from_snapshot(&mut self, key: CatalogKey, record: CatalogRecord) {
         self.advance_clock(record.stamp);
 
+        if self.is_purgeable(&record) {
+            return self.remember_removal(key, &record);
+        }
+
         let key_hash = key.hash();
-        let known = self.records.get(&key, key_hash);
-        if !self.is_purgeable(&record) && known.is_none_or(|known| record.beats(known, key_hash)) {
+        if self.records.get(&key, key_hash).is_none_or(|known| record.beats(known, key_hash)) {
             self.put_hashed(key, key_hash, Some(record));
         }
     }
@@ -388,9 +400,21 @@ impl Catalog {
         self.records.insert(key, key_hash, record)
     }
 
-    /// Drops the record of a key, as if it had never been here.
-    pub(crate) fn purge(&mut self, key: &CatalogKey) {
-        self.put(key.clone(), None);
+    /// Drops the record of a key that was removed at some time up to another catalog's `floor`.
+    pub(crate) fn purge(&mut self, key: &CatalogKey, floor: u64) {
+        let Some(record) = self.put(key.clone(), None) else { return };
+        if self.is_tombstone(&record) {
+            self.remember_removal(key.clone(), &record);
+        } else {
+            self.past_removals.insert(key.clone(), floor);
+        }
+    }
+
+    fn remember_removal(&mut self, key: CatalogKey, tombstone: &CatalogRecord) {
+        // A record that has expired with its file has removed nothing.
+        if tombstone.bound.is_none() {
+            self.past_removals.insert(key, tombstone.edit_time());
+        }
     }
 
     /// Returns whether the catalog has a record from before this floor, or has purged one. If not,
@@ -462,7 +486,7 @@ impl Catalog {
     fn purge_tombstones(&mut self) {
         let purgeable = self.records().filter(|(_, record)| self.is_purgeable(record));
         for key in purgeable.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            self.put(key, None);
+            self.purge(&key, self.floor);
         }
     }
 

@@ -185,6 +185,7 @@ impl NodeParts {
     fn settle(&mut self) {
         // SWIM is the gossip protocol by which the members find and monitor each other.
         self.process_swim_outputs();
+        self.outlast_copy();
         self.advance_voter_agreement();
 
         let Self { base, items, replica, voters, .. } = self;

@@ -257,7 +257,7 @@ pub fn released_output(output: NodeOutput) -> Option<Output> {
             }
             result => Output::Done { asker: request, result: result.map_err(|failure| failure.message) },
         },
-        NodeOutput::Stopped(StopReason::Left | StopReason::Removed | StopReason::Forgotten) => Output::Left,
+        NodeOutput::Stopped(StopReason::Left | StopReason::Removed) => Output::Left,
         NodeOutput::Stopped(StopReason::Duplicate(other)) => Output::Refused { other },
     })
 }

@@ -575,9 +575,9 @@ fn the_report_of_one_member_stops_no_server_that_others_accept() {
     let other = addr("127.0.0.1:2999");
     let node = &mut lan.nodes[0].1;
     let notice = DuplicateNotice { session: 1, known_ms: 1_000_000, other };
-    node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 1, notice);
+    node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 1, other, notice);
     assert!(!node.is_leaving(), "c accepts it");
-    node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 2, notice);
+    node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 2, other, notice);
     assert!(node.is_leaving(), "nobody does");
 }
 

@@ -89,6 +89,16 @@ impl Joiner {
         Self { is_member: true, is_admitted: true, ..Self::new(config, &Map::new(), attempt) }
     }
 
+    /// Uses another key than that of the config.
+    pub(crate) fn with_key(mut self, key: &ClusterKey) -> Self {
+        self.session.key = key.clone();
+        self
+    }
+
+    pub(crate) const fn is_admitted(&self) -> bool {
+        self.is_admitted
+    }
+
     /// Starts again after a refusal or a lost response. `attempt` must be random.
     pub fn again(&mut self, attempt: [u8; 16]) {
         self.session.attempt = attempt;

@@ -306,7 +306,7 @@ impl SimWorld {
                 | Effect::Query { .. },
             )
             | NodeOutput::Response { .. }
-            | NodeOutput::Stopped(StopReason::Left | StopReason::Removed | StopReason::Forgotten) => {}
+            | NodeOutput::Stopped(StopReason::Left | StopReason::Removed) => {}
         }
     }
 

@@ -603,7 +603,7 @@ impl SimWorld {
                     result => self.answered(index, request, &result),
                 }
             }
-            NodeOutput::Stopped(StopReason::Left | StopReason::Removed | StopReason::Forgotten) => {
+            NodeOutput::Stopped(StopReason::Left | StopReason::Removed) => {
                 self.note(Some(index), || "has left".into());
                 self.ended(index);
                 self.hosts[index].left = true;

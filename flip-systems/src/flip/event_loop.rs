@@ -218,8 +218,7 @@ impl EventLoop {
             },
             Exit::Late => Err(Error::Late),
             Exit::Duplicate(other) => Err(Error::Refused { id: self.config.my().id.clone(), other }),
-            exit @ (Exit::Left | Exit::Forgotten) => {
-                self.inbox.set_forgotten(exit == Exit::Forgotten);
+            Exit::Left | Exit::Forgotten => {
                 self.finish_leaving().await;
                 Ok(NodeExit::Left)
             }

@@ -44,7 +44,6 @@ pub struct Handle {
     /// True once the loop has started. Until then, `script_host` fails the requests of scripts,
     /// because the start itself waits for scripts.
     pub(super) is_running: Arc<AtomicBool>,
-    was_forgotten: Arc<AtomicBool>,
 }
 
 impl Handle {
@@ -68,11 +67,11 @@ impl Handle {
         self.request_lifecycle(LifecycleRequest::Leave);
     }
 
-    /// Returns whether the node has stopped because the cluster removed this server while it was
-    /// away (`forget_after`). The program should then start a node that joins again.
+    /// Returns false. A node that `forget_after` has removed no longer stops, and joins again by
+    /// itself.
     #[must_use]
-    pub fn was_forgotten(&self) -> bool {
-        self.was_forgotten.load(Ordering::Acquire)
+    pub const fn was_forgotten(&self) -> bool {
+        false
     }
 
     /// Stops the node at once, as if the machine had lost power: no leave message, and no `down`
@@ -147,17 +146,12 @@ pub(super) struct LoopInbox {
     /// counts.
     pub(super) lifecycle: watch::Receiver<LifecycleRequest>,
     is_running: Arc<AtomicBool>,
-    was_forgotten: Arc<AtomicBool>,
     config: Arc<RwLock<Arc<Config>>>,
 }
 
 impl LoopInbox {
     pub(super) fn set_config(&self, config: &Arc<Config>) {
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(config);
-    }
-
-    pub(super) fn set_forgotten(&self, was_forgotten: bool) {
-        self.was_forgotten.store(was_forgotten, Ordering::Release);
     }
 
     /// Marks the loop as running: from here on it answers.
@@ -178,7 +172,6 @@ pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
         history,
         lifecycle,
         is_running: Arc::default(),
-        was_forgotten: Arc::default(),
         config: Arc::new(RwLock::new(config)),
     };
 
@@ -189,7 +182,6 @@ pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
         events: inbox.events.downgrade(),
         history: reader,
         is_running: Arc::clone(&inbox.is_running),
-        was_forgotten: Arc::clone(&inbox.was_forgotten),
     };
     (handle, inbox)
 }

@@ -125,11 +125,11 @@ impl Discovery {
         // (`knows_sender`) even if that member has no majority, because the member may get its
         // majority only once this server has the winner's catalog.
         let needs_catalog = replica.has_yielded() && (member.has_majority || member.knows_sender);
-        // A server that has just joined is also unknown to some members. So this server believes in
-        // its removal only after it has heard no majority of its own voters for a while.
-        let is_forgotten = member.has_majority
-            && !member.knows_sender
-            && self.majority_heard_at + REJOIN_DELAY <= base.cx.now;
+        // A server that has just joined is also unknown to some members. So without a proof, this
+        // server believes in its removal only after it has heard no majority for a while.
+        let is_credible = base.members.prover_of_removal(&base.cx).is_some()
+            || self.majority_heard_at + REJOIN_DELAY <= base.cx.now;
+        let is_forgotten = member.has_majority && !member.knows_sender && is_credible;
         if needs_catalog || (is_forgotten && replica.may_rejoin(&base.cx)) {
             replica.rejoin(&mut base.cx, from);
         }

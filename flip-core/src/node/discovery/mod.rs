@@ -116,14 +116,13 @@ impl Discovery {
         }
     }
 
-    /// Sends a round of greetings if one is due, and continues a rejoin.
+    /// Sends a round of greetings if one is due.
     ///
     /// The node also calls this whenever it pings the servers that are not up (`NodeTimer::Greet`).
     /// That is often enough for a cluster at rest, so only a node with unfinished work sets a
     /// timer.
     pub(crate) fn advance(&mut self, parts: &mut ClusterParts<'_>) {
         let now = parts.base.cx.now;
-        parts.replica.poll_rejoin(&mut parts.base.cx);
         if !may_merge(parts) {
             return;
         }
@@ -141,6 +140,7 @@ impl Discovery {
             && self.suspected_clusters.is_empty()
             && self.gate.outage.is_none()
             && !parts.replica.has_yielded()
+            && !(parts.base.members.is_removed() && parts.replica.may_rejoin(&parts.base.cx))
             && !parts.voters.is_listening(parts.base);
         if !is_at_rest {
             parts.base.cx.timers.set_earlier(NodeTimer::Discovery, self.next_round);
@@ -203,6 +203,10 @@ impl Discovery {
         let may_need_rejoin = parts.replica.has_yielded() || self.majority_heard_at + REJOIN_DELAY <= cx.now;
         if may_need_rejoin && let Some(voter) = cx.other_voters().choose(&mut self.rng) {
             addresses.push(cx.addr_of(voter));
+        }
+
+        if parts.replica.may_rejoin(cx) {
+            addresses.extend(members.prover_of_removal(cx).map(|server| cx.addr_of(server)));
         }
 
         // A node that has yielded needs the winning cluster's catalog. All voters may lack that

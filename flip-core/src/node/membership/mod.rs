@@ -71,7 +71,7 @@ use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::cases::Case;
-use crate::node::membership::duplicate::DuplicateReport;
+use crate::node::membership::duplicate::Duplicates;
 use crate::node::membership::former::FormerMembers;
 use crate::node::membership::greetings::INITIAL_DISCOVERY_INTERVAL;
 use crate::node::membership::leaving::LeaveState;
@@ -127,8 +127,7 @@ pub(crate) struct Membership {
     pub(crate) removal: RemovalDetector,
     pub(crate) seeds: SeedDiscovery,
     pub(crate) former: FormerMembers,
-    /// Reports that an older daemon has this server's id, by the member that sent the report.
-    duplicate_reports: BTreeMap<usize, DuplicateReport>,
+    duplicates: Duplicates,
     /// The voter sets of this process's earlier configs.
     pub(crate) former_voter_sets: FormerVoterSets,
     reassigned: ReassignedShortIds,
@@ -162,7 +161,7 @@ impl Membership {
             removal: RemovalDetector::new(seed),
             seeds: SeedDiscovery::default(),
             former: FormerMembers::default(),
-            duplicate_reports: BTreeMap::new(),
+            duplicates: Duplicates::default(),
             former_voter_sets: FormerVoterSets::default(),
             reassigned: ReassignedShortIds::default(),
         }
@@ -196,7 +195,7 @@ impl Membership {
             removal: _,
             seeds: _,
             former: _,
-            duplicate_reports,
+            duplicates,
             former_voter_sets: _,
             reassigned: _,
         } = self;
@@ -214,7 +213,7 @@ impl Membership {
         if let Some(waiting) = leaving.as_mut().and_then(|leaving| leaving.unacknowledged.as_mut()) {
             to.set_of_servers(waiting);
         }
-        to.by_server(duplicate_reports);
+        duplicates.reindex(to);
     }
 
     /// Starts the discovery of the other servers. `full_mesh` is true if all servers probe each

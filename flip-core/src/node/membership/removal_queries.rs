@@ -6,14 +6,9 @@
 //! applies (`next_request`):
 //!
 //! 1. Note that this server has released its items, so that their new holders announce them again.
-//! 2. Let this server join again. The request has its *entry*, its part of `servers` as JSON.
-//! 3. Send the *proof*: the edit in the *catalog* (the replicated config) that removed this server.
-//! 4. Change this server's address in the config, because it has moved.
-//! 5. Tell whether the config still has this server.
-//!
-//! The fields of `self.removal` decide which request applies. `unaware_of_release` has the servers
-//! that still need request 1, and `proven_by` is the server that has sent a proof, to which this
-//! server then turns to join again.
+//! 2. Send the *proof*: the edit in the *catalog* (the replicated config) that removed this server.
+//! 3. Change this server's address in the config, because it has moved.
+//! 4. Tell whether the config still has this server.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -48,8 +43,6 @@ pub(super) struct RemovalQuery {
     is_known: bool,
     /// True if the next query asks for the edit that removed this server.
     pub(super) wants_proof: bool,
-    /// This server's entry, if the asked server has never had it. The next query then asks to join.
-    entry_for_repeated_join: Option<String>,
     /// When this node asked last while it saw a quorum.
     last_sent: Option<Time>,
 }
@@ -112,15 +105,6 @@ impl Membership {
         }
     }
 
-    /// Asks the server `to`, which has never had this server's entry, to let this server in. The
-    /// missing entry proves no removal, because `to` may only be behind.
-    pub(crate) fn repeat_join(&mut self, cx: &mut Ctx, to: ServerHash, entry: String) {
-        let attempt = self.removal.rng.random();
-        let query = RemovalQuery { attempt, entry_for_repeated_join: Some(entry), ..RemovalQuery::default() };
-        self.removal.queries.insert(to, query);
-        self.send_removal_query(cx, to);
-    }
-
     /// Repeats by TCP that this node releases its items, because servers that do not acknowledge
     /// its leave message may not know it.
     pub(crate) fn report_release_by_stream(&mut self, cx: &mut Ctx, waiting: &BTreeSet<usize>) {
@@ -152,7 +136,7 @@ impl Membership {
         query.reports_release = removal.unaware_of_release.contains(&peer);
 
         let query = &removal.queries[&peer];
-        let request = removal.next_request(cx, peer, query, self.leaving.is_some());
+        let request = removal.next_request(cx, query);
         let frame = JoinRequestFrame { attempt: query.attempt, challenge: query.challenge, wish: request };
 
         let random = self.removal.rng.random();
@@ -173,10 +157,6 @@ impl Membership {
         let (_, JoinResponseFrame { attempt, said: response }) = opened?;
 
         let (&peer, query) = self.removal.queries.iter_mut().find(|(_, query)| query.attempt == attempt)?;
-        if !matches!(response, JoinResponse::Challenge(_) | JoinResponse::Wait) {
-            // The response is final, so the request to join is not sent again.
-            query.entry_for_repeated_join = None;
-        }
 
         match response {
             JoinResponse::Challenge(challenge) => {
@@ -233,30 +213,11 @@ impl Membership {
 }
 
 impl RemovalDetector {
-    /// Returns the next request to `peer`. A query carries one request, so the first that applies
-    /// wins: report released items, join again, fetch the proof, change the address, or else just
-    /// ask whether `peer` knows this server.
-    fn next_request(
-        &self,
-        cx: &Ctx,
-        peer: ServerHash,
-        query: &RemovalQuery,
-        is_leaving: bool,
-    ) -> JoinRequest {
+    /// Returns the next request of a query.
+    fn next_request(&self, cx: &Ctx, query: &RemovalQuery) -> JoinRequest {
         let id = cx.config.my().id.clone();
         if query.reports_release {
             return JoinRequest::Known { id, let_go: true };
-        }
-
-        if !is_leaving {
-            if self.proven_by == Some(peer)
-                && let Some(entry) = &self.rejoin_entry
-            {
-                return JoinRequest::Enter { id, entry: entry.clone() };
-            }
-            if let Some(entry) = &query.entry_for_repeated_join {
-                return JoinRequest::Enter { id, entry: entry.clone() };
-            }
         }
 
         if query.wants_proof {

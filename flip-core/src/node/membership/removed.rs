@@ -18,8 +18,7 @@
 //! *catalog* (the replicated config) that removed this server.
 //!
 //! A removed server keeps running, because it may have been started before the others got the
-//! config that names it. If `forget_after` has removed it for being away too long, it asks to join
-//! again.
+//! config that names it. `node::replica::readmission` decides whether it asks to join again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,13 +54,9 @@ pub(crate) struct RemovalDetector {
     pub(crate) address_changed: bool,
     /// A server that has shown the edit that removed this one.
     pub(super) proven_by: Option<ServerHash>,
-    /// This server's part of the config key `servers` as JSON, with which it asks `proven_by` to
-    /// let it join again. It is set together with the proof, and is none if only an operator may
-    /// add this server again.
-    pub(crate) rejoin_entry: Option<String>,
-    /// Until when this server waits for `proven_by` to let it join, before it may turn to another
-    /// server.
-    rejoin_until: Time,
+    /// When the proof is fetched again, because the return of this server has not worked; none if
+    /// only an operator may add it again.
+    proof_expires: Option<Time>,
 }
 
 impl RemovalDetector {
@@ -78,8 +73,7 @@ impl RemovalDetector {
             unaware_of_release: BTreeSet::new(),
             address_changed: false,
             proven_by: None,
-            rejoin_entry: None,
-            rejoin_until: Time::ZERO,
+            proof_expires: None,
         }
     }
 
@@ -127,7 +121,7 @@ impl Membership {
     pub(super) fn on_reported_unknown(&mut self, cx: &mut Ctx, peer: ServerHash) {
         // Ask `peer` for the proof if there is none yet. Ask also if the request to join again has
         // timed out: `proven_by` may be gone, and a new proof makes `peer` take its place.
-        let is_stuck = self.removal.rejoin_entry.is_some() && self.removal.rejoin_until < cx.now;
+        let is_stuck = self.removal.proof_expires.is_some_and(|at| at < cx.now);
         if (self.removal.proven_by.is_none() || is_stuck)
             && let Some(query) = self.removal.queries.get_mut(&peer)
         {
@@ -145,26 +139,28 @@ impl Membership {
         }
     }
 
-    /// Records that a server has shown the edit that removed this one.
-    pub(crate) fn note_removal(&mut self, cx: &mut Ctx, by: ServerHash) {
+    /// Records that a server has shown the edit that removed this one. `is_returning` is true if
+    /// this server asks to be a member again.
+    pub(crate) fn note_removal(&mut self, cx: &mut Ctx, by: ServerHash, is_returning: bool) {
         let was_removed = self.is_removed();
         self.removal.proven_by = Some(by);
-        if self.removal.rejoin_entry.is_some() {
-            // Dropping the query gives the request to join a new id. Under the old id, `by` might
-            // take it for a request that it has already carried out, and not add this server again.
-            self.removal.queries.remove(&by);
-            self.removal.rejoin_until = cx.now + 2 * limits::MEMBERSHIP_RESPONSE_TTL;
-        }
+        self.removal.proof_expires = is_returning.then_some(cx.now + limits::STREAM_TIMEOUT);
         self.report_removal(cx, was_removed);
     }
 
-    /// Drops all evidence of a removal, because this server has got a new catalog or has
-    /// bootstrapped the cluster anew.
+    /// Returns the server that has shown the edit that removed this one.
+    pub(crate) fn prover_of_removal(&self, cx: &Ctx) -> Option<usize> {
+        cx.server_with(self.removal.proven_by?)
+    }
+
+    /// Drops all evidence of a removal, because this server was admitted again or has bootstrapped
+    /// the cluster anew.
     pub(crate) fn forget_removal(&mut self, cx: &mut Ctx) {
         cx.changes.reachability_changed |= self.is_removed();
         self.removal.proven_by = None;
+        self.removal.proof_expires = None;
         self.removal.reported_unknown_at = None;
-        self.removal.rejoin_entry = None;
+        self.removal.reported_known_at = Some(cx.now);
     }
 
     /// Reports that the cluster continues without this server. `was_removed` is true if that was

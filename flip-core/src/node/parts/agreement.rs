@@ -7,6 +7,7 @@
 //! it.
 
 use crate::node::discovery::{ClusterParts, Discovery};
+use crate::node::membership::duplicate::WinnerStep;
 use crate::node::parts::NodeParts;
 
 impl NodeParts {
@@ -24,6 +25,21 @@ impl NodeParts {
             }
             voters.advance(base, replica);
             discovery.advance_forces(&mut ClusterParts { base, replica, voters });
+        }
+    }
+
+    /// Makes up for what a copy of this server has granted behind a partition (X8). Like a voter
+    /// that has restarted, this one does not know those promises (R4), nor their tokens.
+    pub(super) fn outlast_copy(&mut self) {
+        let Self { base, replica, voters, .. } = self;
+        let Some(step) = base.members.take_winner_step(base.cx.now) else { return };
+        base.leases.voter_set_changed(&base.cx.config, base.cx.now);
+
+        if step == WinnerStep::End
+            && let Some(voters) = voters
+            && let Some(set) = voters.set().cloned()
+        {
+            voters.raise_tokens_above(base, replica, &set);
         }
     }
 

@@ -90,7 +90,7 @@ impl NodeParts {
             Message::Catalog(digest) => {
                 // If this node has recovered its catalog from another server, that copy may be
                 // outdated. This call fetches the sender's catalog if the digest suggests so.
-                replica.verify_recovery(cx, server, digest);
+                replica.verify_merge(cx, server, digest);
                 replica.on_catalog_digest(base, server, digest);
             }
             Message::Entries(entries) => replica.on_entries(base, server, entries),

@@ -48,12 +48,6 @@ impl NodeParts {
 
     /// Returns why this node has sent its leave message.
     fn leave_reason(&self) -> StopReason {
-        if self.was_asked_to_leave {
-            StopReason::Left
-        } else if self.replica.adoption.was_forgotten {
-            StopReason::Forgotten
-        } else {
-            StopReason::Removed
-        }
+        if self.was_asked_to_leave { StopReason::Left } else { StopReason::Removed }
     }
 }

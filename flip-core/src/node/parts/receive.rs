@@ -101,7 +101,7 @@ impl NodeParts {
         if let Some(duplicate) = message::duplicate(body)
             && duplicate.session == cx.channel.seals.session()
         {
-            members.on_duplicate(cx, server, duplicate);
+            members.on_duplicate(cx, server, from, duplicate);
             return Ok(());
         }
 

@@ -85,12 +85,9 @@ impl NodeParts {
         }
 
         let LowerLayers { cx, members, .. } = &mut self.base;
-        // Three more parts may have asked: one queries whether this server was removed, one fetches
-        // a member's config to catch up with it, and one joins the cluster again.
         if let Some((by, page)) = members.on_removal_response(cx, frame) {
             self.replica.on_removal_page(&mut self.base, by, &page);
         }
-        self.replica.on_recovery_response(&mut self.base, frame);
-        self.replica.on_rejoin_response(&mut self.base, frame);
+        self.replica.on_errand_response(&mut self.base, frame);
     }
 }

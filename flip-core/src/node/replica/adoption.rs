@@ -44,18 +44,13 @@ pub(crate) struct ConfigAdoption {
     pub(crate) wanted: Arc<Config>,
     /// The retired servers, and since when they are retired.
     retired: BTreeMap<ServerHash, Time>,
-    /// True if this server began to leave because the cluster had removed it for a long absence
-    /// (the setting `forget_after`). The node reads this to report why it has stopped. It is stored
-    /// because a request to join that was under way may have overwritten the record of the removal
-    /// by then.
-    pub(crate) was_forgotten: bool,
     /// Earliest time for the next search for leftovers.
     next_cleanup: Time,
 }
 
 impl ConfigAdoption {
     pub(crate) const fn new(config: Arc<Config>) -> Self {
-        Self { wanted: config, retired: BTreeMap::new(), was_forgotten: false, next_cleanup: Time::ZERO }
+        Self { wanted: config, retired: BTreeMap::new(), next_cleanup: Time::ZERO }
     }
 }
 
@@ -93,7 +88,6 @@ impl ReplicaManager {
         if is_self_removed && base.members.leaving.is_none() {
             reached!("config: the local server was removed");
             base.cx.event(Event::Outcast);
-            self.adoption.was_forgotten = self.is_forgotten();
             items.leave(base);
         }
     }

@@ -35,12 +35,11 @@ use crate::node::replica::{EditRequest, QueuedChanges, Replica, WriteBatch, agre
 /// Answers to requests: the requester, and the text of its success or its error.
 type EditResults = Vec<(Requester, Result<String, String>)>;
 
-/// An upper bound for the average number of edits in a cluster per millisecond.
+/// A stamp's counter is about the time of its edit in microseconds, or lower.
 ///
 /// A *generation* is the number of one run of a server, and is at least the start time of that run
-/// in milliseconds. Stamp counters grow by one with each edit, so `generation *
-/// MAX_EDITS_PER_GENERATION` is above every counter that was used before that start.
-const MAX_EDITS_PER_GENERATION: u64 = 1_000;
+/// in milliseconds. So `generation * STAMPS_PER_MS` is above every counter from before that start.
+const STAMPS_PER_MS: u64 = 1_000;
 
 /// Number of warnings in the answer to a change.
 const MAX_WARNINGS: usize = 3;
@@ -58,7 +57,12 @@ pub(crate) struct StagedFile {
 impl Replica {
     /// Turns all queued changes into a batch; none if nothing has to be written. Adds the requests
     /// that are refused to `refusals`.
-    pub(super) fn next_batch(&mut self, running: &Config, refusals: &mut EditResults) -> Option<WriteBatch> {
+    pub(super) fn next_batch(
+        &mut self,
+        running: &Config,
+        wall_clock_ms: u64,
+        refusals: &mut EditResults,
+    ) -> Option<WriteBatch> {
         let mut queued = std::mem::take(&mut self.queued);
         let saves_completeness = self.completeness.take_unsaved();
         let is_retry = self.store.take_retry();
@@ -94,6 +98,11 @@ impl Replica {
 
         let first_own_change = changes.len();
         self.add_homes(queued.homes, &mut changes);
+        // Catalogs that were edited apart are merged by the times of their edits, so these stamps
+        // follow the wall clock, as those of a hybrid logical clock do.
+        if queued.requests.iter().any(|request| request.change.is_timed() || request.force) {
+            self.catalog.advance_clock_to(wall_clock_ms.saturating_mul(STAMPS_PER_MS));
+        }
         // The last composed config may be newer than the one that the node runs.
         let last_composed = self.applier.composed().map(|composed| Arc::clone(composed.config()));
         let running = last_composed.as_deref().unwrap_or(running);
@@ -219,7 +228,7 @@ impl Replica {
     pub(super) fn next_stamp(&self, changes: &CatalogTransaction) -> LamportStamp {
         let next = self.catalog.next_stamp(self.own_short_id().0);
         let is_up_to_date = self.completeness.has_caught_up() && self.catalog.count() > 0;
-        let least = if is_up_to_date { 0 } else { self.generation.saturating_mul(MAX_EDITS_PER_GENERATION) };
+        let least = if is_up_to_date { 0 } else { self.generation.saturating_mul(STAMPS_PER_MS) };
         LamportStamp { count: next.count.max(least) + changes.len() as u64, ..next }
     }
 

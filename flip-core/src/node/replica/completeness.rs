@@ -195,18 +195,19 @@ impl Replica {
     /// Purges the records up to another catalog's `floor` whose keys are not among `theirs`, the
     /// keys of that complete catalog. These entries were removed while this server was away.
     pub(super) fn purge_removed(&mut self, floor: u64, theirs: &BTreeSet<CatalogKey>) {
-        let removed: Vec<_> = self
+        let mut removed: Vec<_> = self
             .catalog
             .records()
             .filter(|(key, record)| record.stamp.count <= floor && !theirs.contains(*key))
             .map(|(key, _)| key.clone())
             .collect();
+        self.keep_own_entry(&mut removed);
         if removed.is_empty() {
             return;
         }
 
         for key in &removed {
-            self.catalog.purge(key);
+            self.catalog.purge(key, floor);
         }
         self.applier.outdate(removed);
 

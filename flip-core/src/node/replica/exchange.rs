@@ -66,12 +66,6 @@ impl ReplicaManager {
     pub(crate) fn on_catalog_digest(&mut self, base: &mut LowerLayers, server: usize, theirs: CatalogDigest) {
         // If this server or the sender has moved to another address, an edit records that.
         self.record_address_changes(base, server);
-        if base.members.has_quorum && self.catalog_digest().records == theirs.records {
-            // While this server was away, the others may have recovered from a lost quorum without
-            // it, and so without its edits. That concern is over: this server is part of a quorum
-            // again, and has no edit that the sender lacks.
-            self.set_missed_recovery(false);
-        }
 
         let peer = base.cx.hash_of(server);
         let replica = &mut self.replica;

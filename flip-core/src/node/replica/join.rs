@@ -14,8 +14,6 @@
 
 mod address_changes;
 mod admission;
-mod recovery;
-mod rejoin;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -27,7 +25,7 @@ use serde_json::{Map, Value};
 use crate::base::coverage::reached;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::catalog::{Catalog, CatalogKey};
+use crate::catalog::CatalogKey;
 use crate::config::DEFAULT_PORT;
 use crate::interface::NodeOutput;
 use crate::node::items::Items;
@@ -37,7 +35,6 @@ use crate::node::replica::requester::Requester;
 use crate::wire::join::{
     JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
 };
-use crate::wire::message::CatalogExchange;
 
 /// Length of a period. A challenge is valid in the one in which it was made, and in the next.
 const CHALLENGE_PERIOD: Duration = Duration::from_secs(30);
@@ -65,10 +62,6 @@ pub(crate) struct JoinTable {
     pub(crate) new_queries: VecDeque<(u64, String)>,
     /// The counter from which queries and the edits of `admission` get their numbers.
     last_id: u64,
-    /// The catalogs that this server fetches because it does not know its cluster's members.
-    recovery: recovery::Recovery,
-    /// This server's own attempt to join a cluster that does not know it, while it keeps running.
-    rejoin: rejoin::Rejoin,
 }
 
 /// A request to the program that runs this node.
@@ -137,8 +130,7 @@ impl ReplicaManager {
             let why = "this server does not accept joins; try another server".into();
             return JoinResponse::Refused { why, again: false };
         }
-        // Compared with an empty catalog, every record differs.
-        JoinResponse::Page(self.replica.build_page(&CatalogExchange::question(&Catalog::default(), after)))
+        JoinResponse::Page(self.replica.page_of_all(after))
     }
 
     /// Answers a server's query whether the config still names it: `Entered` means yes. If the

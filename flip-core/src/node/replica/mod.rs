@@ -47,6 +47,7 @@ mod older_members;
 mod participation;
 mod privileges;
 mod push;
+mod readmission;
 mod rebalance;
 pub(crate) mod requester;
 mod store;
@@ -80,6 +81,7 @@ use crate::node::replica::exchange::{FullSyncProgress, PeerCatalogs, PullSchedul
 use crate::node::replica::join::JoinTable;
 use crate::node::replica::lookups::HostLookups;
 use crate::node::replica::push::Pushes;
+use crate::node::replica::readmission::Readmission;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::store::CatalogStore;
 
@@ -91,6 +93,7 @@ pub(crate) struct ReplicaManager {
     /// nobody.
     has_catalog: bool,
     pub(crate) joins: JoinTable,
+    readmission: Readmission,
     pub(crate) lookups: HostLookups,
     /// In a program that embeds flip as a library: the systems in which this member has taken part
     /// since its start.
@@ -161,6 +164,8 @@ pub(crate) struct QueuedChanges {
     requests: VecDeque<EditRequest>,
     /// The entries of a rebalance: new homes, and *notes* (entries that are no part of the config).
     homes: Vec<(CatalogKey, String)>,
+    /// True if a full sync has lacked this server's own entry.
+    has_own_removal: bool,
 }
 
 impl QueuedChanges {
@@ -231,6 +236,15 @@ enum RequestedChange {
 }
 
 impl RequestedChange {
+    /// Returns whether the time of this change may decide a merge of two clusters.
+    fn is_timed(&self) -> bool {
+        match self {
+            Self::Edits(edits) => edits.iter().any(Edit::changes_item_or_system),
+            Self::MergeFile(_) => true,
+            Self::Stays(_) | Self::ReplaceFile(..) | Self::CopyVoters(_) | Self::RemoveAbsent(..) => false,
+        }
+    }
+
     const fn is_file(&self) -> bool {
         matches!(self, Self::ReplaceFile(..) | Self::MergeFile(_))
     }
@@ -329,6 +343,7 @@ impl ReplicaManager {
             replica: Replica::new(Catalog::default(), local, generation),
             has_catalog: false,
             joins: JoinTable::default(),
+            readmission: Readmission::default(),
             lookups: HostLookups::new(&config),
             declared_systems: BTreeSet::new(),
             adoption: ConfigAdoption::new(config),
@@ -415,6 +430,7 @@ impl ReplicaManager {
 
     /// Continues with proposals, digests and writes that may have waited for the config.
     pub(crate) fn poll_catalog(&mut self, base: &mut LowerLayers) {
+        self.readmission.poll(&mut base.cx);
         self.drive_proposal(base);
         self.propose_due_promotions(base);
         self.rebalance_if_due(base);
@@ -434,6 +450,7 @@ impl ReplicaManager {
     pub(crate) fn schedule_catalog_timer(&self, base: &mut LowerLayers) {
         let replica = &self.replica;
         let deadlines = [
+            self.readmission.due(),
             replica.store.due(),
             replica.apply_due(base),
             replica.pushes.due(),

@@ -30,7 +30,8 @@ impl ReplicaManager {
     /// Begins to write the changes that wait, unless a write is under way.
     pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
         // If this node has fetched a whole catalog to replace its own, that write goes first.
-        self.store_fetched_catalog(&mut base.cx);
+        self.store_replacement(&mut base.cx);
+        self.intercept_own_removal(base);
         let replica = &mut self.replica;
 
         let mut refusals = Vec::new();
@@ -40,7 +41,9 @@ impl ReplicaManager {
             // facts.
             replica.agreement.awaits_first_voter_set = base.cx.voting.is_unfounded();
             replica.has_balancer = base.expects_balancer();
-            if let Some(batch) = replica.next_batch(&self.adoption.wanted, &mut refusals) {
+            if let Some(batch) =
+                replica.next_batch(&self.adoption.wanted, base.cx.wall_clock_ms(), &mut refusals)
+            {
                 base.cx.emit(replica.store.begin(batch, &replica.catalog));
             }
         }

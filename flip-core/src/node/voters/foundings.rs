@@ -75,16 +75,22 @@ impl VoterAgreement {
 
         if is_split_brain {
             base.cx.emit(Alert::SplitBrain { other: from, prevails: false });
+        }
+        // Tokens begin with their set's number, which starts at the time of the founding. So a set
+        // that was in use after the other founding began may have the higher tokens.
+        if is_split_brain || (!is_same_founding && own.number >= set.founding.at) {
             self.raise_tokens_above(base, replica, own);
         }
-        // After a split brain, this node's catalog belongs to the losing cluster. So `note_yielded`
-        // starts a *rejoin*, which replaces that catalog, unless the server is listed in its own
-        // config file. Another founding without a split brain means that the others have recovered
-        // the quorum without this node, so they may lack edits that this node has acknowledged.
-        if is_split_brain && !is_same_founding {
+
+        // Each side may have acknowledged edits that the other lacks. Daemons that descend from one
+        // cluster merge their catalogs as always, because only that carries their other settings.
+        let is_library = replica.library_settings().is_some();
+        if is_same_founding {
+            if is_split_brain && is_library {
+                replica.note_yielded(None);
+            }
+        } else if is_split_brain || is_library {
             replica.note_yielded(Some(own.founding.id));
-        } else if !is_same_founding {
-            replica.set_missed_recovery(true);
         }
         // The rejoin is called off if this node is back in the founding that it had left.
         replica.note_founding(set.founding.id);

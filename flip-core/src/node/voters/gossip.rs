@@ -118,10 +118,19 @@ impl VoterAgreement {
         match &self.state.source {
             // The order of the arms matters: the same set, then the same founding, then another
             // founding that loses, and last one that wins.
-            VoterSource::Member(own) if own.id() == set.id() => {
-                debug_assert_eq!(own.voters, set.voters, "V2: one set for each number");
+            VoterSource::Member(own) if own.id() == set.id() && own.voters == set.voters => {
                 if set.is_settled() {
                     self.mark_settled();
+                }
+            }
+            // A copy of a voter has taken part in choosing a second set with this number (X8).
+            VoterSource::Member(own) if own.id() == set.id() => {
+                let own = Side { set: own, has_majority: self.has_seen_or_reported_majority(base) };
+                let theirs = Side { set: &set, has_majority: has_quorum };
+                if theirs.outranks(&own) {
+                    self.adopt_set(base, replica, base.cx.addr_of(from), theirs);
+                } else {
+                    self.send_set(base, from);
                 }
             }
             VoterSource::Member(own) if own.founding == set.founding => {

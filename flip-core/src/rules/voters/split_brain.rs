@@ -39,18 +39,17 @@ impl Side<'_> {
             return self.meet_in_same_founding(theirs);
         }
 
-        // A founding *replaces* another one that it was made to succeed, as by a forced quorum.
         let (own_founding, their_founding) = (&self.set.founding, &theirs.set.founding);
-        if their_founding.replaces(own_founding) {
+        if own_founding.prevails_over(self.has_majority, their_founding, theirs.has_majority) {
+            // A cluster without a majority cannot grant leases, so it is no rival.
+            if theirs.has_majority { Encounter::Prevails } else { Encounter::Harmless }
+        } else if their_founding.replaces(own_founding) {
+            // Their founding was made to succeed this one, as by a forced quorum.
             Encounter::Outdated
-        } else if !theirs.has_majority {
-            // A cluster without a majority cannot grant leases.
-            Encounter::Harmless
-        } else if own_founding.prevails_over(self.has_majority, their_founding, theirs.has_majority) {
-            // This founding has replaced the other one, or it has a majority too and is older.
-            Encounter::Prevails
-        } else {
+        } else if theirs.has_majority {
             Encounter::Yields
+        } else {
+            Encounter::Harmless
         }
     }
 
@@ -82,10 +81,17 @@ impl Side<'_> {
         }
     }
 
+    /// Returns whether this set wins against another one with the same id, which a copy of a voter
+    /// has helped to choose.
+    pub(crate) fn outranks(&self, theirs: &Self) -> bool {
+        (self.has_majority, self.rank()) > (theirs.has_majority, theirs.rank())
+    }
+
     /// Returns the order of two sets of one founding: more voters win, then the higher number, then
-    /// the names.
+    /// the names, disks and addresses.
     fn rank(&self) -> impl Ord {
-        (self.set.voters.len(), self.set.number, names(&self.set.voters))
+        let disks: Vec<_> = self.set.voters.iter().map(|voter| (voter.disk, voter.addr)).collect();
+        (self.set.voters.len(), self.set.number, names(&self.set.voters), disks)
     }
 }
 
@@ -111,6 +117,9 @@ mod tests {
             (set(first, 5, "abc"), false, set(later, 9, "def"), true, Yields, Harmless),
             (set(first, 5, "abc"), false, set(later, 9, "def"), false, Harmless, Harmless),
             (set(first, 5, "abc"), true, set(forced, 9, "d"), true, Outdated, Prevails),
+            (set(first, 5, "abc"), false, set(forced, 9, "d"), false, Outdated, Harmless),
+            // The forced cluster has lost its own majority since.
+            (set(first, 5, "abc"), true, set(forced, 9, "de"), false, Harmless, Yields),
             // A snapshot of the first server, before and after it has chosen a set of its own.
             (set(first, 5, "a"), true, set(first, 7, "abc"), true, Outdated, Prevails),
             (set(first, 99, "a"), true, set(first, 7, "abc"), true, Yields, Prevails),

@@ -10,7 +10,7 @@ use super::program::DECLARATION_REQUEST;
 use super::{Exit, Fleet, Observation, ObservedHook, RunEvent};
 use crate::base::event::Event;
 use crate::base::voter_set::Voter;
-use crate::interface::{Effect, NodeInput, NodeOutput, StopReason};
+use crate::interface::{Effect, NodeInput, NodeOutput};
 use crate::io::{CheckFault, HookAction, HookCall};
 use crate::node::Node;
 
@@ -58,15 +58,7 @@ impl Fleet {
                 self.machines[at].last_alert = Some(alert.clone());
                 self.observe(at, Observation::Alert(alert));
             }
-            NodeOutput::Stopped(StopReason::Forgotten) if self.machines[at].program.is_some() => {
-                self.rejoin(at)
-            }
-            NodeOutput::Stopped(
-                reason @ (StopReason::Left
-                | StopReason::Removed
-                | StopReason::Forgotten
-                | StopReason::Duplicate(_)),
-            ) => self.exit(at, Exit::Stopped(reason)),
+            NodeOutput::Stopped(reason) => self.exit(at, Exit::Stopped(reason)),
         }
     }
 

@@ -4,9 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::json;
-
-use super::startup::read_file;
 use super::{Exit, Fleet, Machine, RunEvent};
 use crate::base::time::Time;
 use crate::embedded::{Declaration, DeclarationKind, EditScope, item_owner};
@@ -161,20 +158,5 @@ impl Fleet {
             Err(failure) => return self.exit(at, Exit::StartFailed(failure.message)),
         };
         self.schedule_in_run(at, delay, RunEvent::Declare);
-    }
-
-    /// Takes a member that was forgotten into its cluster again, within the same process.
-    pub(super) fn rejoin(&mut self, at: usize) {
-        self.note(Some(at), || "was forgotten, and joins again".into());
-        let Machine { program: Some(program), node: Some(node), file, .. } = &self.machines[at] else {
-            return;
-        };
-        let last_catalog = node.catalog().cloned();
-        let systems: Vec<_> = program.systems[..program.declared].iter().map(|system| &system.name).collect();
-        let mut file = read_file(file);
-        file.entry.get_or_insert_default().insert("systems".into(), json!(systems));
-
-        self.end_run(at);
-        self.begin_lifecycle(at, file, last_catalog);
     }
 }

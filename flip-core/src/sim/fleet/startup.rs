@@ -8,7 +8,7 @@ use rand::RngExt;
 use super::disk::{DISK_FULL, Disk};
 use super::network::ConnectionPurpose;
 use super::{Exit, Fleet, Observation, RunEvent};
-use crate::catalog::{self, Catalog};
+use crate::catalog;
 use crate::config::{self, ClusterKey, ConfigOverrides, ConfigSource};
 use crate::embedded::MemberSettings;
 use crate::interface::NodeInput;
@@ -62,7 +62,7 @@ impl Fleet {
         let addr = machine.addr;
         let file = read_file(&machine.file);
         self.note(Some(at), || format!("starts at {}", addr.ip()));
-        self.begin_lifecycle(at, file, None);
+        self.begin_lifecycle(at, file);
     }
 
     /// Cuts the power of a machine.
@@ -112,16 +112,13 @@ impl Fleet {
         }
     }
 
-    /// `last_catalog` is that of a node of this process that was forgotten.
-    pub(super) fn begin_lifecycle(&mut self, at: usize, mut file: ServerFile, last_catalog: Option<Catalog>) {
+    fn begin_lifecycle(&mut self, at: usize, mut file: ServerFile) {
         if let Some(program) = &self.machines[at].program {
             MemberSettings::mark_as_library(&mut file.local, program.recover_after);
         }
 
-        let mut server = Server::new(file, self.machines[at].disk.membership());
-        if last_catalog.is_some() {
-            server.stored.catalog = last_catalog;
-        } else if server.is_removed() {
+        let server = Server::new(file, self.machines[at].disk.membership());
+        if server.is_removed() {
             self.observe(at, Observation::StartedAsRemoved);
         }
 

@@ -192,7 +192,7 @@ impl Orchestrator {
         match exit {
             // Nobody restarts what has ended without an error.
             Exit::Stopped(StopReason::Left | StopReason::Removed) => {}
-            Exit::Stopped(StopReason::Forgotten | StopReason::Duplicate(_)) | Exit::StartFailed(_) => {
+            Exit::Stopped(StopReason::Duplicate(_)) | Exit::StartFailed(_) => {
                 self.fleet.start_after(at, CRASH_LOOP_DELAY);
             }
         }

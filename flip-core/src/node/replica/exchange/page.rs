@@ -8,7 +8,7 @@
 use super::is_spread_by_rumor;
 use crate::base::limits;
 use crate::catalog::disk::size_of_entry;
-use crate::catalog::{BUCKETS, CatalogEntry, CatalogKey, bucket};
+use crate::catalog::{BUCKETS, Catalog, CatalogEntry, CatalogKey, bucket};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager};
 use crate::wire::message::{CatalogExchange, EntriesPush, Message};
@@ -34,7 +34,7 @@ impl ReplicaManager {
             return;
         }
 
-        let page = replica.build_page(&exchange);
+        let page = replica.build_page(&exchange, 0);
         // The requester counts as far behind if the page has more records than a server would push
         // to all members at once.
         let is_far_behind = is_spread_by_rumor(&base.cx, page.entries.len());
@@ -50,9 +50,27 @@ impl ReplicaManager {
     }
 }
 
+/// The receiver limits the decoded length of a page, so that is what counts.
+fn decoded_len(entry: &CatalogEntry) -> usize {
+    size_of_entry(entry) + size_of::<CatalogEntry>()
+}
+
 impl Replica {
-    /// Returns the records that the requester does not have, up to the length of a page.
-    pub(crate) fn build_page(&self, request: &CatalogExchange) -> CatalogExchange {
+    /// Returns a page of the whole catalog. The first one also has the purged tombstones.
+    pub(crate) fn page_of_all(&self, after: Option<(u16, Option<CatalogKey>)>) -> CatalogExchange {
+        let purged: Vec<_> =
+            if after.is_none() { self.catalog.purged_tombstones().collect() } else { Vec::new() };
+        // Compared with an empty catalog, every record differs.
+        let request = CatalogExchange::question(&Catalog::default(), after);
+
+        let mut page = self.build_page(&request, purged.iter().map(decoded_len).sum());
+        page.entries.extend(purged);
+        page
+    }
+
+    /// Returns the records that the requester does not have, up to the length of a page less
+    /// the `reserved` bytes.
+    pub(crate) fn build_page(&self, request: &CatalogExchange, reserved: usize) -> CatalogExchange {
         debug_assert_eq!(request.sums.len(), BUCKETS, "the caller must check the number of sums");
         let file = self.catalog.file();
         let theirs = &request.brief;
@@ -76,7 +94,7 @@ impl Replica {
         let max_size =
             limits::MAX_CATALOG_RESPONSE_LEN - page.file.as_ref().map_or(0, |(_, text)| text.len());
         let (first_bucket, mut after_key) = request.after.clone().unwrap_or_default();
-        let mut size = 0;
+        let mut size = reserved;
 
         for number in (first_bucket..).take(BUCKETS.saturating_sub(usize::from(first_bucket))) {
             let their_sum = request.sums[usize::from(number)];
@@ -88,8 +106,7 @@ impl Replica {
 
             for (key, record) in self.catalog.bucket_from(number, their_sum, after_key.take().as_ref()) {
                 let entry = (key.clone(), record.clone());
-                // The receiver limits the decoded length, so that is what counts here.
-                size += size_of_entry(&entry) + size_of::<CatalogEntry>();
+                size += decoded_len(&entry);
                 if size > max_size
                     && let Some((last, _)) = page.entries.last()
                 {

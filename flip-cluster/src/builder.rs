@@ -186,6 +186,17 @@ impl Builder {
         self
     }
 
+    /// With `false`, this member never gets a vote, and gives up one that it has from the bootstrap.
+    /// Use it for members that may all fail at once, such as those on spot instances. The cluster
+    /// then loses its quorum if all other members stop without a [state dir](Self::state_dir).
+    ///
+    /// By default, up to five members that [run](Cluster::run) a system vote. Members that only
+    /// observe vote while there are fewer than three of those.
+    pub const fn votes(mut self, votes: bool) -> Self {
+        self.0.abstains = !votes;
+        self
+    }
+
     /// Gives this member's items to others while the runtime that called [`join`](Self::join) has
     /// run no new task for this long, as after a deadlock. Its handlers get no time to finish. The
     /// items return when the runtime runs again.

@@ -15,7 +15,7 @@ mod turns;
 use std::collections::BTreeSet;
 
 pub use self::declaration::{Declaration, DeclarationConflict, DeclarationKind, EditScope};
-pub use self::member::{MemberSettings, MemberTiming};
+pub use self::member::{MemberOptions, MemberSettings, MemberTiming};
 pub use self::turns::ItemTurn;
 use crate::base::id::ItemId;
 use crate::config::{Config, SHARD_COUNT, System};

@@ -4,8 +4,8 @@ pub use crate::base::{codec, limits};
 pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
 pub use crate::embedded::{
-    Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberSettings, MemberTiming,
-    fair_share, is_shard_of, item_names, item_owner, shard_count,
+    Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberOptions, MemberSettings,
+    MemberTiming, fair_share, is_shard_of, item_names, item_owner, shard_count,
 };
 pub use crate::interface::{
     Alert, CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, RecoveryCause, StateWrite,

@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use flip_core::catalog;
 use flip_core::config::{self, ClusterKey, Config, ConfigOverrides, ConfigSource, JoinConfig, SeedAddress};
-use flip_core::internal::{MemberSettings, MemberTiming, ServerFile, check_fact_limits, check_fact_name};
+use flip_core::internal::{
+    MemberOptions, MemberSettings, MemberTiming, ServerFile, check_fact_limits, check_fact_name,
+};
 use flip_core::wire::ring::key_id;
 
 use super::identity;
@@ -38,6 +40,8 @@ pub(crate) struct Settings {
     pub(crate) tags: BTreeMap<String, String>,
     pub(crate) timing: MemberTiming,
     pub(crate) recover_after: Option<Duration>,
+    /// True after `Builder::votes(false)`.
+    pub(crate) abstains: bool,
     pub(crate) watchdog: Option<Duration>,
     pub(crate) state_dir: Option<PathBuf>,
     /// The virtual network of a test, in place of sockets.
@@ -103,7 +107,12 @@ impl Settings {
         self.check_tags()?;
 
         let (layer, mut local) = catalog::open(source.text, &file.config, &[]);
-        MemberSettings::mark_as_library(&mut local, self.recover_after);
+        let options = MemberOptions {
+            recover_after: self.recover_after,
+            abstains: self.abstains,
+            has_state_dir: self.state_dir.is_some(),
+        };
+        MemberSettings::mark_as_library(&mut local, options);
         Ok(ServerFile { config: file.config, layer, local, entry: Some(file.entry), seeds: file.members })
     }
 

@@ -64,6 +64,9 @@ pub struct LocalSettings {
 pub(crate) struct LibrarySettings {
     /// How long missing voters must be absent from DNS before the others go on without them.
     pub(crate) recover_after: Option<Duration>,
+    /// True if the member refuses to vote.
+    pub(crate) abstains: bool,
+    pub(crate) has_state_dir: bool,
     /// True if the member has no socket, so that no other one has ever known it.
     pub(crate) is_standalone: bool,
 }

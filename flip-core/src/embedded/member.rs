@@ -21,6 +21,16 @@ pub struct MemberSettings<'a> {
     pub timing: MemberTiming,
 }
 
+/// The settings of a member that concern only itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemberOptions {
+    /// The member gives up on voters that are absent from DNS for that long.
+    pub recover_after: Option<Duration>,
+    /// True if the member refuses to vote.
+    pub abstains: bool,
+    pub has_state_dir: bool,
+}
+
 impl MemberSettings<'_> {
     /// The default of [`Self::expect`], unless fewer seeds are listed.
     pub const DEFAULT_EXPECT: usize = 3;
@@ -45,10 +55,11 @@ impl MemberSettings<'_> {
         config.to_string()
     }
 
-    /// Marks `local` as the settings of a member of the library, not of a daemon. With
-    /// `recover_after`, the member gives up on voters that are absent from DNS for that long.
-    pub const fn mark_as_library(local: &mut LocalSettings, recover_after: Option<Duration>) {
-        local.library = Some(LibrarySettings { recover_after, is_standalone: false });
+    /// Marks `local` as the settings of a member of the library, not of a daemon.
+    pub const fn mark_as_library(local: &mut LocalSettings, options: MemberOptions) {
+        let MemberOptions { recover_after, abstains, has_state_dir } = options;
+        local.library =
+            Some(LibrarySettings { recover_after, abstains, has_state_dir, is_standalone: false });
         if let Some(bootstrap) = &mut local.bootstrap {
             bootstrap.is_library = true;
         }
@@ -72,7 +83,12 @@ impl MemberSettings<'_> {
     /// Marks `local` as the settings of a member that is a cluster by itself. Such a member must
     /// have no socket and no state dir.
     pub const fn mark_as_standalone(local: &mut LocalSettings) {
-        local.library = Some(LibrarySettings { recover_after: None, is_standalone: true });
+        local.library = Some(LibrarySettings {
+            recover_after: None,
+            abstains: false,
+            has_state_dir: false,
+            is_standalone: true,
+        });
     }
 
     /// Returns the id of a member that was given none.

@@ -54,6 +54,8 @@ pub(crate) enum VoterMessage {
     /// Another cluster may have used the fencing tokens below this value, so holders with a lower
     /// token draw a new one (V18).
     MinToken(u64),
+    /// Follows each status in a cluster of the library (V12). Release 0.1.2 ignores it.
+    Willingness { abstains: bool },
 }
 
 /// A voter's answer to a proposed fencing token (rule V11).

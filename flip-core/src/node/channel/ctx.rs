@@ -59,6 +59,8 @@ pub(crate) struct Ctx {
     /// True if each "server" stands for a whole cluster, a *site*. A *federation* is a group of
     /// sites that fail items over between each other.
     pub(crate) is_federation: bool,
+    /// True in a member of the library that has no state dir.
+    pub(crate) is_stateless: bool,
     /// True if no other server can exist, so that there is nobody to wait for after the start.
     pub(crate) is_standalone: bool,
     /// The generation of this node: its incarnation number, which grows at each start and whenever
@@ -123,9 +125,10 @@ impl Ctx {
             counters: Counters::default(),
             changes: PendingChanges::default(),
             item_index: ItemIndex::new(&config),
-            // The setup of the node fills in these three flags afterwards.
+            // The setup of the node fills in these flags afterwards.
             has_health_checks: false,
             is_federation: false,
+            is_stateless: false,
             is_standalone: false,
             facts_seq: 0,
             config,

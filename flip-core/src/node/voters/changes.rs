@@ -23,7 +23,6 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::rules::lease::token::MAX_FOUNDING_NUMBER;
 use crate::rules::voters::goal::with_new_disks;
-use crate::rules::voters::handover::Presence;
 use crate::wire::voters::{VoterSource, VoterStatus};
 
 impl VoterAgreement {
@@ -99,9 +98,8 @@ impl VoterAgreement {
         if let Some(next) = goal.hand_over(&set.voters, |name| presence(base, name), ready) {
             // A voter that is leaving need not share this goal: it will not propose to undo the
             // change, and with a full disk it may never get the goal.
-            let is_supported = self.has_majority_for_goal_except(base, replica, |name| {
-                presence(base, name) == Presence::Leaving
-            });
+            let is_supported =
+                self.has_majority_for_goal_except(base, replica, |name| presence(base, name).is_leaving());
             return is_supported.then_some(next);
         }
 

@@ -49,7 +49,8 @@ pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
     } else if members.is_gone(server) {
         if is_overdue { Presence::Dead } else { Presence::Down }
     } else if gossip.is_departing(cx, members, server) {
-        Presence::Leaving
+        // Only the member itself knows that, and proposes the set without its seat.
+        if server == cx.config.me && cx.is_stateless { Presence::LeavingForGood } else { Presence::Leaving }
     } else {
         Presence::Staying
     }
@@ -80,6 +81,7 @@ impl VoterAgreement {
 
         if base.cx.is_voter() {
             self.update_failure_domains(base);
+            self.update_unwilling_spares(base, replica);
         }
         let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return };
 

@@ -32,6 +32,7 @@ mod hints;
 mod legacy;
 mod peers;
 mod quorum;
+mod seating;
 mod settlement;
 mod status;
 pub(crate) mod stopping;
@@ -212,6 +213,7 @@ impl VoterAgreement {
         let goal = self.set().and_then(|set| replica.voter_goal(set.founding.id));
         let before = std::mem::replace(&mut self.goal, goal);
         self.update_failure_domains(base);
+        self.update_unwilling_spares(base, replica);
         self.drop_former_peers(&base.cx.config);
 
         if before != self.goal {
@@ -282,6 +284,7 @@ impl VoterAgreement {
             VoterMessage::TokenVote(vote) => base.leases.on_token_vote(&mut base.cx, from, &vote),
             // Another cluster has merged with this one, and may have used the tokens below this.
             VoterMessage::MinToken(token) => self.on_min_token(base, replica, token),
+            VoterMessage::Willingness { abstains } => self.on_willingness(base, replica, from, abstains),
             VoterMessage::Renew(set, disk, renewal) => {
                 if self.may_grant(base, replica, from, set, disk) {
                     base.leases.grant_renewal(&mut base.cx, from, &renewal);

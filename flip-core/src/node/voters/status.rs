@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use rand::seq::IndexedRandom;
 
+use super::seating::abstains;
 use super::{POLL_INTERVAL, VoterAgreement};
 use crate::base::limits::AUTO_VOTER_TARGET;
 use crate::base::time::millis;
@@ -39,6 +40,7 @@ impl VoterAgreement {
         let status = self.status_for(base, replica, to);
         base.cx.send_to_voter(to, &VoterMessage::Status { status, want: false });
         Self::send_min_token(base, to);
+        self.send_willingness(base, replica, to);
     }
 
     /// Sends this node's status to a server, and asks for that server's status in return.
@@ -46,6 +48,7 @@ impl VoterAgreement {
         let status = self.status_for(base, replica, to);
         base.cx.send_to_voter(to, &VoterMessage::Status { status, want: true });
         Self::send_min_token(base, to);
+        self.send_willingness(base, replica, to);
     }
 
     /// Returns this node's status for one receiver. It includes what this node has seen of that
@@ -80,6 +83,10 @@ impl VoterAgreement {
         let promises_ms =
             u32::try_from(millis(promises) + u64::from(!promises.is_zero())).unwrap_or(u32::MAX);
 
+        // This keeps older releases too from giving an abstainer a seat.
+        let has_seat = self.set().is_some_and(|set| set.involves(&base.cx.config.my().id));
+        let is_willing = has_seat || !abstains(replica);
+
         VoterStatus {
             disk: self.state.disk,
             revision: stored.map_or(0, |stored| stored.revision),
@@ -87,7 +94,11 @@ impl VoterAgreement {
             source: self.state.source.summary(),
             promises_ms: (is_stored && has_catalog).then_some(promises_ms),
             is_caught_up: self.set().is_some_and(|set| self.settlement.is_caught_up(set)),
-            can_vote: has_catalog && stored.is_some() && !is_disk_failing && base.leases.can_grant(now),
+            can_vote: is_willing
+                && has_catalog
+                && stored.is_some()
+                && !is_disk_failing
+                && base.leases.can_grant(now),
             highest_token: base.leases.token_counter.highest,
             catalog: catalog.records,
             goal,

@@ -24,16 +24,21 @@ pub(crate) struct VoterGoal {
     /// True if the number of voters follows that of the members, between three and five. The
     /// modules `spread` and `handover` act on it.
     pub(crate) is_autoscaled: bool,
+    /// The spares that take part in no system. They vote only to make up three voters, because
+    /// their failure must not cost the others their items.
+    pub(crate) observers: BTreeSet<String>,
+    /// The spares that refuse to vote.
+    pub(crate) abstainers: BTreeSet<String>,
 }
 
 impl VoterGoal {
     /// Returns whether a server may keep its vote.
     pub(crate) fn allows(&self, name: &str) -> bool {
-        self.voters.contains(name) || self.spares.contains_key(name)
+        self.voters.contains(name) || (self.spares.contains_key(name) && !self.abstainers.contains(name))
     }
 
     /// Returns a hash of the names. Voters exchange it to find out whether a majority has the same
-    /// goal.
+    /// goal. It leaves out the observers and abstainers, which older releases do not know.
     pub(crate) fn hash(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip voter goal v1");
         hasher.update(&(self.voters.len() as u64).to_be_bytes());
@@ -64,7 +69,10 @@ impl VoterGoal {
         ready: impl Fn(&str) -> Option<Voter>,
     ) -> Option<Vec<Voter>> {
         let mut next = current.to_vec();
-        let unwanted = current.iter().filter(|voter| !self.allows(&voter.name));
+        let has_extra_seats = current.len() > AUTO_VOTER_TARGET;
+        let unwanted = current.iter().filter(|voter| {
+            !self.allows(&voter.name) || (has_extra_seats && self.observers.contains(&voter.name))
+        });
         // A voter that is down goes first, because the others are needed meanwhile.
         if let Some(leaver) = unwanted.min_by_key(|voter| ready(&voter.name).is_some()) {
             next.retain(|voter| voter != leaver);
@@ -105,7 +113,7 @@ pub(super) mod tests {
         let spares =
             voters(spares).into_iter().map(|spare| (spare.name, FailureDomain::of_address(spare.addr.ip())));
         let voters = wanted.chars().map(String::from).collect();
-        VoterGoal { voters, spares: spares.collect(), is_autoscaled: false }
+        VoterGoal { voters, spares: spares.collect(), ..VoterGoal::default() }
     }
 
     fn ready(letters: &str) -> impl Fn(&str) -> Option<Voter> {
@@ -133,6 +141,26 @@ pub(super) mod tests {
         for (current, wanted, spares, up, next) in table {
             let step = goal(wanted, spares).step(&voters(current), ready(up));
             assert_eq!(step, next.map(voters), "{current} to {wanted}+{spares} with {up}");
+        }
+    }
+
+    #[test]
+    fn observers_vote_only_to_make_up_three_and_abstainers_never() {
+        // The voters, the observers, the abstainers, the voters after the step. All of a to e are ready.
+        let table = [
+            ("ab", "cd", "", Some("abe")),
+            ("ab", "cde", "cd", Some("abe")),
+            ("ab", "", "cde", None),
+            ("abc", "c", "", None),
+            ("abcd", "c", "", Some("abd")),
+            ("abc", "", "cd", Some("abe")),
+            ("a", "", "abcde", None),
+        ];
+        for (current, observers, abstainers, next) in table {
+            let names = |letters: &str| letters.chars().map(String::from).collect();
+            let goal =
+                VoterGoal { observers: names(observers), abstainers: names(abstainers), ..goal("", "abcde") };
+            assert_eq!(goal.step(&voters(current), ready("abcde")), next.map(voters), "{current}: {goal:?}");
         }
     }
 

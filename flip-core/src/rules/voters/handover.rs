@@ -6,7 +6,8 @@
 //! 2. If the number of voters follows that of the members, unfilled seats above three are given up.
 //! 3. If a voter is stopping, all seats of voters that do not stay are given up, provided that this
 //!    lowers the quorum.
-//! 4. The seats of voters that stopped long ago are given up in any case.
+//! 4. The seats of voters that stop without a state dir, or stopped long ago, are given up in any
+//!    case.
 //!
 //! All these seats change at once, so that a server that stops waits for one lease, however many
 //! stop with it. Leases are safe whatever the size of a change, because they need a majority of
@@ -28,6 +29,8 @@ pub(crate) enum Presence {
     Staying,
     /// It is stopping, or has shut down cleanly.
     Leaving,
+    /// It is stopping without a state dir, so it can never vote as this voter again.
+    LeavingForGood,
     /// It shut down cleanly more than `forget_after` ago. That setting says how long a member may
     /// stay away before it is removed.
     Left,
@@ -35,6 +38,12 @@ pub(crate) enum Presence {
     Down,
     /// It has been down for `forget_after`.
     Dead,
+}
+
+impl Presence {
+    pub(crate) const fn is_leaving(self) -> bool {
+        matches!(self, Self::Leaving | Self::LeavingForGood)
+    }
 }
 
 impl VoterGoal {
@@ -58,11 +67,11 @@ impl VoterGoal {
         }
 
         // Only a planned stop takes the set below three seats, and failures alone never do.
-        let is_planned = next.iter().any(|voter| presence(&voter.name) == Presence::Leaving);
+        let is_planned = next.iter().any(|voter| presence(&voter.name).is_leaving());
         if is_planned && majority(count_staying(&next, &presence)) < majority(next.len()) {
             next.retain(|voter| stays(&voter.name));
         }
-        next.retain(|voter| presence(&voter.name) != Presence::Left);
+        next.retain(|voter| !matches!(presence(&voter.name), Presence::LeavingForGood | Presence::Left));
 
         // `is_majority` counts a voter only if the closure returns the disk (the id of the state
         // dir) with which that voter got its seat.
@@ -91,9 +100,10 @@ impl VoterGoal {
             // that stay count for that, so the zone or subnet of a voter that is gone has room
             // again.
             let staying: Vec<_> = next.iter().filter(|voter| stays(&voter.name)).cloned().collect();
-            if let Some(spare) =
-                self.servers_without_seat(&staying).filter(|name| stays(name)).find_map(&ready)
-            {
+            let takes_observer = staying.len() < AUTO_VOTER_TARGET;
+            let is_eligible =
+                |name: &&str| stays(name) && (takes_observer || !self.observers.contains(*name));
+            if let Some(spare) = self.servers_without_seat(&staying).filter(is_eligible).find_map(&ready) {
                 next[seat] = spare;
             }
         }
@@ -110,7 +120,7 @@ impl VoterGoal {
             Presence::Staying => false,
             Presence::Down => !is_required,
             Presence::Leaving if is_required => count_staying(next, &presence) < AUTO_VOTER_TARGET,
-            Presence::Leaving | Presence::Left | Presence::Dead => true,
+            Presence::Leaving | Presence::LeavingForGood | Presence::Left | Presence::Dead => true,
         }
     }
 
@@ -123,7 +133,7 @@ impl VoterGoal {
         let may_go = |voter: &Voter| match presence(&voter.name) {
             Presence::Staying => false,
             Presence::Leaving | Presence::Down => lowers_quorum && !self.voters.contains(&voter.name),
-            Presence::Left | Presence::Dead => true,
+            Presence::LeavingForGood | Presence::Left | Presence::Dead => true,
         };
         while next.len() > AUTO_VOTER_TARGET
             && let Some(seat) = next.iter().position(may_go)
@@ -151,7 +161,8 @@ mod tests {
     #[test]
     fn seats_go_to_spares_and_only_a_planned_stop_gives_them_up() {
         // The voters, the spares, who must vote, the presence of a, b, c and so on, the voters afterwards.
-        // Presence: staying (.), and not ready (?), leaving (l), left (L), down (d), dead (D).
+        // Presence: staying (.), and not ready (?), leaving (l), for good (g), left (L),
+        // down (d), dead (D).
         let table = [
             ("abc", "d", "", "....", None),
             ("abc", "d", "", "l...", Some("dbc")),
@@ -160,6 +171,10 @@ mod tests {
             ("abc", "d", "", "lll.", Some("d")),
             ("abc", "d", "", "llll", None),
             ("abc", "", "", "l..", None),
+            ("abc", "", "", "g..", Some("bc")),
+            ("abc", "d", "", "g...", Some("dbc")),
+            ("abc", "", "", "dg.", Some("c")),
+            ("a", "", "", "g", None),
             ("abc", "", "", "ll.", Some("c")),
             ("abc", "", "", "ll?", None),
             ("abc", "", "", "dl.", Some("c")),
@@ -205,6 +220,7 @@ mod tests {
         let state = |name: &str| states.as_bytes()[usize::from(name.as_bytes()[0] - b'a')];
         let presence = |name: &str| match state(name) {
             b'l' => Presence::Leaving,
+            b'g' => Presence::LeavingForGood,
             b'L' => Presence::Left,
             b'd' => Presence::Down,
             b'D' => Presence::Dead,

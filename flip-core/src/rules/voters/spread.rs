@@ -3,10 +3,10 @@
 //! place in the voter set. A *failure domain* is a group of servers that may fail together: the
 //! zone that a member names, or else its subnet.
 //!
-//! A free seat goes to the domain that has the fewest seats. Within a domain, the servers are
-//! ordered by a hash of their names, not alphabetically. If the set is *autoscaled*, its size
-//! follows the number of members. Then `grow_or_rebalance` also grows it to five
-//! (`MAX_AUTO_VOTERS`), and moves seats out of crowded domains.
+//! A free seat goes to a spare that serves items, in the domain that has the fewest seats. Within a
+//! domain, the servers are ordered by a hash of their names, not alphabetically. If the set is
+//! *autoscaled*, its size follows the number of members that serve. Then `grow_or_rebalance` also
+//! grows it to five (`MAX_AUTO_VOTERS`), and moves seats away from observers and crowded domains.
 //!
 //! Throughout, `current` is the present voter set, which may include spares. `VoterGoal::voters`
 //! are the servers that must vote, so their seats never move.
@@ -45,41 +45,59 @@ impl FailureDomain {
 }
 
 impl VoterGoal {
-    /// Returns the spares without a seat, the best first.
+    /// Returns the spares without a seat, the best first. Observers come last.
     pub(super) fn ranked_spares(&self, current: &[Voter]) -> Vec<&str> {
-        self.ranked_spares_in(current, |_| true)
+        self.ranked_spares_where(current, |_, _| true)
     }
 
-    /// Like [`Self::ranked_spares`], but only those in the domains for which `is_wanted` is true.
-    fn ranked_spares_in(&self, current: &[Voter], is_wanted: impl Fn(FailureDomain) -> bool) -> Vec<&str> {
+    /// Like [`Self::ranked_spares`], but without the observers.
+    fn serving_spares(&self, current: &[Voter]) -> Vec<&str> {
+        self.ranked_spares_where(current, |name, _| !self.observers.contains(name))
+    }
+
+    fn ranked_spares_where(
+        &self,
+        current: &[Voter],
+        is_wanted: impl Fn(&str, FailureDomain) -> bool,
+    ) -> Vec<&str> {
         let mut ranked = Vec::new();
         let voter_domains = self.domains_of(current);
         for (name, domain) in &self.spares {
-            if is_wanted(*domain) && current.iter().all(|voter| voter.name != *name) {
-                ranked.push((seats_in_domain(&voter_domains, *domain), shuffle_key(name), name.as_str()));
+            let has_seat = current.iter().any(|voter| voter.name == *name);
+            if is_wanted(name, *domain) && !has_seat && !self.abstainers.contains(name) {
+                let seats = seats_in_domain(&voter_domains, *domain);
+                ranked.push((self.observers.contains(name), seats, shuffle_key(name), name.as_str()));
             }
         }
 
         ranked.sort_unstable();
-        ranked.into_iter().map(|(_, _, name)| name).collect()
+        ranked.into_iter().map(|(.., name)| name).collect()
     }
 
-    /// Returns the spares with which the set would tolerate more failures, the best first. If the
-    /// set is below five and there are enough servers for five, these are all spares without a
-    /// seat. Otherwise they are the spares that would improve the spread.
+    /// Returns the spares with which the set would be better, the best first. If an observer has a
+    /// seat, or the set can grow to five, these are all that serve. Otherwise they are the spares
+    /// that would improve the spread.
     pub(crate) fn useful_spares(&self, current: &[Voter]) -> Vec<&str> {
         if !self.is_autoscaled {
             return Vec::new();
         }
-        if current.len() < MAX_AUTO_VOTERS && self.voters.len() + self.spares.len() >= MAX_AUTO_VOTERS {
-            return self.ranked_spares(current);
+
+        let unwilling = self.observers.union(&self.abstainers);
+        let can_grow = current.len() < MAX_AUTO_VOTERS
+            && self.voters.len() + self.spares.len() >= MAX_AUTO_VOTERS + unwilling.count();
+        if can_grow || self.seat_of_observer(current).is_some() {
+            return self.serving_spares(current);
         }
         self.seat_in_fullest_domain(current).map_or_else(Vec::new, |seat| self.replacements(current, seat))
     }
 
-    /// Returns five voters in place of fewer, or else voters that are spread better; none if
-    /// too few servers are ready for that. `ready` returns a server as a voter if it could vote at
-    /// once, and `proposer` is this server.
+    fn seat_of_observer(&self, current: &[Voter]) -> Option<usize> {
+        current.iter().position(|voter| self.observers.contains(&voter.name))
+    }
+
+    /// Returns voters with an observer fewer, or five voters in place of fewer, or else voters that
+    /// are spread better; none if too few servers are ready for that. `ready` returns a server as a
+    /// voter if it could vote at once, and `proposer` is this server.
     ///
     /// Voters may disagree about an address or a zone, and would then undo each other's spreading
     /// forever. So only the first voter by name proposes a better spread, and it keeps its own
@@ -95,13 +113,25 @@ impl VoterGoal {
             return None;
         }
 
-        let mut next = self.grow_to_maximum(current, &ready);
+        let mut next =
+            self.replace_observer(current, &ready).or_else(|| self.grow_to_maximum(current, &ready));
         if next.is_none() && lowest_name(current) == Some(proposer) {
             next = self.rebalance(current, &ready);
         }
         // The new set must be able to work at once: a majority of it has to be ready, each voter
         // with the disk (the identity of its stored state) that the set names for it.
         next.filter(|next| is_majority(next, |name| ready(name)?.disk))
+    }
+
+    fn replace_observer(
+        &self,
+        current: &[Voter],
+        ready: impl Fn(&str) -> Option<Voter>,
+    ) -> Option<Vec<Voter>> {
+        let mut next = current.to_vec();
+        next.remove(self.seat_of_observer(current)?);
+        next.push(self.serving_spares(&next).into_iter().find_map(ready)?);
+        Some(next)
     }
 
     /// Goes to five voters in one step, because four tolerate no more failures than three.
@@ -112,7 +142,7 @@ impl VoterGoal {
     ) -> Option<Vec<Voter>> {
         let mut next = current.to_vec();
         while next.len() < MAX_AUTO_VOTERS {
-            let spare = self.ranked_spares(&next).into_iter().find_map(&ready)?;
+            let spare = self.serving_spares(&next).into_iter().find_map(&ready)?;
             next.push(spare);
         }
 
@@ -147,7 +177,9 @@ impl VoterGoal {
     fn replacements(&self, current: &[Voter], seat: usize) -> Vec<&str> {
         let voter_domains = self.domains_of(current);
         let seats = seats_in_domain(&voter_domains, voter_domains[seat]);
-        self.ranked_spares_in(current, |domain| seats_in_domain(&voter_domains, domain) + 2 <= seats)
+        self.ranked_spares_where(current, |name, domain| {
+            !self.observers.contains(name) && seats_in_domain(&voter_domains, domain) + 2 <= seats
+        })
     }
 
     fn domains_of(&self, voters: &[Voter]) -> Vec<FailureDomain> {
@@ -209,6 +241,20 @@ mod tests {
         assert_eq!(improved("a1 a2 a3", "a4 a5", "a5"), "aaa");
         assert_eq!(improved("a1 a2 a3", "a4 a5", ""), "aaaaa");
         assert_eq!(improved("a1 a2 a3", "a4 a5 a6 a7", ""), "aaaaa");
+    }
+
+    #[test]
+    fn an_observer_yields_its_seat_and_gets_none_to_grow_or_spread_the_set() {
+        let members = ["a1", "a2", "a3", "b1", "c1", "d1"].map(server);
+        let spares = members.map(|member| (member.name, FailureDomain::of_address(member.addr.ip()))).into();
+        let observers = ["b1", "c1", "d1"].map(String::from).into();
+        let goal = VoterGoal { spares, observers, is_autoscaled: true, ..VoterGoal::default() };
+        let next = |current: [&str; 3]| {
+            goal.grow_or_rebalance(&current.map(server), "a1", |name| Some(server(name)))
+        };
+
+        assert_eq!(next(["a1", "b1", "a2"]), Some(["a1", "a2", "a3"].map(server).into()));
+        assert_eq!(next(["a1", "a2", "a3"]), None);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Exit, Fleet, Machine, RunEvent};
 use crate::base::time::Time;
-use crate::embedded::{Declaration, DeclarationKind, EditScope, item_owner};
+use crate::embedded::{Declaration, DeclarationKind, EditScope, MemberOptions, item_owner};
 use crate::interface::{CommandFailure, FailureKind, NodeInput};
 use crate::io::Command;
 use crate::node::Node;
@@ -18,8 +18,7 @@ pub(in crate::sim) struct Program {
     systems: Vec<ProgramSystem>,
     /// How many of the systems this process has declared.
     declared: usize,
-    /// As the builder's setting.
-    pub(super) recover_after: Option<Duration>,
+    pub(super) options: MemberOptions,
     /// Which entries the next declaration writes.
     scope: EditScope,
     /// The scope after the present attempt, if that gets no answer in time.
@@ -57,7 +56,7 @@ impl Program {
         Self {
             systems,
             declared: 0,
-            recover_after,
+            options: MemberOptions { recover_after, ..MemberOptions::default() },
             scope: EditScope::Missing,
             scope_to_repeat: EditScope::Missing,
             deadline: None,

@@ -10,7 +10,7 @@ use super::network::ConnectionPurpose;
 use super::{Exit, Fleet, Observation, RunEvent};
 use crate::catalog;
 use crate::config::{self, ClusterKey, ConfigOverrides, ConfigSource};
-use crate::embedded::MemberSettings;
+use crate::embedded::{MemberOptions, MemberSettings};
 use crate::interface::NodeInput;
 use crate::lifecycle::{Lifecycle, LifecycleInput, LifecycleOutput, NodeRun, Server, ServerFile, WaitReason};
 use crate::node::setup::NodeSetup;
@@ -114,7 +114,11 @@ impl Fleet {
 
     fn begin_lifecycle(&mut self, at: usize, mut file: ServerFile) {
         if let Some(program) = &self.machines[at].program {
-            MemberSettings::mark_as_library(&mut file.local, program.recover_after);
+            let has_state_dir = self.machines[at].has_state_dir;
+            MemberSettings::mark_as_library(
+                &mut file.local,
+                MemberOptions { has_state_dir, ..program.options },
+            );
         }
 
         let server = Server::new(file, self.machines[at].disk.membership());

@@ -50,6 +50,11 @@ pub fn use_cheap_seal() {
     crate::sim::cipher::choose(true);
 }
 
+/// Undoes [`use_cheap_seal`].
+pub fn use_real_seal() {
+    crate::sim::cipher::choose(false);
+}
+
 /// Returns how many seeds a randomized test runs: `FLIP_SEEDS`, if that is set.
 pub fn seeds(default: u64) -> u64 {
     std::env::var("FLIP_SEEDS").map_or(default, |count| count.parse().expect("FLIP_SEEDS is a number"))

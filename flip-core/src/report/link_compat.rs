@@ -73,7 +73,8 @@ mod tests {
     use super::LinkCompatState::{Activated, Booting, Failing, Standby};
     use super::*;
     use crate::config::{Config, IsolationPolicy};
-    use crate::io::{Command, Input};
+    use crate::interface::NodeInput;
+    use crate::io::Command;
     use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 
     const EVENTS: [&str; 5] = ["fault", "elected", "demoted", "health_check_fail", "health_check_success"];
@@ -98,17 +99,17 @@ mod tests {
     /// Returns a cluster in which the item has this state on a server, and that server.
     fn arrange(state: LinkCompatState, event: &str) -> (TestCluster, usize) {
         let server = usize::from(state != Activated);
-        let mut cluster = TestCluster::new("abc", config);
+        let mut cluster = TestCluster::fixed_config("abc", config);
         if state == Booting {
             // The other servers run. This one has just been started and reaches none of them.
             cluster.run(MS(2000));
-            cluster.cut[server] = true;
-            cluster.nodes[server] = TestCluster::node("abc", 'b', 2, cluster.now, &config);
-            cluster.feed(server, Input::Timeout);
+            cluster.cut_off(&[server]);
+            cluster.restore(server);
+            cluster.feed(server, NodeInput::Timeout);
             cluster.run(MS(60));
         } else {
             if state == Failing {
-                cluster.answers[server] = CheckAnswer::Sick;
+                cluster.effects.check_answers[server] = CheckAnswer::Sick;
             }
             cluster.run(MS(3000));
         }
@@ -120,20 +121,20 @@ mod tests {
         let drain = |cluster: &mut TestCluster, server: usize| {
             let id = if server == 0 { "a" } else { "b" };
             // The command goes to a server that reaches the others.
-            cluster.feed(2, Input::Command { asker: 1, command: Command::Drain { server: id.into() } });
+            cluster.ask(2, Command::Drain { server: id.into() });
         };
         match event {
-            "fault" => cluster.cut[server] = true,
+            "fault" => cluster.cut_off(&[server]),
             "elected" => {
                 drain(cluster, 1 - server);
-                cluster.cut[server] = false;
+                cluster.reconnect(server);
             }
             "demoted" => {
                 drain(cluster, server);
-                cluster.cut[server] = false;
+                cluster.reconnect(server);
             }
-            "health_check_fail" => cluster.answers[server] = CheckAnswer::Sick,
-            _ => cluster.answers[server] = CheckAnswer::Well,
+            "health_check_fail" => cluster.effects.check_answers[server] = CheckAnswer::Sick,
+            _ => cluster.effects.check_answers[server] = CheckAnswer::Well,
         }
     }
 
@@ -142,7 +143,7 @@ mod tests {
         for (state, expected) in TABLE {
             for (event, expected) in EVENTS.into_iter().zip(expected) {
                 let (mut cluster, server) = arrange(state, event);
-                let runs = cluster.ran[server].len();
+                let runs = cluster.effects.check_times[server].len();
                 happen(&mut cluster, server, event);
                 // It takes a while until a fault is detected. A booting server that reaches nobody
                 // must not wait long enough for one.
@@ -150,7 +151,7 @@ mod tests {
                 cluster.run(if state == Booting && checks { MS(250) } else { MS(6000) });
                 let found = cluster.nodes[server].link_state(ITEM);
                 assert_eq!(found, expected, "{state} and {event}: {:?}", cluster.states());
-                assert!(cluster.ran[server].len() > runs, "checks ran on");
+                assert!(cluster.effects.check_times[server].len() > runs, "checks ran on");
             }
         }
     }

@@ -20,6 +20,8 @@
 mod gate;
 mod merge;
 mod outage;
+#[cfg(test)]
+mod tests;
 mod vote;
 
 use std::collections::BTreeMap;

@@ -400,24 +400,25 @@ mod tests {
         let set_drained = |cluster: &mut TestCluster, node: usize, is_drained: bool| {
             let server = "c".to_owned();
             let command = if is_drained { Command::Drain { server } } else { Command::Undrain { server } };
-            cluster.feed(node, Input::Command { asker: 1, command });
+            cluster.ask(node, command);
             cluster.run(MS(3000));
         };
 
         for (at_first, later) in [(false, false), (false, true), (true, false), (true, true)] {
-            let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+            let mut cluster =
+                TestCluster::fixed_config("abc", |config| config.systems[0].items[0].checks.clear());
             cluster.run(MS(1000));
             if at_first {
                 set_drained(&mut cluster, 0, true);
             }
 
-            cluster.cut[2] = true;
+            cluster.cut_off(&[2]);
             set_drained(&mut cluster, 2, !later);
             set_drained(&mut cluster, 0, later);
-            cluster.cut[2] = false;
+            cluster.reconnect(2);
             cluster.run(MS(20_000));
 
-            for node in &cluster.nodes {
+            for node in cluster.nodes.iter() {
                 let base = &node.parts.base;
                 assert_eq!(base.gossip.is_drained(&base.cx, 2), later, "drained at first: {at_first}");
             }

@@ -261,7 +261,7 @@ mod tests {
     #[test]
     #[ignore = "sim"]
     fn none_of_many_addresses_ends_before_its_turn() {
-        let mut cluster = TestCluster::new("abc", |config| {
+        let mut cluster = TestCluster::fixed_config("abc", |config| {
             config.lease = Duration::from_secs(3);
             config.systems[0].release = ReleaseMechanism::Kernel;
             config.systems[0].items = testing::items(3_000);
@@ -272,7 +272,7 @@ mod tests {
         cluster.run(Duration::from_secs(10));
         for _ in 0..500 {
             cluster.run(MS(10));
-            for node in &cluster.nodes {
+            for node in cluster.nodes.iter() {
                 let expiry = node.parts.base.leases.kernel_lifetimes.values();
                 let ends = expiry.map(|expiry| match expiry {
                     KernelLifetime::Until(until) => *until,

@@ -294,7 +294,7 @@ mod tests {
 
     /// Returns a cluster at rest, with addresses that outlive their daemon for a minute.
     fn at_rest(ids: &str, items: usize, isolated: IsolationPolicy) -> TestCluster {
-        let mut cluster = TestCluster::new(ids, |config| {
+        let mut cluster = TestCluster::fixed_config(ids, |config| {
             config.lease = config.timing.lease();
             config.systems[0].release = ReleaseMechanism::Kernel;
             config.systems[0].orphan = Some(Duration::from_secs(60));
@@ -343,7 +343,11 @@ mod tests {
         let mut cluster = at_rest("abc", 1, IsolationPolicy::Keep);
         let holder = cluster.holders()[0];
         for alone in [true, false] {
-            (0..3).for_each(|node| cluster.cut[node] = alone);
+            if alone {
+                cluster.isolate_all();
+            } else {
+                cluster.heal();
+            }
             cluster.run(MS(2000));
             let expiry = cluster.nodes[holder].parts.base.leases.kernel_lifetimes.get(&0).copied();
             assert_eq!(expiry.map(|expiry| expiry == KernelLifetime::Forever), Some(alone));

@@ -140,14 +140,13 @@ impl Items {
 #[cfg(test)]
 mod tests {
     use crate::interface::NodeInput;
-    use crate::io::Input;
     use crate::report::status::HealthLevel;
     use crate::testing::cluster::{ITEM, MS, TestCluster};
 
     /// Returns clusters whose first server holds the item, with a health check and without.
     fn clusters() -> [TestCluster; 2] {
         [true, false].map(|has_check| {
-            let mut cluster = TestCluster::new("abc", |config| {
+            let mut cluster = TestCluster::fixed_config("abc", |config| {
                 config.systems[0].items[0].checks.retain(|_| has_check);
             });
             cluster.run(MS(5000));
@@ -158,13 +157,12 @@ mod tests {
 
     fn report(cluster: &mut TestCluster, node: usize, result: Result<(), &str>) {
         let input = NodeInput::Preflight { item: ITEM, result: result.map_err(str::to_owned) };
-        cluster.nodes[node].handle_input(input, cluster.now);
-        cluster.feed(node, Input::Timeout);
+        cluster.feed(node, input);
         cluster.run(MS(500));
     }
 
     fn cut_off_holder(cluster: &mut TestCluster) {
-        cluster.cut[0] = true;
+        cluster.cut_off(&[0]);
         cluster.run(MS(5000));
     }
 

@@ -7,6 +7,7 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::{Config, HookSettings, IsolationPolicy, OnExit, ReleaseMechanism, SystemKind};
+use crate::interface::NodeInput;
 use crate::io::{Change, Command, HookAction, HookCall, Input, Output, PostCall};
 use crate::node::{Node, Start};
 use crate::testing;
@@ -341,19 +342,19 @@ fn the_hook_of_a_leftover_is_tried_again() {
 /// Another server keeps the item by its own config, so nobody would take the second copy away.
 #[test]
 fn a_stray_goes_while_its_holder_keeps_the_item() {
-    let mut cluster = TestCluster::new("abc", |_| {});
+    let mut cluster = TestCluster::fixed_config("abc", |_| {});
     cluster.run(MS(10_000));
     let drain = |set: bool| match set {
         true => Command::Drain { server: "a".into() },
         false => Command::Undrain { server: "a".into() },
     };
-    cluster.feed(0, Input::Command { asker: 1, command: drain(true) });
+    cluster.ask(0, drain(true));
     cluster.run(MS(5_000));
     let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.holders()) };
     cluster.nodes[0].parts.base.members.assume_other_config(holder);
-    cluster.feed(0, Input::Command { asker: 1, command: drain(false) });
+    cluster.ask(0, drain(false));
     cluster.events.clear();
-    cluster.feed(0, Input::Observed { item: ITEM, present: true });
+    cluster.feed(0, NodeInput::Observed { item: ITEM, present: true });
     cluster.run(MS(500));
     let goes = |(node, event): &(usize, Event)| {
         *node == 0 && matches!(event, Event::Item { to: ItemState::Releasing, reason: Reason::Drift, .. })
@@ -501,45 +502,45 @@ fn repairs_are_counted_until_a_quiet_period() {
 /// pause.
 #[test]
 fn the_last_server_does_not_sit_out_its_pause() {
-    let mut cluster = TestCluster::new("abc", |config| {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
         config.systems[0].items[0].checks.clear();
         config.servers[2].systems.clear();
     });
     cluster.run(Duration::from_secs(2));
     assert_eq!(cluster.holders(), [0]);
-    cluster.broken = Some(0);
+    cluster.effects.broken = Some(0);
     let item = ItemRef { system: 0, item: 0 };
-    cluster.feed(0, Input::Observed { item, present: false });
+    cluster.feed(0, NodeInput::Observed { item, present: false });
     cluster.run(Duration::from_secs(5));
     assert_eq!(
         (cluster.holders(), cluster.state(0)),
         (vec![1], ItemState::Failing),
         "it spares it, as it should"
     );
-    cluster.broken = None;
-    cluster.cut[1] = true;
+    cluster.effects.broken = None;
+    cluster.cut_off(&[1]);
     cluster.run(Duration::from_secs(3));
     assert_eq!(cluster.state(0), ItemState::Active);
 }
 
 #[test]
 fn a_server_that_was_drained_while_it_was_down_takes_nothing_when_it_starts() {
-    let mut cluster = TestCluster::new("abc", |_| {});
+    let mut cluster = TestCluster::fixed_config("abc", |_| {});
     cluster.run(MS(5000));
     let [home] = cluster.holders()[..] else { panic!("{:?}", cluster.states()) };
 
-    cluster.cut[home] = true;
+    cluster.cut_off(&[home]);
     cluster.run(MS(5000));
     let server = cluster.nodes[home].config().my().id.clone();
-    let id = server.chars().next().unwrap();
-    cluster.feed((home + 1) % 3, Input::Command { asker: 1, command: Command::Drain { server } });
+    cluster.ask((home + 1) % 3, Command::Drain { server });
     cluster.run(MS(5000));
 
-    // This network carries no streams, so the first state does not arrive.
-    cluster.nodes[home] = TestCluster::node("abc", id, 2, cluster.now, &|_: &mut Config| {});
-    cluster.cut[home] = false;
+    // Without streams, the first state does not arrive.
+    cluster.network.drops_streams = true;
+    cluster.restore(home);
+    cluster.reconnect(home);
     cluster.events.clear();
-    cluster.feed(home, Input::Timeout);
+    cluster.feed(home, NodeInput::Timeout);
     cluster.run(MS(20_000));
 
     let is_move = |event: &Event| matches!(event, Event::Item { .. });
@@ -550,18 +551,18 @@ fn a_server_that_was_drained_while_it_was_down_takes_nothing_when_it_starts() {
 
 #[test]
 fn a_drain_works_between_two_servers_that_hear_each_other_only_through_a_third() {
-    let mut cluster = TestCluster::new("abc", |config| config.servers[2].systems.clear());
+    let mut cluster = TestCluster::fixed_config("abc", |config| config.servers[2].systems.clear());
     cluster.run(MS(5000));
     let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.states()) };
 
-    cluster.apart = Some([0, 1]);
+    cluster.cut_link(0, 1);
     cluster.run(MS(5000));
     assert_eq!(cluster.holders(), [holder]);
     let seen_by_standby = cluster.nodes[1 - holder].status(cluster.now);
     assert_eq!(seen_by_standby.level(), crate::report::status::HealthLevel::Warning);
 
     let server = cluster.nodes[holder].config().my().id.clone();
-    cluster.feed(holder, Input::Command { asker: 1, command: Command::Drain { server } });
+    cluster.ask(holder, Command::Drain { server });
     for _ in 0..100 {
         cluster.run(MS(50));
         assert!(!cluster.holders().is_empty());

@@ -194,7 +194,7 @@ impl NodeLeases {
 mod tests {
     use super::*;
     use crate::config::ReleaseMechanism;
-    use crate::io::{Command, Input};
+    use crate::io::Command;
     use crate::testing;
     use crate::testing::cluster::{MS, TestCluster};
 
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn no_lease_is_released_while_commands_of_an_earlier_generation_may_run() {
         let moved_after = |left: bool| {
-            let mut cluster = TestCluster::new("abc", |config| {
+            let mut cluster = TestCluster::fixed_config("abc", |config| {
                 config.lease = Duration::from_secs(4);
                 config.systems[0].items = testing::items(1);
                 config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
@@ -215,7 +215,7 @@ mod tests {
                 cluster.nodes[0].set_commands_left();
             }
             let since = cluster.now;
-            cluster.feed(0, Input::Command { asker: 1, command: Command::Drain { server: "a".to_owned() } });
+            cluster.ask(0, Command::Drain { server: "a".to_owned() });
             while cluster.holders().iter().all(|holder| *holder == 0) {
                 cluster.run(MS(10));
                 assert!(cluster.now.since(since) < Duration::from_secs(20), "it stays nowhere");

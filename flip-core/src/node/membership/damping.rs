@@ -120,12 +120,12 @@ mod tests {
     /// That happens to a server that has restarted without its disk, and did not know the member yet.
     #[test]
     fn a_server_in_hold_down_tells_a_member_that_has_missed_its_flaps() {
-        let mut cluster = TestCluster::new("abc", |config| config.timing.mature = MS(120_000));
+        let mut cluster = TestCluster::fixed_config("abc", |config| config.timing.mature = MS(120_000));
         cluster.run(MS(10_000));
         let now = cluster.now;
         cluster.nodes[2].parts.base.members.note_flap(2, 1, now);
         cluster.run(MS(30_000));
-        for node in &cluster.nodes {
+        for node in cluster.nodes.iter() {
             let LowerLayers { cx, members, .. } = &node.parts.base;
             assert!(members.hold_down_end(cx, 2, cluster.now) > cluster.now, "{}", cx.config.my().id);
         }
@@ -135,11 +135,11 @@ mod tests {
     /// has the verdicts only from another one computes the same wait.
     #[test]
     fn each_flap_doubles_the_hold_down() {
-        let mut cluster = TestCluster::new("abc", |config| config.timing.mature = MS(3_000));
+        let mut cluster = TestCluster::fixed_config("abc", |config| config.timing.mature = MS(3_000));
         cluster.run(MS(3_000));
         let now = cluster.now;
-        let (informed, witness) = cluster.nodes.split_at_mut(1);
-        let (informed, witness) = (&mut informed[0], &mut witness[0]);
+        let mut nodes = cluster.nodes.iter_mut();
+        let (informed, witness) = (nodes.next().expect("a"), nodes.next().expect("b"));
         let wait = |node: &Node, now| {
             node.parts
                 .base

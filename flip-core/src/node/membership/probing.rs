@@ -171,17 +171,17 @@ mod tests {
     #[test]
     fn many_changes_do_not_repeat_the_greeting_of_many_missing_servers() {
         let ids: String = ('A'..='Z').chain('a'..='z').collect();
-        let mut cluster = TestCluster::new(&ids, |config| config.systems[0].items[0].checks.clear());
+        let mut cluster = TestCluster::fixed_config(&ids, |config| config.systems[0].items[0].checks.clear());
         let greetings_after_change = |cluster: &mut TestCluster| {
             let base = &mut cluster.nodes[0].parts.base;
             base.cx.now = cluster.now;
             let before = base.cx.channel.sent.0;
             base.members.schedule_discovery(&mut base.cx);
-            cluster.cut[0] = true;
+            cluster.cut_off(&[0]);
             cluster.run(MS(1));
             cluster.nodes[0].parts.base.cx.channel.sent.0 - before
         };
-        cluster.nodes[0] = TestCluster::node(&ids, 'A', 2, cluster.now, &|_| {});
+        cluster.restore(0);
         assert!(greetings_after_change(&mut cluster) >= 32);
         assert_eq!(greetings_after_change(&mut cluster), 0);
     }

@@ -124,14 +124,14 @@ mod tests {
     use super::*;
     use crate::base::event::{CaseCause, Event, ItemState, Reason};
     use crate::config::Config;
-    use crate::io::Input;
+    use crate::interface::NodeInput;
     use crate::testing::cluster::{MS, TestCluster};
 
     /// Because of messages that waited in its socket, a stopped holder sees a quorum before it
     /// learns that it was declared down. It must neither announce the item nor keep it.
     #[test]
     fn a_stalled_holder_announces_nothing_and_releases_what_others_took() {
-        let mut cluster = TestCluster::new("abc", |config| {
+        let mut cluster = TestCluster::fixed_config("abc", |config| {
             config.systems[0].items[0].checks.clear();
             config.timing.mature = MS(60_000);
         });
@@ -157,12 +157,12 @@ mod tests {
     #[test]
     fn a_server_that_was_never_seen_is_examined_again_after_a_stall() {
         let change = |config: &mut Config| config.systems[0].items[0].checks.clear();
-        let mut cluster = TestCluster::new("abc", change);
+        let mut cluster = TestCluster::fixed_config("abc", change);
         // All servers were off, and the third one stays off.
-        cluster.cut[2] = true;
-        for (node, id) in [(0, 'a'), (1, 'b')] {
-            cluster.nodes[node] = TestCluster::node("abc", id, 2, cluster.now, &change);
-            cluster.feed(node, Input::Timeout);
+        cluster.cut_off(&[2]);
+        for node in 0..2 {
+            cluster.restore(node);
+            cluster.feed(node, NodeInput::Timeout);
         }
         cluster.run(cluster.nodes[0].parts.base.cx.startup_grace() - MS(50));
         let now = cluster.now;
@@ -212,7 +212,8 @@ mod tests {
     fn a_voter_of_a_large_cluster_that_keeps_stalling_waits_longer_for_an_answer() {
         let ids: String = ('a'..='t').collect();
         let time_to_ballot = |stalls: usize| {
-            let mut cluster = TestCluster::new(&ids, |config| config.systems[0].items[0].checks.clear());
+            let mut cluster =
+                TestCluster::fixed_config(&ids, |config| config.systems[0].items[0].checks.clear());
             cluster.run(MS(5000));
             for _ in 0..stalls {
                 let base = &mut cluster.nodes[0].parts.base;
@@ -220,7 +221,7 @@ mod tests {
                 base.members.stall_backoff.record_probe_round(cluster.now);
             }
             // Only this voter misses the subject, so no verdict ends its case.
-            cluster.apart = Some([0, 1]);
+            cluster.cut_link(0, 1);
             let (base, began) = (&mut cluster.nodes[0].parts.base, cluster.now);
             base.cx.now = began;
             base.members.open_case(&mut base.cx, 1, CaseCause::ProbeFailed);

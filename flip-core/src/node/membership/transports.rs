@@ -236,7 +236,7 @@ fn send_tcp_probe(cx: &mut Ctx, server: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::Input;
+    use crate::interface::NodeInput;
     use crate::report::why::WaitReason;
     use crate::testing::cluster::{MS, TestCluster};
 
@@ -244,13 +244,13 @@ mod tests {
     /// over.
     #[test]
     fn a_partial_partition_is_reported_with_the_servers_that_get_answers() {
-        let mut cluster = TestCluster::new("abc", |config| {
+        let mut cluster = TestCluster::fixed_config("abc", |config| {
             config.systems[0].items[0].checks.clear();
             config.systems[0].items[0].prefer = Some(1);
         });
         cluster.run(MS(2000));
-        cluster.apart = Some([0, 1]);
-        let hints = |cluster: &TestCluster, node: usize| cluster.nodes[node].status(cluster.now).hints;
+        cluster.cut_link(0, 1);
+        let hints = |cluster: &TestCluster, node: usize| cluster.hints(node);
         for _ in 0..100 {
             cluster.run(MS(100));
             assert_eq!(hints(&cluster, 2), [""; 0]);
@@ -268,7 +268,7 @@ mod tests {
         let expected =
             |wait: &WaitReason| matches!(wait, WaitReason::Case { heard_by, .. } if heard_by[..] == ["c"]);
         assert!(waits.iter().any(expected), "{waits:?}");
-        cluster.apart = None;
+        cluster.heal();
         cluster.run(MS(2000));
         assert_eq!(hints(&cluster, 0), [""; 0]);
     }
@@ -276,16 +276,16 @@ mod tests {
     /// An item with a lease is on no server from its release until its successor learns of the drain.
     #[test]
     fn a_drain_crosses_a_partial_partition_without_waiting_for_the_digest_timer() {
-        let mut cluster = TestCluster::new("abc", |config| {
+        let mut cluster = TestCluster::fixed_config("abc", |config| {
             config.systems[0].items[0].checks.clear();
             config.timing.digest_interval = MS(600_000);
         });
         // States are exchanged at most once in half of that interval.
         cluster.run(MS(320_000));
-        cluster.apart = Some([0, 1]);
+        cluster.cut_link(0, 1);
         cluster.run(MS(2000));
         let command = crate::io::Command::Drain { server: "a".into() };
-        cluster.feed(0, Input::Command { asker: 1, command });
+        cluster.ask(0, command);
         cluster.run(MS(10_000));
         let base = &cluster.nodes[1].parts.base;
         assert!(base.gossip.is_drained(&base.cx, 0));
@@ -295,13 +295,14 @@ mod tests {
     /// switch.
     #[test]
     fn a_server_that_was_starved_blames_no_network() {
-        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+        let mut cluster =
+            TestCluster::fixed_config("abc", |config| config.systems[0].items[0].checks.clear());
         cluster.run(MS(20_000));
         let to = cluster.nodes[0].parts.base.cx.addr_of(1);
         let fail = |cluster: &mut TestCluster| {
-            (0..3).for_each(|_| cluster.feed(0, Input::StreamFailed { to, fault: StreamFault::Stuck }));
+            (0..3).for_each(|_| cluster.feed(0, NodeInput::StreamFailed { to, fault: StreamFault::Stuck }));
         };
-        let hints = |cluster: &TestCluster| cluster.nodes[0].status(cluster.now).hints;
+        let hints = |cluster: &TestCluster| cluster.hints(0);
         let starve = |cluster: &mut TestCluster| {
             cluster.freeze(0);
             cluster.run(MS(400));
@@ -324,23 +325,25 @@ mod tests {
     /// A cable was out. Streams from that time fail after it is back, when datagrams arrive again.
     #[test]
     fn streams_that_fail_with_the_network_blame_no_firewall() {
-        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+        let mut cluster =
+            TestCluster::fixed_config("abc", |config| config.systems[0].items[0].checks.clear());
+        cluster.network.drops_streams = true;
         cluster.run(MS(20_000));
         let to = cluster.nodes[0].parts.base.cx.addr_of(1);
         let fail = |cluster: &mut TestCluster| {
             let fault = StreamFault::Unreachable("no route to host".to_owned());
-            cluster.feed(0, Input::StreamFailed { to, fault });
+            cluster.feed(0, NodeInput::StreamFailed { to, fault });
         };
         let blocked = |cluster: &TestCluster| {
             let base = &cluster.nodes[0].parts.base;
             assert!(base.members.is_up_and_responsive(1));
             base.members.blocked_transport(&base.cx, 1)
         };
-        cluster.cut[0] = true;
+        cluster.cut_off(&[0]);
         cluster.run(MS(10_000));
         assert!(!cluster.nodes[0].parts.base.members.is_up_and_responsive(1));
         (0..3).for_each(|_| fail(&mut cluster));
-        cluster.cut[0] = false;
+        cluster.reconnect(0);
         cluster.run(MS(2_000));
         assert_eq!(blocked(&cluster), None, "they failed while nothing passed");
         (0..3).for_each(|_| fail(&mut cluster));
@@ -353,7 +356,7 @@ mod tests {
     #[test]
     fn a_stall_starts_no_tcp_probes_of_servers_that_swim_has_not_asked() {
         let ids: String = ('a'..='z').collect();
-        let mut cluster = TestCluster::new(&ids, |config| config.systems[0].items[0].checks.clear());
+        let mut cluster = TestCluster::fixed_config(&ids, |config| config.systems[0].items[0].checks.clear());
         cluster.run(MS(10_000));
         let base = &mut cluster.nodes[0].parts.base;
         base.members.last_stall = Some(cluster.now + MS(1));

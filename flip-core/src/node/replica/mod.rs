@@ -52,7 +52,7 @@ mod rebalance;
 pub(crate) mod requester;
 mod store;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod tombstones;
 pub(crate) mod validation;
 mod voter_edits;

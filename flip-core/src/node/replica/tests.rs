@@ -9,330 +9,35 @@ mod places;
 mod restarts;
 mod returns;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rand::rngs::StdRng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
-use rand::{RngExt, SeedableRng};
 
 use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
-use crate::base::time::Time;
 use crate::catalog::{self, Catalog, CatalogKey, CatalogRecord, Edit, LamportStamp, ResolvedScript};
 use crate::config::{self, ConfigOverrides, ConfigSource, JoinConfig};
-use crate::io::{Command, Input, Output};
-use crate::node::{Node, Start};
+use crate::io::Command;
 use crate::rules::join::{JoinStep, Joiner};
 use crate::testing;
-use crate::wire::join::JOIN_MAGIC;
+use crate::testing::cluster::{
+    Disk, MS, SECOND, TestCluster, TestProtocol, daemon_file, daemon_files, host_ip,
+};
 use crate::wire::message::{CatalogExchange, Message, decode_all};
 
-const STEP: Duration = Duration::from_millis(2);
-
-/// Returns the config file of a server, with this version and these items.
+/// Returns the config file of one of three servers, with this version and these items.
 fn file(id: &str, version: u64, items: &str) -> String {
-    file_of("abc", id, version, items)
+    daemon_file("abc", id, version, items)
 }
 
-/// Returns the config file of a server in a cluster with these servers, one letter each.
-fn file_of(servers: &str, id: &str, version: u64, items: &str) -> String {
-    let entry = |id: char| format!(r#""{id}": {{"ip": "{}", "systems": ["job"]}}"#, address(place(id)));
-    let servers: Vec<_> = servers.chars().map(entry).collect();
-    format!(
-        r#"{{"id": "{id}", "version": {version}, "profile": "fast", "servers": {{{}}},
-        "cluster": {{"system": {{"job": {{"alive": "memory_up", "down": "memory_down", "data": [{items}]}}}}}}}}"#,
-        servers.join(", ")
-    )
+/// Like [`TestCluster::daemons`], but the voters change as in 0.1.0.
+fn legacy(seed: u64, servers: &str) -> TestCluster {
+    TestCluster::with_protocol(seed, TestProtocol::Legacy, daemon_files(servers, r#""x", "y""#))
 }
 
-/// Returns the position of the server with this id.
-fn place(id: char) -> usize {
-    usize::try_from(u32::from(id) - u32::from('a')).expect("a small number")
-}
-
-fn address(at: usize) -> String {
-    format!("10.0.0.{}", at + 1)
-}
-
-/// Returns the address of a new host, whose server has not listened yet.
-fn host(at: usize) -> (IpAddr, Option<SocketAddr>) {
-    (address(at).parse().expect("an address"), None)
-}
-
-enum Post {
-    Datagram { from: SocketAddr, to: SocketAddr, data: Vec<u8> },
-    Request { from: usize, to: SocketAddr, data: Vec<u8> },
-    Reply { to: usize, data: Vec<u8> },
-    Hook { at: usize, life: u64, id: u64 },
-}
-
-#[derive(Default)]
-struct TestDisk {
-    bytes: Vec<u8>,
-    writing: Option<(Time, u64, Vec<u8>, bool)>,
-    full: bool,
-}
-
-/// Some servers, their disks and the messages between them.
-pub(crate) struct ClusterWorld {
-    rng: StdRng,
-    now: Time,
-    files: Vec<String>,
-    nodes: Vec<Option<Node>>,
-    lives: Vec<u64>,
-    disks: Vec<TestDisk>,
-    post: VecDeque<(Time, Post)>,
-    loss: f64,
-    /// The longest time by which the answer in a stream is later than a datagram.
-    stream_delay: Duration,
-    /// Results by requester.
-    answers: BTreeMap<u64, Result<String, String>>,
-    asked: u64,
-    pub(crate) events: Vec<(usize, Event)>,
-    asker_of_conn: Option<usize>,
-    /// The last answer to a server outside the cluster.
-    reply: Option<Vec<u8>>,
-    /// The address of each host, and where its server listened last.
-    hosts: Vec<(IpAddr, Option<SocketAddr>)>,
-    /// Where each server knows the others to be, beside the config.
-    hearsay: BTreeMap<usize, Vec<SocketAddr>>,
-    /// Number of datagrams and streams that were sent to each address.
-    sent_to: BTreeMap<SocketAddr, usize>,
-    /// Servers that are cut off from all others.
-    cut: Vec<usize>,
-}
-
-impl ClusterWorld {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self::with(seed, "")
-    }
-
-    /// Returns a cluster in which the entry of the system begins with these settings.
-    pub(crate) fn with(seed: u64, settings: &str) -> Self {
-        let file = |id| file(id, 1, "\"x\", \"y\"").replace("{\"alive\"", &format!("{{{settings}\"alive\""));
-        Self::from_files(seed, ["a", "b", "c"].map(file).to_vec())
-    }
-
-    /// Returns a cluster with these servers alone, one letter each.
-    fn of(seed: u64, servers: &str) -> Self {
-        let file = |id: char| file_of(servers, &id.to_string(), 1, "\"x\", \"y\"");
-        Self::from_files(seed, servers.chars().map(file).collect())
-    }
-
-    fn from_files(seed: u64, files: Vec<String>) -> Self {
-        testing::use_cheap_seal();
-        let count = files.len();
-        let mut cluster = Self {
-            rng: StdRng::seed_from_u64(seed),
-            now: Time::from_millis(1000),
-            files,
-            nodes: (0..count).map(|_| None).collect(),
-            lives: vec![0; count],
-            disks: (0..count).map(|_| TestDisk::default()).collect(),
-            post: VecDeque::new(),
-            loss: 0.0,
-            stream_delay: Duration::ZERO,
-            answers: BTreeMap::new(),
-            asked: 0,
-            events: Vec::new(),
-            asker_of_conn: None,
-            reply: None,
-            hosts: (0..count).map(host).collect(),
-            hearsay: BTreeMap::new(),
-            sent_to: BTreeMap::new(),
-            cut: Vec::new(),
-        };
-        (0..count).for_each(|at| cluster.start(at));
-        cluster
-    }
-
-    /// Starts a server from its file and its disk, unless it runs.
-    pub(crate) fn start(&mut self, at: usize) {
-        if self.nodes[at].is_some() {
-            return;
-        }
-        let text = &self.files[at];
-        let (source, overrides) = (ConfigSource { file: "test", text }, ConfigOverrides::default());
-        let config = match config::is_join_config(text) {
-            true => config::load_join_config(&source, &overrides).expect("no errors").config,
-            false => config::load(&source, &overrides).expect("no errors").config,
-        };
-        let (own, local) = catalog::open(text, &config, &[]);
-        // A driver would start without a damaged file.
-        let stored = catalog::disk::read(&self.disks[at].bytes).ok().map(|(catalog, _)| catalog);
-        assert!(stored.is_some() || self.disks[at].bytes.is_empty(), "nothing here damages a file");
-        let mut local = local.with_members(self.hearsay.get(&at).cloned().unwrap_or_default());
-        let mut begun = catalog::load_at_start(&own, &local, stored).expect("a config");
-        let (host, last) = &mut self.hosts[at];
-        begun.listen(&mut local, config.my().addr, *last, |addr| addr.ip() == *host);
-        local.answers().clone().at(*host).apply(&mut begun.config);
-        *last = Some(begun.config.my().addr);
-        self.lives[at] += 1;
-        let start = Start { generation: self.now.as_nanos(), seed: self.rng.random(), keys: None };
-        let privileges = begun.config.privilege_plan();
-        let mut node = Node::new(Arc::new(begun.config), start, self.now);
-        node.set_catalog(begun.catalog, local);
-        node.set_retained_privileges(privileges);
-        self.nodes[at] = Some(node);
-        self.feed(at, Input::Timeout);
-    }
-
-    /// Cuts the power of a server. A part of what it was appending may be on its disk.
-    pub(crate) fn kill(&mut self, at: usize) {
-        let Some(node) = self.nodes[at].take() else { return };
-        if let Some(addresses) = node.addresses() {
-            self.hearsay.insert(at, addresses);
-        }
-        let disk = &mut self.disks[at];
-        if let Some((_, _, bytes, whole)) = disk.writing.take()
-            && !whole
-        {
-            let len = self.rng.random_range(0..bytes.len());
-            disk.bytes.extend(&bytes[..len]);
-        }
-    }
-
-    /// Hands an input to a server, and sends its outputs on their way.
-    pub(crate) fn feed(&mut self, at: usize, input: Input<'_>) {
-        let Some(node) = &mut self.nodes[at] else { return };
-        node.handle(input, self.now);
-        let me = Some(node.parts.base.cx.local_addr());
-        while let Some(output) = self.nodes[at].as_mut().and_then(Node::poll_output) {
-            let later = self.now + Duration::from_micros(self.rng.random_range(200..3000));
-            if let Output::Datagram { to, .. } | Output::Stream { to, .. } = output {
-                *self.sent_to.entry(to).or_default() += 1;
-                if self.cut.iter().any(|cut| *cut == at || self.hosts[*cut].0 == to.ip()) {
-                    continue;
-                }
-            }
-            match output {
-                Output::Datagram { to, data } => {
-                    let lost = self.rng.random_bool(self.loss);
-                    if let Some(from) = me.filter(|_| !lost) {
-                        self.post.push_back((later, Post::Datagram { from, to, data }));
-                    }
-                }
-                Output::Stream { to, data } => {
-                    self.post.push_back((later, Post::Request { from: at, to, data }))
-                }
-                Output::StreamReply { data, .. } => match self.asker_of_conn {
-                    Some(to) => {
-                        let delay = self.stream_delay.mul_f64(self.rng.random());
-                        self.post.push_back((later + delay, Post::Reply { to, data }));
-                    }
-                    None => self.reply = Some(data),
-                },
-                Output::Hook(call) => {
-                    self.post.push_back((later, Post::Hook { at, life: self.lives[at], id: call.id }));
-                }
-                Output::StoreCatalog { id, bytes, whole } => {
-                    assert!(self.disks[at].writing.is_none(), "one at a time");
-                    self.disks[at].writing = Some((later, id, bytes, whole));
-                }
-                Output::Done { asker, result } => {
-                    assert!(self.answers.insert(asker, result).is_none(), "answered once");
-                }
-                Output::Late { asker, how_far } => {
-                    assert!(how_far.contains("will be updated when they reconnect"), "{how_far}");
-                    assert!(self.answers.insert(asker, Err(how_far)).is_none(), "answered once");
-                }
-                Output::Event(event) => self.events.push((at, event)),
-                _ => {}
-            }
-        }
-    }
-
-    pub(crate) fn at(&self, addr: SocketAddr) -> Option<usize> {
-        let here =
-            |node: &Option<Node>| node.as_ref().is_some_and(|node| node.parts.base.cx.local_addr() == addr);
-        self.nodes.iter().position(here)
-    }
-
-    /// Lets time pass, and delivers everything that is due.
-    pub(crate) fn run(&mut self, time: Duration) {
-        let end = self.now + time;
-        while self.now < end {
-            self.now += STEP;
-            for at in 0..self.nodes.len() {
-                let due = self.disks[at].writing.take_if(|(done, ..)| *done <= self.now);
-                if let Some((_, id, bytes, whole)) = due {
-                    let disk = &mut self.disks[at];
-                    let result = if disk.full {
-                        // The disk has room for a part of it.
-                        if !whole {
-                            disk.bytes.extend(&bytes[..bytes.len() / 2]);
-                        }
-                        Err("no space left on device".to_owned())
-                    } else {
-                        if whole {
-                            disk.bytes = bytes;
-                        } else {
-                            disk.bytes.extend(bytes);
-                        }
-                        Ok(())
-                    };
-                    self.feed(at, Input::Stored { id, result });
-                }
-                if self.nodes[at].as_ref().and_then(Node::poll_timeout).is_some_and(|due| due <= self.now) {
-                    self.feed(at, Input::Timeout);
-                }
-            }
-            for _ in 0..self.post.len() {
-                let Some((when, post)) = self.post.pop_front() else { break };
-                if when > self.now {
-                    self.post.push_back((when, post));
-                    continue;
-                }
-                match post {
-                    Post::Datagram { from, to, data } => {
-                        if let Some(to) = self.at(to) {
-                            self.feed(to, Input::Datagram { from, data: &data });
-                        }
-                    }
-                    Post::Request { from, to, data } => {
-                        if let Some(to) = self.at(to) {
-                            self.asker_of_conn = Some(from);
-                            self.feed(to, Input::StreamRequest { conn: 1, data: &data });
-                            self.asker_of_conn = None;
-                        }
-                    }
-                    Post::Reply { to, data } => self.feed(to, Input::StreamReply { data: &data }),
-                    Post::Hook { at, life, id } if self.lives[at] == life => {
-                        self.feed(at, Input::HookDone { hook: id, result: Ok(()) });
-                    }
-                    Post::Hook { .. } => {}
-                }
-            }
-        }
-    }
-
-    /// Hands a command to a server. Returns the number of the requester.
-    pub(crate) fn ask(&mut self, at: usize, command: Command) -> u64 {
-        self.asked += 1;
-        let asker = self.asked;
-        self.feed(at, Input::Command { asker, command });
-        asker
-    }
-
-    fn edit(&mut self, at: usize, text: &str) -> u64 {
-        let edits: Vec<Edit> = serde_json::from_str(text).expect("edits");
-        let timeout = Duration::from_secs(3);
-        self.ask(at, Command::Edit { edits, local: false, force: false, timeout })
-    }
-
-    pub(crate) fn answer(&mut self, at: usize, text: &str) -> Result<String, String> {
-        let asker = self.edit(at, text);
-        self.run(Duration::from_millis(400));
-        self.answers[&asker].clone()
-    }
-
-    pub(crate) fn node(&self, at: usize) -> &Node {
-        self.nodes[at].as_ref().expect("it runs")
-    }
-
+impl TestCluster {
     fn items(&self, at: usize) -> Vec<String> {
         let items = self.node(at).config().systems[0].items.iter().filter(|item| !item.retired);
         items.map(|item| item.name.clone()).collect()
@@ -347,22 +52,15 @@ impl ClusterWorld {
             && content(1) == content(2)
     }
 
-    /// Sends a frame from outside the cluster. Returns the answer.
-    fn stranger(&mut self, at: usize, frame: &[u8]) -> Option<Vec<u8>> {
-        self.reply = None;
-        self.feed(at, Input::StreamRequest { conn: 7, data: frame });
-        self.reply.take()
-    }
-
     /// Repeats the requests of an attempt until it ends. Returns the catalog, or the reason for the
     /// refusal and whether a later attempt may succeed.
     fn join(&mut self, at: usize, joiner: &mut Joiner) -> Result<Catalog, (String, bool)> {
         for _ in 0..1_000 {
             let frame = joiner.question(self.rng.random());
-            let answer = self.stranger(at, &frame).expect("an answer");
+            let answer = self.request(at, &frame).expect("an answer");
             match joiner.answer(&answer).expect("one to the question") {
                 JoinStep::Ask => {}
-                JoinStep::Wait => self.run(STEP * 10),
+                JoinStep::Wait => self.run(MS(20)),
                 JoinStep::Refused { why, again } => return Err((why, again)),
                 JoinStep::Joined(catalog) => return Ok(*catalog),
             }
@@ -370,26 +68,11 @@ impl ClusterWorld {
         panic!("it has no end");
     }
 
-    /// Lets a new server join, and starts it.
-    fn add(&mut self, via: usize, id: char) {
-        let at = place(id);
-        assert_eq!(at, self.nodes.len(), "one after the other");
-        let (file, text) = joining(&id.to_string(), &address(at), r#", "systems": ["job"]"#);
-        let attempt = [u8::try_from(at).expect("few"); 16];
-        let catalog = self.join(via, &mut attempt_of(&file, attempt)).expect("it is taken in");
-        self.files.push(text);
-        self.nodes.push(None);
-        self.lives.push(0);
-        self.disks.push(TestDisk { bytes: catalog::disk::encode_file(&catalog), ..TestDisk::default() });
-        self.hosts.push(host(at));
-        self.start(at);
-    }
-
     /// Returns the items that a server holds.
     fn held(&self, at: usize) -> Vec<String> {
         let node = self.node(at);
         let items = node.config().systems[0].items.iter().enumerate();
-        let is_here = |item: usize| node.parts.item_state(ItemRef { system: 0, item }).0 == ItemState::Active;
+        let is_here = |item: usize| node.item_state(ItemRef { system: 0, item }) == ItemState::Active;
         items.filter(|(item, _)| is_here(*item)).map(|(_, spec)| spec.name.clone()).collect()
     }
 
@@ -399,20 +82,13 @@ impl ClusterWorld {
         let timeout = Duration::from_secs(3);
         let asker = self.ask(at, Command::Edit { edits, local: false, force: true, timeout });
         self.run(SECOND * 4);
-        self.answers[&asker].clone()
-    }
-
-    fn servers(&self, at: usize) -> Vec<String> {
-        let servers = self.node(at).config().servers.iter().filter(|server| !server.retired);
-        servers.map(|server| server.id.clone()).collect()
+        self.responses[&asker].clone()
     }
 }
 
-const SECOND: Duration = Duration::from_secs(1);
-
 #[test]
 fn an_edit_is_everywhere_and_survives_the_power_cut_of_all() {
-    let mut cluster = ClusterWorld::new(1);
+    let mut cluster = TestCluster::daemons(1, "abc");
     cluster.run(SECOND);
     let message =
         cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
@@ -431,9 +107,13 @@ fn an_edit_is_everywhere_and_survives_the_power_cut_of_all() {
         cluster.edit(2, r#"[{"set_item": {"system": "job", "value": {"name": "p", "prefer": "w"}}}]"#);
     let third = cluster.edit(2, r#"[{"set_item": {"system": "job", "value": "r"}}]"#);
     cluster.run(SECOND);
-    assert!(cluster.answers[&wrong].is_err() && cluster.answers[&second].is_err());
-    assert!(cluster.answers[&first].is_ok() && cluster.answers[&third].is_ok(), "{:?}", cluster.answers);
-    (0..3).for_each(|at| cluster.kill(at));
+    assert!(cluster.responses[&wrong].is_err() && cluster.responses[&second].is_err());
+    assert!(
+        cluster.responses[&first].is_ok() && cluster.responses[&third].is_ok(),
+        "{:?}",
+        cluster.responses
+    );
+    (0..3).for_each(|at| cluster.power_off(at));
     (0..3).for_each(|at| cluster.start(at));
     cluster.run(SECOND * 3);
     for at in 0..3 {
@@ -451,10 +131,10 @@ fn an_edit_is_everywhere_and_survives_the_power_cut_of_all() {
 
 #[test]
 fn without_a_majority_the_progress_is_reported() {
-    let mut cluster = ClusterWorld::new(2);
+    let mut cluster = TestCluster::daemons(2, "abc");
     cluster.run(SECOND);
-    cluster.kill(1);
-    cluster.kill(2);
+    cluster.power_off(1);
+    cluster.power_off(2);
     let asker = cluster.edit(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#);
     let local = cluster.ask(
         0,
@@ -466,9 +146,9 @@ fn without_a_majority_the_progress_is_reported() {
         },
     );
     cluster.run(SECOND * 4);
-    let why = cluster.answers[&asker].clone().expect_err("there is no majority");
+    let why = cluster.responses[&asker].clone().expect_err("there is no majority");
     assert!(why.contains("1 of 3"), "{why}");
-    assert!(cluster.answers[&local].is_ok());
+    assert!(cluster.responses[&local].is_ok());
     cluster.start(1);
     cluster.start(2);
     cluster.run(SECOND * 4);
@@ -477,10 +157,10 @@ fn without_a_majority_the_progress_is_reported() {
 
 #[test]
 fn an_edit_is_confirmed_by_a_voter_that_returns_before_the_timeout() {
-    let mut cluster = ClusterWorld::new(2);
+    let mut cluster = TestCluster::daemons(2, "abc");
     cluster.run(SECOND);
-    cluster.kill(1);
-    cluster.kill(2);
+    cluster.power_off(1);
+    cluster.power_off(2);
     let edits = serde_json::from_str(r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("edits");
     let asker = cluster.ask(0, Command::Edit { edits, local: false, force: false, timeout: SECOND * 60 });
     cluster.run(SECOND * 20);
@@ -488,7 +168,7 @@ fn an_edit_is_confirmed_by_a_voter_that_returns_before_the_timeout() {
     cluster.start(1);
     cluster.run(SECOND * 5);
 
-    let answer = cluster.answers.get(&asker);
+    let answer = cluster.responses.get(&asker);
     assert!(answer.is_some_and(Result::is_ok), "{answer:?}");
 }
 
@@ -496,9 +176,9 @@ fn an_edit_is_confirmed_by_a_voter_that_returns_before_the_timeout() {
 #[test]
 fn the_last_server_continues_alone_after_a_power_cut() {
     for servers in ["ab", "abc"] {
-        let (mut cluster, last) = (ClusterWorld::of(1, servers), servers.len() - 1);
+        let (mut cluster, last) = (TestCluster::daemons(1, servers), servers.len() - 1);
         cluster.run(SECOND * 5);
-        (0..=last).for_each(|at| cluster.kill(at));
+        (0..=last).for_each(|at| cluster.power_off(at));
         cluster.start(last);
         cluster.run(SECOND * 5);
         assert!(cluster.held(last).is_empty(), "it may be cut off");
@@ -513,16 +193,16 @@ fn the_last_server_continues_alone_after_a_power_cut() {
 #[test]
 fn servers_that_were_given_up_together_hold_nothing_when_they_are_back() {
     for disks in ["old", "new"] {
-        let mut cluster = ClusterWorld::new(21);
+        let mut cluster = TestCluster::daemons(21, "abc");
         cluster.run(SECOND * 11);
-        cluster.kill(1);
-        cluster.kill(2);
+        cluster.power_off(1);
+        cluster.power_off(2);
         cluster.run(SECOND * 2);
         cluster.remove_by_force(0, &["b", "c"]).expect("the operator knows");
         assert_eq!(cluster.held(0), ["x", "y"]);
         for at in [1, 2] {
             if disks == "new" {
-                cluster.disks[at] = TestDisk::default();
+                cluster.hosts[at].disk = Disk::default();
             }
             cluster.start(at);
         }
@@ -550,41 +230,41 @@ fn servers_that_were_given_up_together_hold_nothing_when_they_are_back() {
 
 #[test]
 fn a_server_that_lost_its_disk_accepts_forced_edits() {
-    let mut cluster = ClusterWorld::new(1);
+    let mut cluster = TestCluster::daemons(1, "abc");
     cluster.run(SECOND * 3);
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-    (0..3).for_each(|at| cluster.kill(at));
-    cluster.disks[2].bytes.clear();
+    (0..3).for_each(|at| cluster.power_off(at));
+    cluster.hosts[2].disk = Disk::default();
     cluster.start(2);
     cluster.run(SECOND * 5);
     let set = r#"[{"set_item": {"system": "job", "value": "w"}}]"#;
     let why = cluster.answer(2, set).expect_err("its next stamp may be old for the others");
     assert!(why.contains("waits for the cluster's config") && why.contains("--force"), "{why}");
-    let text = file_of("c", "c", 2, "\"x\"");
+    let text = daemon_file("c", "c", 2, "\"x\"");
     let asker = cluster.ask(2, Command::File { text: text.clone(), scripts: Vec::new() });
     cluster.run(SECOND);
-    assert!(cluster.answers[&asker].is_err());
+    assert!(cluster.responses[&asker].is_err());
     let by_force = Command::ByForce(Box::new(Command::File { text, scripts: Vec::new() }));
     let asker = cluster.ask(2, by_force);
     cluster.run(SECOND * 2);
-    assert!(cluster.answers[&asker].is_ok(), "{:?}", cluster.answers[&asker]);
+    assert!(cluster.responses[&asker].is_ok(), "{:?}", cluster.responses[&asker]);
     assert_eq!(cluster.held(2), ["x"]);
     cluster.answer(2, set).expect("it is alone, so nobody knows more");
 }
 
 #[test]
 fn a_full_disk_refuses_edits_and_changes_nothing() {
-    let mut cluster = ClusterWorld::new(3);
+    let mut cluster = TestCluster::daemons(3, "abc");
     cluster.run(SECOND);
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("room");
-    cluster.disks[0].full = true;
+    cluster.hosts[0].disk.is_full = true;
     let why = cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#).expect_err("no room");
     assert!(why.contains("no space left"), "{why}");
     assert_eq!(cluster.items(0), ["x", "y", "z"]);
-    let hints = cluster.node(0).status(cluster.now).hints;
+    let hints = cluster.hints(0);
     assert!(hints.iter().any(|hint| hint.contains("no space left")), "{hints:?}");
     cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "p"}}]"#).expect("two of three have room");
-    cluster.disks[0].full = false;
+    cluster.hosts[0].disk.is_full = false;
     cluster.run(SECOND * 6);
     assert_eq!(cluster.items(0), ["x", "y", "z", "p"]);
     assert!(cluster.is_one());
@@ -592,20 +272,20 @@ fn a_full_disk_refuses_edits_and_changes_nothing() {
 
 #[test]
 fn the_status_recovers_from_a_full_disk_without_another_edit() {
-    let mut cluster = ClusterWorld::new(3);
+    let mut cluster = TestCluster::daemons(3, "abc");
     cluster.run(SECOND);
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("room");
-    let refuses_edits = |cluster: &ClusterWorld| {
+    let refuses_edits = |cluster: &TestCluster| {
         let status = cluster.node(0).status(cluster.now);
         status.catalog.expect("it has a catalog").refuses.is_some()
     };
 
-    cluster.disks[0].full = true;
+    cluster.hosts[0].disk.is_full = true;
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#).expect_err("no room");
     cluster.run(SECOND * 3);
     assert!(refuses_edits(&cluster));
 
-    cluster.disks[0].full = false;
+    cluster.hosts[0].disk.is_full = false;
     cluster.run(SECOND * 2);
     assert!(!refuses_edits(&cluster));
     assert_eq!(cluster.items(0), ["x", "y", "z"]);
@@ -613,15 +293,15 @@ fn the_status_recovers_from_a_full_disk_without_another_edit() {
 
 #[test]
 fn the_higher_file_counts_everywhere_and_equal_ones_are_named() {
-    let mut cluster = ClusterWorld::new(4);
+    let mut cluster = TestCluster::daemons(4, "abc");
     cluster.run(SECOND);
     cluster.answer(2, r#"[{"remove_item": {"system": "job", "item": "x"}}, {"set_item": {"system": "job", "value": "z"}}]"#)
         .expect("acknowledged");
-    let reload = |cluster: &mut ClusterWorld, at: usize, version: u64, items: &str| {
+    let reload = |cluster: &mut TestCluster, at: usize, version: u64, items: &str| {
         let text = file(["a", "b", "c"][at], version, items);
         let asker = cluster.ask(at, Command::File { text, scripts: Vec::new() });
         cluster.run(SECOND * 3);
-        cluster.answers[&asker].clone()
+        cluster.responses[&asker].clone()
     };
     reload(&mut cluster, 0, 2, "\"x\", \"w\"").expect("a higher version");
     for at in 0..3 {
@@ -640,7 +320,7 @@ fn the_higher_file_counts_everywhere_and_equal_ones_are_named() {
     assert_eq!(cluster.items(1), ["x", "v", "z"]);
     assert_eq!(cluster.items(0), ["x", "w", "z"], "neither wins");
     for at in 0..3 {
-        let hints = cluster.node(at).status(cluster.now).hints;
+        let hints = cluster.hints(at);
         assert!(hints.iter().any(|hint| hint.contains("same version (2) differ")), "n{at}: {hints:?}");
         assert!(cluster.node(at).catalog_conflicts() > 0);
         let there =
@@ -656,27 +336,23 @@ fn the_higher_file_counts_everywhere_and_equal_ones_are_named() {
     cluster.run(SECOND * 4);
     assert!(cluster.is_one());
     assert_eq!(cluster.items(1), ["x", "z", "u"]);
-    assert!(
-        cluster.node(1).status(cluster.now).hints.is_empty(),
-        "{:?}",
-        cluster.node(1).status(cluster.now).hints
-    );
+    assert!(cluster.hints(1).is_empty(), "{:?}", cluster.hints(1));
 }
 
 /// A script that only one server has blocks nothing but its system on the others, until they have
 /// read it. It does not matter that their config files are old.
 #[test]
 fn a_script_that_comes_late_is_read_though_the_file_is_old() {
-    let mut cluster = ClusterWorld::new(5);
+    let mut cluster = TestCluster::daemons(5, "abc");
     cluster.run(SECOND);
     let functions = ["alive".to_owned(), "down".to_owned()];
     let found = crate::config::ScriptFileStatus::Functions(&functions);
     let scripts = vec![ResolvedScript::of(&crate::config::NamedScript { name: "late", found })];
-    let reload = |cluster: &mut ClusterWorld, at: usize, version: u64, scripts: &[ResolvedScript]| {
+    let reload = |cluster: &mut TestCluster, at: usize, version: u64, scripts: &[ResolvedScript]| {
         let text = file(["a", "b", "c"][at], version, "\"x\"");
         let asker = cluster.ask(at, Command::File { text, scripts: scripts.to_vec() });
         cluster.run(SECOND * 3);
-        cluster.answers[&asker].clone()
+        cluster.responses[&asker].clone()
     };
     reload(&mut cluster, 0, 2, &scripts).expect("a higher version");
     let system = r#"{"alive": "late", "down": "late"}"#;
@@ -685,8 +361,8 @@ fn a_script_that_comes_late_is_read_though_the_file_is_old() {
     let message = message.expect("acknowledged");
     assert!(!message.contains("previous config"), "{message}");
     cluster.run(SECOND * 3);
-    let stuck = |cluster: &ClusterWorld, at: usize| {
-        cluster.node(at).status(cluster.now).hints.iter().any(|hint| hint.contains("found \"late\""))
+    let stuck = |cluster: &TestCluster, at: usize| {
+        cluster.hints(at).iter().any(|hint| hint.contains("found \"late\""))
     };
     assert_eq!([0, 1, 2].map(|at| stuck(&cluster, at)), [false, true, true]);
     cluster
@@ -704,7 +380,7 @@ fn a_script_that_comes_late_is_read_though_the_file_is_old() {
 
 #[test]
 fn votes_change_one_at_a_time() {
-    let mut cluster = ClusterWorld::new(5);
+    let mut cluster = legacy(5, "abc");
     cluster.run(SECOND);
     let add = |id: &str| {
         format!(r#"[{{"set_server": {{"id": "{id}", "value": {{"ip": "10.0.0.4", "votes": false}}}}}}]"#)
@@ -718,19 +394,20 @@ fn votes_change_one_at_a_time() {
     let young = cluster.edit(0, &vote("d", true));
     cluster.run(SECOND * 4);
     assert!(
-        cluster.answers[&young].as_ref().is_err_and(|why| why.contains("just started")),
+        cluster.responses[&young].as_ref().is_err_and(|why| why.contains("just started")),
         "{:?}",
-        cluster.answers
+        cluster.responses
     );
     cluster.run(SECOND * 8);
     let why = cluster.answer(0, r#"[{"remove_server": {"id": "b"}}, {"remove_server": {"id": "c"}}]"#);
     assert!(why.as_ref().is_err_and(|why| why.contains("2 voters at once")), "{why:?}");
     // If there are two changes at once, one waits until the other has reached all servers.
     let one = cluster.edit(0, &vote("d", true));
+    cluster.run(MS(3));
     let other = cluster.edit(1, &vote("e", true));
     cluster.run(SECOND * 2);
-    assert!(cluster.answers[&one].is_ok() && cluster.answers[&other].is_ok(), "{:?}", cluster.answers);
-    let voters = |cluster: &ClusterWorld| [0, 1, 2].map(|at| cluster.node(at).config().voters.len());
+    assert!(cluster.responses[&one].is_ok() && cluster.responses[&other].is_ok(), "{:?}", cluster.responses);
+    let voters = |cluster: &TestCluster| [0, 1, 2].map(|at| cluster.node(at).config().voters.len());
     assert_eq!(voters(&cluster), [5; 3]);
     cluster.answer(2, &vote("d", false)).expect("all work with the change before");
     cluster.answer(1, &vote("e", false)).expect("all work with the change before");
@@ -738,7 +415,7 @@ fn votes_change_one_at_a_time() {
     // The voters are the same as before, and have recently accepted a proposal for that list.
     let again = cluster.edit(0, &vote("d", true));
     cluster.run(SECOND * 4);
-    let why = cluster.answers.get(&again);
+    let why = cluster.responses.get(&again);
     assert!(
         why.is_some_and(|why| why
             .as_ref()
@@ -759,8 +436,8 @@ fn what_was_acknowledged_is_never_lost() {
     let mut acknowledged = 0;
     let seeds = testing::seeds(25);
     for seed in 0..seeds {
-        let mut cluster = ClusterWorld::new(100 + seed);
-        cluster.loss = *[0.0, 0.1, 0.3].choose(&mut cluster.rng).expect("one");
+        let mut cluster = TestCluster::daemons(100 + seed, "abc");
+        cluster.network.loss = *[0.0, 0.1, 0.3].choose(&mut cluster.rng).expect("one");
         cluster.run(SECOND);
         // For each item, the last requester and whether the item must exist. An item is changed
         // again only after the answer to its last change.
@@ -768,32 +445,29 @@ fn what_was_acknowledged_is_never_lost() {
         for step in 0..60 {
             let at = cluster.rng.random_range(0..3);
             match cluster.rng.random_range(0..12) {
-                0 => cluster.kill(at),
+                0 => cluster.power_off(at),
                 1 | 2 => cluster.start(at),
-                3 => cluster.disks[at].full ^= true,
+                3 => cluster.hosts[at].disk.is_full ^= true,
                 4 if cluster.rng.random_bool(0.1) => {
-                    (0..3).for_each(|at| cluster.kill(at));
+                    (0..3).for_each(|at| cluster.power_off(at));
                     (0..3).for_each(|at| cluster.start(at));
                 }
                 5 => {
                     let known: Vec<_> = wanted
                         .iter()
                         .filter(|(_, (asker, set))| {
-                            *set && cluster.answers.get(asker).is_some_and(Result::is_ok)
+                            *set && cluster.responses.get(asker).is_some_and(Result::is_ok)
                         })
                         .map(|(name, _)| name.clone())
                         .collect();
                     // Its disk is replaced while the others have everything that it had.
-                    if cluster.rng.random_bool(0.3)
-                        && cluster.nodes.iter().all(Option::is_some)
-                        && cluster.is_one()
-                    {
-                        cluster.kill(at);
-                        cluster.disks[at].bytes.clear();
+                    if cluster.rng.random_bool(0.3) && cluster.running().count() == 3 && cluster.is_one() {
+                        cluster.power_off(at);
+                        cluster.hosts[at].disk = Disk::default();
                         cluster.start(at);
                     }
                     if let Some(name) = known.choose(&mut cluster.rng)
-                        && cluster.nodes[at].is_some()
+                        && cluster.is_running(at)
                     {
                         let text = format!(r#"[{{"remove_item": {{"system": "job", "item": "{name}"}}}}]"#);
                         let asker = cluster.edit(at, &text);
@@ -802,7 +476,7 @@ fn what_was_acknowledged_is_never_lost() {
                 }
                 _ => {
                     let name = format!("i{seed}-{step}");
-                    if cluster.nodes[at].is_some() {
+                    if cluster.is_running(at) {
                         let text = format!(r#"[{{"set_item": {{"system": "job", "value": "{name}"}}}}]"#);
                         let asker = cluster.edit(at, &text);
                         wanted.insert(name, (asker, true));
@@ -812,22 +486,22 @@ fn what_was_acknowledged_is_never_lost() {
             let pause = Duration::from_millis(cluster.rng.random_range(0..300));
             cluster.run(pause);
         }
-        cluster.loss = 0.0;
-        cluster.disks.iter_mut().for_each(|disk| disk.full = false);
+        cluster.network.loss = 0.0;
+        cluster.hosts.iter_mut().for_each(|host| host.disk.is_full = false);
         (0..3).for_each(|at| cluster.start(at));
         cluster.run(SECOND * 8);
         if seed % 2 == 0 {
-            (0..3).for_each(|at| cluster.kill(at));
+            (0..3).for_each(|at| cluster.power_off(at));
             (0..3).for_each(|at| cluster.start(at));
             cluster.run(SECOND * 6);
         }
         for (name, (asker, set)) in &wanted {
-            if cluster.answers.get(asker).is_some_and(Result::is_ok) {
+            if cluster.responses.get(asker).is_some_and(Result::is_ok) {
                 acknowledged += 1;
                 for at in 0..3 {
                     let key = CatalogKey::Item("job".into(), name.clone());
                     let there = cluster.node(at).catalog().and_then(|catalog| catalog.value(&key)).is_some();
-                    assert_eq!(there, *set, "seed {seed}: {name} at n{at}: {:?}", cluster.answers[asker]);
+                    assert_eq!(there, *set, "seed {seed}: {name} at n{at}: {:?}", cluster.responses[asker]);
                     assert_eq!(cluster.items(at).contains(name), *set, "seed {seed}: {name} runs at n{at}");
                 }
             }
@@ -857,16 +531,16 @@ fn a_dangling_reference_blocks_no_removal() {
         r#"{"change_server": {"id": "c", "change": {"votes": false}}}"#,
         r#"{"move_item": {"system": "job", "item": "x", "to": "b"}}"#,
     ] {
-        let mut cluster = ClusterWorld::new(19);
+        let mut cluster = TestCluster::daemons(19, "abc");
         cluster.run(SECOND * 11);
         cluster.answer(0, &format!("[{edit}]")).expect("acknowledged");
-        (1..3).for_each(|at| cluster.kill(at));
+        (1..3).for_each(|at| cluster.power_off(at));
         cluster.run(SECOND * 2);
         let message = cluster.remove_by_force(0, &["b", "c"]);
         assert!(message.is_ok(), "{edit}: {message:?}");
         assert_eq!(cluster.held(0), ["x", "y"], "{edit}");
     }
-    let mut cluster = ClusterWorld::new(19);
+    let mut cluster = TestCluster::daemons(19, "abc");
     cluster.run(SECOND);
     let typo = r#"[{"change_item": {"system": "job", "item": "x", "change": {"failbak": "never"}}}]"#;
     let message = cluster.answer(0, typo).expect("it may be a setting of hooks");
@@ -877,7 +551,7 @@ fn a_dangling_reference_blocks_no_removal() {
     let text = file("a", 2, r#"{"name": "x", "prefer": "web9"}, "y""#);
     let asker = cluster.ask(0, Command::File { text, scripts: Vec::new() });
     cluster.run(SECOND * 3);
-    let message = cluster.answers[&asker].clone().expect("the rest of the file counts");
+    let message = cluster.responses[&asker].clone().expect("the rest of the file counts");
     assert!(message.contains("removed dangling references from item job/x"), "{message}");
     assert!(cluster.is_one());
 }
@@ -887,7 +561,7 @@ fn a_dangling_reference_blocks_no_removal() {
 #[test]
 fn an_old_disk_brings_back_nothing() {
     for alone in [false, true] {
-        let mut cluster = ClusterWorld::new(18);
+        let mut cluster = TestCluster::daemons(18, "abc");
         cluster.run(SECOND * 11);
         for edit in [
             r#"[{"set_item": {"system": "job", "value": "z"}}]"#,
@@ -896,7 +570,7 @@ fn an_old_disk_brings_back_nothing() {
             cluster.answer(0, edit).expect("acknowledged");
         }
         cluster.run(SECOND * 3);
-        let old = cluster.disks[2].bytes.clone();
+        let old = cluster.hosts[2].disk.clone();
         for edit in [
             r#"[{"remove_item": {"system": "job", "item": "z"}}, {"remove_item": {"system": "job", "item": "x"}}]"#,
             r#"[{"remove_server": {"id": "d"}}]"#,
@@ -906,10 +580,10 @@ fn an_old_disk_brings_back_nothing() {
         }
         // All of them know the removals, and forget them.
         cluster.run(SECOND * 10);
-        cluster.kill(2);
-        cluster.disks[2].bytes = old;
+        cluster.power_off(2);
+        cluster.hosts[2].disk = old;
         if alone {
-            (0..2).for_each(|at| cluster.kill(at));
+            (0..2).for_each(|at| cluster.power_off(at));
         }
         cluster.start(2);
         if alone {
@@ -937,12 +611,12 @@ fn an_old_disk_brings_back_nothing() {
 /// The last but one server leaves, and its vote counted before.
 #[test]
 fn the_removal_of_the_last_other_server_is_answered() {
-    let mut cluster = ClusterWorld::new(15);
+    let mut cluster = TestCluster::daemons(15, "abc");
     cluster.run(SECOND * 10);
     for server in ["c", "b"] {
         let remove = cluster.edit(0, &format!(r#"[{{"remove_server": {{"id": "{server}"}}}}]"#));
         cluster.run(SECOND * 4);
-        let message = cluster.answers.get(&remove);
+        let message = cluster.responses.get(&remove);
         assert!(message.is_some_and(|message| message.is_ok()), "{server}: {message:?}");
     }
     assert_eq!(cluster.servers(0), ["a"]);
@@ -952,7 +626,7 @@ fn the_removal_of_the_last_other_server_is_answered() {
 #[test]
 fn two_servers_may_make_the_same_edit_concurrently() {
     for (second, succeed) in [("b", 2), ("c", 1)] {
-        let mut cluster = ClusterWorld::new(19);
+        let mut cluster = TestCluster::daemons(19, "abc");
         cluster.run(SECOND * 11);
         let edit = |prefer: &str| {
             format!(
@@ -962,7 +636,7 @@ fn two_servers_may_make_the_same_edit_concurrently() {
         cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
         let asked = [cluster.edit(0, &edit("b")), cluster.edit(1, &edit(second))];
         cluster.run(SECOND * 4);
-        let answers = asked.map(|asker| cluster.answers[&asker].clone());
+        let answers = asked.map(|asker| cluster.responses[&asker].clone());
         assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), succeed, "{answers:?}");
     }
 }
@@ -970,9 +644,8 @@ fn two_servers_may_make_the_same_edit_concurrently() {
 /// Pages of many short entries use the permitted length, and can be decoded.
 #[test]
 fn every_page_of_a_large_catalog_can_be_read() {
-    let mut cluster = ClusterWorld::new(14);
-    let mut node = cluster.nodes[0].take().expect("it runs");
-    let replica = &mut node.parts.replica.replica;
+    let mut cluster = TestCluster::daemons(14, "abc");
+    let replica = &mut cluster.nodes[0].parts.replica.replica;
     for n in 0..60_000_u64 {
         let stamp = LamportStamp { count: n + 1, writer: 1 };
         let record =
@@ -998,14 +671,14 @@ fn every_page_of_a_large_catalog_can_be_read() {
 
 #[test]
 fn edits_in_a_row_do_not_look_like_a_stall() {
-    let mut cluster = ClusterWorld::new(1);
+    let mut cluster = TestCluster::daemons(1, "abc");
     cluster.run(SECOND);
     let many: Vec<_> =
         (0..100).map(|n| format!(r#"{{"set_item": {{"system": "job", "value": "i{n}"}}}}"#)).collect();
     cluster.answer(0, &format!("[{}]", many.join(", "))).expect("acknowledged");
     cluster.run(SECOND * 2);
     cluster.events.clear();
-    cluster.kill(2);
+    cluster.power_off(2);
     for n in 0..12 {
         cluster.edit(0, &format!(r#"[{{"set_item": {{"system": "job", "value": "j{n}"}}}}]"#));
         cluster.run(SECOND / 4);

@@ -38,6 +38,8 @@ mod status;
 pub(crate) mod stopping;
 mod storage;
 mod switching;
+#[cfg(test)]
+mod tests;
 mod tokens;
 
 use std::collections::BTreeMap;

@@ -6,9 +6,9 @@ use super::*;
 /// in the end.
 #[test]
 fn keys_rotate_under_load_without_a_gap() {
-    let mut lan = RecordedLan::new("abcde");
+    let mut lan = lan_of("abcde");
     let (old, new) = (key_id(&testing::config("a", "a").key), key_id(&NEW));
-    let recorded = lan.record.last().expect("some").clone();
+    let recorded = lan.network.record.last().expect("some").clone();
     let answer = lan.command(0, Command::KeyAdd { key: NEW.clone() });
     assert_eq!(answer, Ok(format!("key {new:02x} added on all servers that are up")));
     assert!(lan.command(1, Command::KeyRemove { id: old }).is_err(), "it is in use");
@@ -19,20 +19,20 @@ fn keys_rotate_under_load_without_a_gap() {
     assert!(lan.command(2, Command::KeyRemove { id: old }).is_ok());
     lan.run(20 * SECOND);
     assert_eq!((lan.unopened(), lan.verdicts()), (0, 0));
-    for (n, (_, node)) in lan.nodes.iter().enumerate() {
+    for (n, node) in lan.nodes.iter().enumerate() {
         assert_eq!(node.parts.base.cx.channel.seals.ring().ids().collect::<Vec<_>>(), [new]);
         let status = node.status(lan.now).keys;
         assert!(status.len() == 1 && status[0].in_use && status[0].servers.len() == 5, "{n}: {status:?}");
     }
-    assert!(lan.record.last().expect("some").data[1] == new);
-    let n = lan.nodes.iter().position(|(addr, _)| *addr == recorded.to).expect("a node");
+    assert!(lan.network.record.last().expect("some").data[1] == new);
+    let n = (0..5).find(|n| lan.addr(*n) == recorded.to).expect("a node");
     lan.receive(n, &recorded);
     assert_eq!(lan.count(n, Refusal::Cluster), 1, "the old key is dead");
     // After a restart, a server uses the stored ring, although its config has the old key.
-    lan.restart(3, 33);
-    lan.feed(3, Input::Timeout);
+    lan.restore_as(3, 33);
+    lan.handle(3, NodeInput::Timeout);
     lan.run(3 * SECOND);
-    assert!(lan.nodes[0].1.parts.base.members.view.get(3).generation == 33 && lan.verdicts() == 0);
+    assert!(lan.nodes[0].parts.base.members.view.get(3).generation == 33 && lan.verdicts() == 0);
 }
 
 /// The same if packets overtake each other and each step follows the last one at once. No server
@@ -41,8 +41,9 @@ fn keys_rotate_under_load_without_a_gap() {
 #[ignore = "sim"]
 fn keys_rotate_however_packets_are_ordered() {
     for seed in 0..3 {
-        let mut lan = RecordedLan::new("abcde");
-        lan.jitter = Some(StdRng::seed_from_u64(seed));
+        let mut lan = lan_of("abcde");
+        lan.rng = StdRng::seed_from_u64(seed);
+        lan.latency = Some(MILLI..MAX_DELAY);
         let mut last = key_id(&testing::config("a", "a").key);
         for round in 0..3u8 {
             let key = ClusterKey([100 + round; 32]);
@@ -56,16 +57,9 @@ fn keys_rotate_however_packets_are_ordered() {
         lan.run(20 * SECOND);
         assert_eq!((lan.unopened(), lan.verdicts()), (0, 0), "seed {seed}");
         assert!(
-            lan.nodes.iter().all(|(_, node)| node
-                .parts
-                .base
-                .cx
-                .channel
-                .seals
-                .ring()
-                .ids()
-                .collect::<Vec<_>>()
-                == [last])
+            lan.nodes
+                .iter()
+                .all(|node| node.parts.base.cx.channel.seals.ring().ids().collect::<Vec<_>>() == [last])
         );
     }
 }
@@ -73,11 +67,11 @@ fn keys_rotate_however_packets_are_ordered() {
 /// A member that was away learns the ring from those with which it shares a key.
 #[test]
 fn a_returning_server_learns_the_keys() {
-    let mut lan = RecordedLan::new("abcde");
-    let (away, new) = (lan.nodes[4].0, key_id(&NEW));
-    lan.cut = (0..4).map(|n| (lan.nodes[n].0, away)).collect();
+    let mut lan = lan_of("abcde");
+    let new = key_id(&NEW);
+    lan.cut_off(&[4]);
     lan.run(5 * SECOND);
-    assert!(!lan.nodes[0].1.parts.base.members.view.is_up(4));
+    assert!(!lan.nodes[0].parts.base.members.view.is_up(4));
     let answer = lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
     assert!(
         answer.ends_with(
@@ -88,10 +82,10 @@ fn a_returning_server_learns_the_keys() {
     assert!(lan.command(0, Command::KeyUse { id: new }).is_ok());
     let alone = lan.command(4, Command::KeyAdd { key: ClusterKey([43; 32]) });
     assert!(alone.is_err_and(|error| error.contains("no quorum")));
-    lan.cut.clear();
+    lan.heal();
     lan.run(10 * SECOND);
     assert!(
-        lan.nodes.iter().all(|(_, node)| node
+        lan.nodes.iter().all(|node| node
             .parts
             .base
             .members
@@ -100,51 +94,52 @@ fn a_returning_server_learns_the_keys() {
             .all(|record| record.life == Liveness::Up))
     );
     assert_eq!(
-        lan.nodes[4].1.parts.base.cx.channel.seals.ring(),
-        lan.nodes[0].1.parts.base.cx.channel.seals.ring()
+        lan.nodes[4].parts.base.cx.channel.seals.ring(),
+        lan.nodes[0].parts.base.cx.channel.seals.ring()
     );
-    assert_eq!(lan.nodes[4].1.parts.base.cx.channel.seals.ring().active(), new);
+    assert_eq!(lan.nodes[4].parts.base.cx.channel.seals.ring().active(), new);
 }
 
 /// The key was written into the config of a cluster that had none, and the daemons were restarted.
 #[test]
 fn a_key_that_is_not_in_use_yet_is_reported() {
-    let mut lan = RecordedLan::empty();
+    let mut lan = empty_lan();
     let config = testing::config("a", "a");
     let none = default_key(&config.cluster_id);
-    lan.add(Config { key: none.clone(), ..config.clone() }, None);
+    lan.add_node(Config { key: none.clone(), ..config.clone() });
     lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
-    let start = Start { generation: 9, seed: [9; 32], keys: lan.stored.get(&0).cloned() };
-    let node = Node::new(Arc::new(Config { key: NEW.clone(), ..config }), start, lan.now);
+    let restarted = lan.add_host(Config { key: NEW.clone(), ..config });
+    lan.hosts[restarted].disk = lan.hosts[0].disk.clone();
+    lan.restore(restarted);
     let expected = format!(
         "a key is configured but not in use yet, so any host can join the cluster. Run \
          `flip key use {:02x}`. Run `flip key remove {:02x}`",
         key_id(&NEW),
         key_id(&none)
     );
-    assert!(node.status(lan.now).hints.contains(&expected), "{:?}", node.status(lan.now).hints);
+    assert!(lan.hints(restarted).contains(&expected), "{:?}", lan.hints(restarted));
     lan.command(0, Command::KeyUse { id: key_id(&NEW) }).expect("used");
-    assert_eq!(lan.nodes[0].1.status(lan.now).hints, [] as [String; 0]);
+    assert_eq!(lan.hints(0), [] as [String; 0]);
 }
 
 /// Nobody may have kept the text of the new key. The old one is in every config file.
 #[test]
 fn a_server_that_missed_a_key_rotation_is_let_in_by_a_command() {
-    let mut lan = RecordedLan::new("abc");
-    let (away, old, new) = (lan.nodes[2].0, key_id(&testing::config("a", "a").key), key_id(&NEW));
-    lan.cut = (0..2).map(|n| (lan.nodes[n].0, away)).collect();
+    let mut lan = lan_of("abc");
+    let (old, new) = (key_id(&testing::config("a", "a").key), key_id(&NEW));
+    lan.cut_off(&[2]);
     lan.run(5 * SECOND);
     lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
     lan.command(0, Command::KeyUse { id: new }).expect("used");
     lan.command(0, Command::KeyRemove { id: old }).expect("removed");
     lan.run(11 * SECOND);
-    lan.cut.clear();
-    lan.run(5 * SECOND);
-    let hints = lan.nodes[0].1.status(lan.now).hints;
+    lan.heal();
+    lan.run(10 * SECOND);
+    let hints = lan.hints(0);
     let text = "datagrams from 127.0.0.1 (server c) cannot be decrypted: c uses a key that was removed from \
         the cluster but is still in this server's config file. To let c in, run `flip key add config`";
     assert!(hints.iter().any(|hint| hint == text), "{hints:?}");
-    let hints = lan.nodes[2].1.status(lan.now).hints;
+    let hints = lan.hints(2);
     assert!(
         hints.iter().any(|hint| hint.contains("`flip key add config` on another server, such as a")),
         "{hints:?}"
@@ -155,31 +150,29 @@ fn a_server_that_missed_a_key_rotation_is_let_in_by_a_command() {
     let again = lan.command(0, Command::KeyAddOwn).expect_err("it is there");
     assert!(again.contains("copy this server's key file to it and restart flip there"), "{again}");
     lan.run(5 * SECOND);
-    assert!(lan.nodes[2].1.has_quorum());
+    assert!(lan.nodes[2].has_quorum());
     lan.command(1, Command::KeyRemove { id: old }).expect("c has the new key by now");
     lan.run(15 * SECOND);
-    assert!(lan.nodes[2].1.has_quorum());
+    assert!(lan.nodes[2].has_quorum());
 }
 
 /// No key is used before all servers that are up have it. The error names those that did not
 /// confirm it.
 #[test]
 fn a_key_that_somebody_lacks_is_not_used() {
-    let mut lan = RecordedLan::new("abcde");
+    let mut lan = lan_of("abcde");
     // The other servers hear both, so neither is declared down.
-    lan.cut = vec![(lan.nodes[0].0, lan.nodes[2].0)];
+    lan.cut_link(0, 2);
     let error = lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect_err("c cannot confirm");
     assert!(error.contains("but c did not confirm the change"), "{error}");
     let error = lan.command(0, Command::KeyUse { id: key_id(&NEW) }).expect_err("c cannot confirm");
     assert!(error.starts_with("nothing was changed: c did not confirm"), "{error}");
-    assert!(
-        lan.nodes.iter().all(|(_, node)| node.parts.base.cx.channel.seals.ring().active() != key_id(&NEW))
-    );
+    assert!(lan.nodes.iter().all(|node| node.parts.base.cx.channel.seals.ring().active() != key_id(&NEW)));
     assert_eq!(
-        lan.nodes[2].1.parts.base.cx.channel.seals.ring(),
-        lan.nodes[0].1.parts.base.cx.channel.seals.ring(),
+        lan.nodes[2].parts.base.cx.channel.seals.ring(),
+        lan.nodes[0].parts.base.cx.channel.seals.ring(),
         "c learned it from the others"
     );
-    lan.cut.clear();
+    lan.heal();
     assert!(lan.command(2, Command::KeyUse { id: key_id(&NEW) }).is_ok());
 }

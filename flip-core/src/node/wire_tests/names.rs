@@ -6,39 +6,15 @@ use std::net::{IpAddr, Ipv4Addr};
 use super::*;
 use crate::config::{HostName, IsolationPolicy, ResolvedHosts};
 
-/// A resolver that all nodes ask. It has one address for each name, and none of a name that it does
-/// not know.
-#[derive(Default)]
-struct TestDns {
-    known: BTreeMap<String, IpAddr>,
-    asked: Vec<(Time, String)>,
-}
-
 const fn ip(last: u8) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(10, 0, 0, last))
 }
 
-impl TestDns {
-    fn new(known: &[(&str, u8)]) -> Self {
-        let known = known.iter().map(|(name, last)| ((*name).to_owned(), ip(*last))).collect();
-        Self { known, asked: Vec::new() }
-    }
-
-    /// Runs all nodes for a while, and answers their lookups.
-    fn run(&mut self, lan: &mut RecordedLan, span: Duration) {
-        let end = lan.now + span;
-        while lan.now < end {
-            lan.run(50 * MILLI);
-            for n in 0..lan.nodes.len() {
-                while let Some(name) = lan.nodes[n].1.poll_lookup() {
-                    self.asked.push((lan.now, name.clone()));
-                    let result = self.known.get(&name).map(|ip| vec![*ip]);
-                    let result = result.ok_or_else(|| "Name or service not known".to_owned());
-                    lan.feed(n, Input::LookedUp { name, result });
-                }
-            }
-        }
-    }
+/// Returns a network without nodes, in which these names resolve.
+fn lan_with_dns(known: &[(&str, u8)]) -> TestCluster {
+    let mut lan = empty_lan();
+    lan.network.dns = known.iter().map(|(name, last)| ((*name).to_owned(), vec![ip(*last)])).collect();
+    lan
 }
 
 /// Returns the config of a cluster in which each server has a host name, as server `me` has it at
@@ -54,29 +30,28 @@ fn named(ids: &str, me: &str, own: u8, known: &str) -> Config {
     config
 }
 
-fn sees_all(lan: &RecordedLan) -> bool {
-    lan.nodes.iter().all(|(_, node)| node.parts.base.members.view.all_up() && node.has_quorum())
+fn sees_all(lan: &TestCluster) -> bool {
+    lan.nodes.iter().all(|node| node.parts.base.members.view.all_up() && node.has_quorum())
 }
 
 #[test]
 fn servers_find_each_other_by_name_and_then_ask_no_more() {
-    let mut lan = RecordedLan::empty();
-    let mut dns = TestDns::new(&[("a.net", 1), ("b.net", 2), ("c.net", 3)]);
+    let mut lan = lan_with_dns(&[("a.net", 1), ("b.net", 2), ("c.net", 3)]);
     for (own, id) in (1..).zip(["a", "b", "c"]) {
-        lan.add(named("abc", id, own, ""), None);
+        lan.add_node(named("abc", id, own, ""));
     }
-    dns.run(&mut lan, 5 * SECOND);
+    lan.run(5 * SECOND);
     assert!(sees_all(&lan), "{:?}", lan.events);
-    assert!(lan.nodes.iter().all(|(_, node)| node.status(lan.now).hints.is_empty()));
-    let asked = dns.asked.len();
+    assert!(lan.nodes.iter().all(|node| node.status(lan.now).hints.is_empty()));
+    let asked = lan.network.lookups.len();
     assert!(
         (3..=6).contains(&asked),
         "each node asks for two names, unless it was found first: {:?}",
-        dns.asked
+        lan.network.lookups
     );
-    dns.run(&mut lan, 60 * SECOND);
-    assert_eq!(dns.asked.len(), asked, "all is well");
-    assert!(lan.record.iter().all(|packet| !packet.to.ip().is_unspecified()));
+    lan.run(60 * SECOND);
+    assert_eq!(lan.network.lookups.len(), asked, "all is well");
+    assert!(lan.network.record.iter().all(|packet| !packet.to.ip().is_unspecified()));
 }
 
 /// With `quorum: 1`, and with `isolated: take`, a server takes the items of one that is silent. A
@@ -84,27 +59,31 @@ fn servers_find_each_other_by_name_and_then_ask_no_more() {
 #[test]
 fn nobody_takes_items_alone_because_a_name_was_not_found() {
     for quorum in [1, 2] {
-        let mut lan = RecordedLan::empty();
+        let mut lan = empty_lan();
         let mut config = named("ab", "a", 1, "");
         config.quorum = quorum;
         config.systems[0].items = testing::items(2);
         config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Take);
-        lan.add(config, None);
-        let mut dns = TestDns::default();
-        dns.run(&mut lan, 90 * SECOND);
-        let status = lan.nodes[0].1.status(lan.now);
+        lan.add_node(config);
+        lan.run(90 * SECOND);
+        let status = lan.nodes[0].status(lan.now);
         assert!(status.items.iter().all(|item| item.holders.is_empty()), "{:?}", status.items);
-        assert!(lan.record.is_empty() && lan.verdicts() == 0, "there is nobody to ask: {:?}", lan.events);
+        assert!(
+            lan.network.record.is_empty() && lan.verdicts() == 0,
+            "there is nobody to ask: {:?}",
+            lan.events
+        );
         let hint = "cannot resolve b.net (server b): Name or service not known; until the name resolves, \
                     this server cannot take over items without a quorum";
         assert!(status.hints.iter().any(|shown| shown.starts_with(hint)), "{:?}", status.hints);
-        let pauses: Vec<_> = dns.asked.windows(2).map(|two| two[1].0.since(two[0].0).as_secs()).collect();
+        let pauses: Vec<_> =
+            lan.network.lookups.windows(2).map(|two| two[1].0.since(two[0].0).as_secs()).collect();
         assert!(pauses.is_sorted() && pauses.len() < 9 && pauses.last() > Some(&20), "{pauses:?}");
 
         // The name resolves to a host that does not answer: that is silence.
-        dns.known.insert("b.net".into(), ip(2));
-        dns.run(&mut lan, 90 * SECOND);
-        let status = lan.nodes[0].1.status(lan.now);
+        lan.network.dns.insert("b.net".into(), vec![ip(2)]);
+        lan.run(90 * SECOND);
+        let status = lan.nodes[0].status(lan.now);
         assert!(status.items.iter().all(|item| !item.holders.is_empty()), "{:?}", status.items);
     }
 }
@@ -113,67 +92,64 @@ fn nobody_takes_items_alone_because_a_name_was_not_found() {
 /// a dead server whose name is gone keeps nothing down.
 #[test]
 fn a_majority_continues_without_a_server_that_nobody_finds() {
-    let mut lan = RecordedLan::empty();
+    let mut lan = lan_with_dns(&[("a.net", 1), ("b.net", 2)]);
     for (own, id) in (1..).zip(["a", "b"]) {
         let mut config = named("abc", id, own, "");
         config.systems[0].items = testing::items(3);
-        lan.add(config, None);
+        lan.add_node(config);
     }
-    TestDns::new(&[("a.net", 1), ("b.net", 2)]).run(&mut lan, 10 * SECOND);
-    let status = lan.nodes[0].1.status(lan.now);
+    lan.run(10 * SECOND);
+    let status = lan.nodes[0].status(lan.now);
     assert!(status.items.iter().all(|item| !item.holders.is_empty()), "{:?}", status.items);
 }
 
 #[test]
 fn the_last_answers_do_while_the_resolver_is_down() {
-    let (mut lan, mut dns) = (RecordedLan::empty(), TestDns::default());
+    let mut lan = empty_lan();
     let known = "a.net 10.0.0.1\nb.net 10.0.0.2\nc.net 10.0.0.3\n";
     for (own, id) in (1..).zip(["a", "b", "c"]) {
-        lan.add(named("abc", id, own, known), None);
+        lan.add_node(named("abc", id, own, known));
     }
-    dns.run(&mut lan, 5 * SECOND);
-    assert!(sees_all(&lan) && !dns.asked.is_empty());
-    assert!(lan.nodes.iter().all(|(_, node)| node.status(lan.now).hints.is_empty()), "nothing is wrong now");
+    lan.run(5 * SECOND);
+    assert!(sees_all(&lan) && !lan.network.lookups.is_empty());
+    assert!(lan.nodes.iter().all(|node| node.status(lan.now).hints.is_empty()), "nothing is wrong now");
 }
 
 /// A machine is rebuilt with another address, and knows none of the others. They ask again, and
 /// find it.
 #[test]
 fn a_server_that_moves_is_found_by_its_name() {
-    let mut lan = RecordedLan::empty();
-    let mut dns = TestDns::new(&[("a.net", 1), ("b.net", 2), ("c.net", 3)]);
+    let mut lan = lan_with_dns(&[("a.net", 1), ("b.net", 2), ("c.net", 3)]);
     for (own, id) in (1..).zip(["a", "b", "c"]) {
-        lan.add(named("abc", id, own, ""), None);
+        lan.add_node(named("abc", id, own, ""));
     }
-    dns.run(&mut lan, 5 * SECOND);
-    let moved = named("abc", "c", 9, "");
-    let at = moved.my().addr;
-    lan.nodes[2] = (at, node(moved, 60, lan.now));
-    // It finds nobody by itself.
-    let (mut its, mut none) = (lan.nodes.pop().expect("c"), TestDns::default());
-    dns.known.insert("c.net".into(), ip(9));
-    dns.run(&mut lan, 10 * SECOND);
-    let address = |lan: &RecordedLan| lan.nodes[0].1.status(lan.now).members[2].address.clone();
+    lan.run(5 * SECOND);
+    lan.power_off(2);
+    lan.network.dns.insert("c.net".into(), vec![ip(9)]);
+    lan.run(10 * SECOND);
+    let address = |lan: &TestCluster| lan.nodes[0].status(lan.now).members[2].address.clone();
     assert_eq!(address(&lan), "10.0.0.9:2200");
-    its.1.handle(Input::Timeout, lan.now);
-    lan.nodes.push(its);
-    none.run(&mut lan, 10 * SECOND);
+    // It finds nobody by itself.
+    lan.network.dns.clear();
+    lan.hosts[2].config = Arc::new(named("abc", "c", 9, ""));
+    lan.start(2);
+    lan.run(10 * SECOND);
     assert!(sees_all(&lan), "{:?}", lan.events);
-    assert!(lan.nodes.iter().all(|(_, node)| node.config().servers[2].host.is_some()), "the name stays");
+    assert!(lan.nodes.iter().all(|node| node.config().servers[2].host.is_some()), "the name stays");
 }
 
 /// One greeting is enough to find a server. Its name, which is found later, changes nothing.
 #[test]
 fn a_server_that_speaks_first_needs_no_name() {
-    let mut lan = RecordedLan::empty();
-    lan.add(named("ab", "a", 1, ""), None);
-    lan.add(named("ab", "b", 2, "a.net 10.0.0.1"), None);
-    TestDns::default().run(&mut lan, 5 * SECOND);
-    assert!(sees_all(&lan) && !lan.nodes[0].1.config().servers[1].is_resolved());
-    let found = |name: &str, last| Input::LookedUp { name: name.to_owned(), result: Ok(vec![ip(last)]) };
-    lan.feed(0, found("b.net", 2));
-    assert!(lan.nodes[0].1.config().servers[1].is_resolved());
+    let mut lan = empty_lan();
+    lan.add_node(named("ab", "a", 1, ""));
+    lan.add_node(named("ab", "b", 2, "a.net 10.0.0.1"));
+    lan.run(5 * SECOND);
+    assert!(sees_all(&lan) && !lan.nodes[0].config().servers[1].is_resolved());
+    let found = |name: &str, last| NodeInput::LookedUp { name: name.to_owned(), result: Ok(vec![ip(last)]) };
+    lan.handle(0, found("b.net", 2));
+    assert!(lan.nodes[0].config().servers[1].is_resolved());
     lan.run(20 * SECOND);
     assert!(sees_all(&lan) && lan.verdicts() == 0, "{:?}", lan.events);
-    assert!(lan.nodes.iter().all(|(_, node)| node.status(lan.now).hints.is_empty()));
+    assert!(lan.nodes.iter().all(|node| node.status(lan.now).hints.is_empty()));
 }

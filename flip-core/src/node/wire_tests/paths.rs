@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{RecordedLan, SECOND};
-use crate::io::Input;
-use crate::rules::view::Liveness;
+use super::empty_lan;
+use crate::interface::NodeInput;
 use crate::testing;
+use crate::testing::cluster::{SECOND, TestCluster};
 
 const IDS: &str = "abc";
 
@@ -15,31 +15,24 @@ fn at(node: usize, network: u8) -> SocketAddr {
     ([127, 0, network, 1], 2200 + u16::try_from(node).expect("few")).into()
 }
 
-fn lan(networks: u8) -> RecordedLan {
-    let mut lan = RecordedLan::empty();
+fn lan(networks: u8) -> TestCluster {
+    let mut lan = empty_lan();
     for id in IDS.chars() {
         let mut config = testing::config(IDS, &id.to_string());
         for (node, server) in config.servers.iter_mut().enumerate() {
             server.more = (1..networks).map(|network| at(node, network)).collect();
         }
-        lan.add(config, None);
+        lan.add_node(config);
     }
     lan.run(3 * SECOND);
     assert!(lan.all_up());
     lan
 }
 
-impl RecordedLan {
-    fn all_up(&self) -> bool {
-        let up = |node: &crate::node::Node| {
-            node.parts.base.members.view.iter().all(|one| one.life == Liveness::Up)
-        };
-        self.nodes.iter().all(|(_, node)| up(node))
-    }
-
+impl TestCluster {
     /// Loses this share of the datagrams from one node to another one in a network.
     fn lose(&mut self, from: usize, to: usize, network: u8, share: f64) {
-        self.loss.push((at(from, network), at(to, network), share));
+        self.network.link_loss.insert((at(from, network), at(to, network)), share);
     }
 
     /// Loses this share of all datagrams in a network.
@@ -52,13 +45,13 @@ impl RecordedLan {
 
     /// Returns how many datagrams are sent in a while.
     fn traffic(&mut self, span: Duration) -> usize {
-        let before = self.record.len();
+        let before = self.network.record.len();
         self.run(span);
-        self.record.len() - before
+        self.network.record.len() - before
     }
 
-    fn hints(&self, node: usize) -> String {
-        self.nodes[node].1.status(self.now).hints.join("\n")
+    fn hint_text(&self, node: usize) -> String {
+        self.hints(node).join("\n")
     }
 }
 
@@ -78,17 +71,17 @@ fn a_network_can_fail_in_any_way() {
             lan.run(60 * SECOND);
             assert!(lan.all_up() && lan.verdicts() == 0, "{share} of network {network}");
             if share == 1.0 {
-                let hints = lan.hints(0);
+                let hints = lan.hint_text(0);
                 assert!(hints.contains(&at(1, network).ip().to_string()), "{hints}");
             }
             // It works again, and carries what it carried before.
-            lan.loss.clear();
+            lan.network.link_loss.clear();
             lan.run(40 * SECOND);
-            assert!(lan.hints(0).is_empty(), "{}", lan.hints(0));
-            lan.record.clear();
+            assert!(lan.hint_text(0).is_empty(), "{}", lan.hint_text(0));
+            lan.network.record.clear();
             lan.run(10 * SECOND);
-            let first = lan.record.iter().filter(|packet| packet.to.ip() == at(0, 0).ip()).count();
-            assert!(first * 10 > lan.record.len() * 7, "{first} of {}", lan.record.len());
+            let first = lan.network.record.iter().filter(|packet| packet.to.ip() == at(0, 0).ip()).count();
+            assert!(first * 10 > lan.network.record.len() * 7, "{first} of {}", lan.network.record.len());
         }
     }
 }
@@ -96,22 +89,22 @@ fn a_network_can_fail_in_any_way() {
 #[test]
 fn a_server_without_its_first_address_releases_only_when_no_network_is_left() {
     let mut lan = lan(2);
-    let cut = |lan: &mut RecordedLan, network: u8| {
+    let cut = |lan: &mut TestCluster, network: u8| {
         for other in [1, 2] {
-            lan.cut.push((at(0, network), at(other, network)));
+            lan.network.cut_links.push((at(0, network), at(other, network)));
         }
     };
-    let lets_go = |lan: &RecordedLan| {
-        let parts = &lan.nodes[0].1.parts;
+    let lets_go = |lan: &TestCluster| {
+        let parts = &lan.nodes[0].parts;
         parts.items.is_own_address_gone(&parts.base, lan.now)
     };
     cut(&mut lan, 0);
-    lan.feed(0, Input::OwnAddress { present: false });
+    lan.handle(0, NodeInput::OwnAddress { present: false });
     for _ in 0..300 {
         lan.run(SECOND / 10);
         assert!(!lets_go(&lan));
     }
-    assert!(lan.hints(0).contains("uses the redundant network"), "{}", lan.hints(0));
+    assert!(lan.hint_text(0).contains("uses the redundant network"), "{}", lan.hint_text(0));
     cut(&mut lan, 1);
     lan.run(5 * SECOND);
     assert!(lets_go(&lan));
@@ -123,7 +116,7 @@ fn a_path_that_carries_one_direction_only_is_avoided() {
     lan.lose(0, 1, 0, 1.0);
     lan.run(60 * SECOND);
     assert!(lan.all_up() && lan.verdicts() == 0);
-    assert!(lan.hints(0).contains("one-way connectivity"), "{}", lan.hints(0));
+    assert!(lan.hint_text(0).contains("one-way connectivity"), "{}", lan.hint_text(0));
 }
 
 #[test]
@@ -159,30 +152,30 @@ fn where_udp_is_blocked_servers_stay_members_by_tcp() {
         lan.events.clear();
         lan.run(60 * SECOND);
         assert!(lan.all_up() && lan.verdicts() == 0, "{from} to {to}");
-        assert!(lan.hints(to).starts_with("UDP is blocked"), "{}", lan.hints(to));
-        lan.loss.clear();
+        assert!(lan.hint_text(to).starts_with("UDP is blocked"), "{}", lan.hint_text(to));
+        lan.network.link_loss.clear();
         lan.run(120 * SECOND);
-        assert!(lan.all_up() && lan.hints(to).is_empty(), "{}", lan.hints(to));
-        lan.record.clear();
+        assert!(lan.all_up() && lan.hint_text(to).is_empty(), "{}", lan.hint_text(to));
+        lan.network.record.clear();
         lan.run(10 * SECOND);
-        assert!(lan.record.iter().all(|packet| packet.stream.is_none()), "UDP is enough again");
+        assert!(lan.network.record.iter().all(|packet| packet.is_datagram()), "UDP is enough again");
     }
 }
 
 /// A test cluster was made of a copy of another one's config, and one address was forgotten.
 #[test]
 fn a_server_that_refuses_this_one_is_not_taken_for_a_firewall() {
-    let mut lan = RecordedLan::empty();
+    let mut lan = empty_lan();
     for id in ["a", "b"] {
-        lan.add(testing::config(IDS, id), None);
+        lan.add_node(testing::config(IDS, id));
     }
     let mut theirs = testing::config("dec", "c");
     for (server, addr) in theirs.servers.iter_mut().zip([at(0, 9), at(1, 9)]) {
         server.addr = addr;
     }
-    lan.add(theirs, None);
+    lan.add_node(theirs);
     lan.run(60 * SECOND);
-    let hints = lan.hints(0);
+    let hints = lan.hint_text(0);
     assert!(hints.contains("either flip there rejects this server"), "{hints}");
     assert!(!hints.contains("UDP is blocked"), "{hints}");
 }

@@ -127,7 +127,8 @@ fn what_is_unclean_or_unfit_is_seen() {
 #[ignore = "sim"]
 fn the_plan_of_a_death_is_what_then_happens() {
     for dead in 0..5 {
-        let mut cluster = TestCluster::new("abcde", |config| config.systems[0].items = testing::items(7));
+        let mut cluster =
+            TestCluster::fixed_config("abcde", |config| config.systems[0].items = testing::items(7));
         cluster.run(MS(3000));
         let asked = (dead + 1) % 5;
         let id = cluster.nodes[dead].config().my().id.clone();

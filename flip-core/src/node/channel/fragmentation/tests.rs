@@ -2,11 +2,12 @@
 //! work.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::limits;
-use crate::config::Config;
-use crate::io::{Input, StreamFault};
+use crate::interface::NodeInput;
+use crate::io::StreamFault;
 use crate::report::why::WaitReason;
 use crate::rules::view::Liveness;
 use crate::testing;
@@ -14,15 +15,20 @@ use crate::testing::cluster::{MS, TestCluster};
 
 const ITEMS: usize = 300;
 
-fn many_items(config: &mut Config) {
-    config.systems[0].items = testing::items(ITEMS);
+fn without_streams() -> TestCluster {
+    let mut cluster =
+        TestCluster::fixed_config("abc", |config| config.systems[0].items = testing::items(ITEMS));
+    cluster.network.drops_streams = true;
+    // A pong that takes no time is too early for a planned move, which would ping again and again.
+    cluster.latency = Some(Duration::from_nanos(1000)..Duration::from_nanos(1001));
+    cluster
 }
 
 /// Returns the number of items for each number of holders.
 fn holders(cluster: &TestCluster) -> BTreeMap<usize, usize> {
     let mut counts = BTreeMap::new();
     for at in cluster.nodes[0].parts.base.cx.item_refs() {
-        let nodes = cluster.nodes.iter().enumerate().filter(|(node, _)| !cluster.cut[*node]);
+        let nodes = cluster.nodes.iter().enumerate().filter(|(node, _)| !cluster.is_cut_off(*node));
         let holds = nodes.filter(|(_, node)| node.parts.items.item_state(at).0 == ItemState::Active);
         *counts.entry(holds.count()).or_default() += 1;
     }
@@ -31,20 +37,20 @@ fn holders(cluster: &TestCluster) -> BTreeMap<usize, usize> {
 
 /// Cuts off server `c` until the others have its items, then starts it again.
 fn lose_and_return(cluster: &mut TestCluster) {
-    cluster.cut[2] = true;
+    cluster.cut_off(&[2]);
     cluster.run(MS(5_000));
     assert_eq!(cluster.nodes[0].parts.base.members.view.get(2).life, Liveness::Down);
     assert_eq!(holders(cluster), [(1, ITEMS)].into(), "the others have all");
-    cluster.nodes[2] = TestCluster::node("abc", 'c', 2, cluster.now, &many_items);
-    cluster.cut[2] = false;
-    cluster.feed(2, Input::Timeout);
+    cluster.restore(2);
+    cluster.reconnect(2);
+    cluster.feed(2, NodeInput::Timeout);
     cluster.run(MS(20_000));
     assert_eq!(cluster.nodes[0].parts.base.members.view.get(2).life, Liveness::Up);
 }
 
 #[test]
 fn long_lists_arrive_without_streams() {
-    let mut cluster = TestCluster::new("abc", many_items);
+    let mut cluster = without_streams();
     cluster.run(MS(5_000));
     lose_and_return(&mut cluster);
     assert_eq!(holders(&cluster), [(1, ITEMS)].into());
@@ -52,7 +58,7 @@ fn long_lists_arrive_without_streams() {
         cluster.nodes[node].parts.items.table.held(&cluster.nodes[node].parts.base.cx.config).len()
     };
     assert!(held(2) >= ITEMS / 3, "it has its part again: {}", held(2));
-    for node in &cluster.nodes {
+    for node in cluster.nodes.iter() {
         for server in node.parts.base.cx.others() {
             assert_eq!(node.parts.base.gossip.facts.of(server).held.len(), held(server));
         }
@@ -63,9 +69,9 @@ fn long_lists_arrive_without_streams() {
 #[test]
 #[ignore = "sim"]
 fn nothing_is_taken_while_the_facts_of_a_server_are_missing() {
-    let mut cluster = TestCluster::new("abc", many_items);
+    let mut cluster = without_streams();
     cluster.run(MS(5_000));
-    cluster.longest = 300;
+    cluster.network.max_datagram_len = Some(300);
     lose_and_return(&mut cluster);
     assert_eq!(holders(&cluster), [(1, ITEMS)].into());
     let node = &cluster.nodes[2];
@@ -75,7 +81,7 @@ fn nothing_is_taken_while_the_facts_of_a_server_are_missing() {
     let name = &node.parts.base.cx.config.systems[0].items[wanted.item].name;
     let waits = node.explain(name, cluster.now).expect("an item").waits;
     assert!(waits.iter().any(|wait| matches!(wait, WaitReason::WordMissing { .. })), "{waits:?}");
-    cluster.longest = usize::MAX;
+    cluster.network.max_datagram_len = None;
     cluster.run(MS(10_000));
     assert_eq!(holders(&cluster), [(1, ITEMS)].into());
     assert!(
@@ -87,7 +93,7 @@ fn nothing_is_taken_while_the_facts_of_a_server_are_missing() {
 /// A failed stream is reported, and the next long message does not wait for it.
 #[test]
 fn a_server_that_refuses_tcp_is_reported_with_its_port() {
-    let mut cluster = TestCluster::new("abc", many_items);
+    let mut cluster = without_streams();
     // Streams of the start, before the servers heard each other, do not count.
     cluster.run(MS(2_000) + limits::STREAM_TIMEOUT);
     let to = cluster.nodes[0].parts.base.cx.config.servers[1].addr;
@@ -95,7 +101,7 @@ fn a_server_that_refuses_tcp_is_reported_with_its_port() {
         let node = &cluster.nodes[0];
         assert_eq!(node.parts.base.members.transport_hints(&node.parts.base.cx).count(), 0);
         let fault = StreamFault::Unreachable("connection refused".into());
-        cluster.feed(0, Input::StreamFailed { to, fault });
+        cluster.feed(0, NodeInput::StreamFailed { to, fault });
     }
     let node = &cluster.nodes[0];
     let hint = node.parts.base.members.transport_hints(&node.parts.base.cx).next().expect("a hint");

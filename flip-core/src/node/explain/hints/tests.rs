@@ -1,14 +1,10 @@
 //! The hints that an operator gets after severe failures.
 
-use std::time::Duration;
-
-use crate::io::Input;
-use crate::node::replica::tests::ClusterWorld;
+use crate::interface::NodeInput;
 use crate::report::status::Status;
+use crate::testing::cluster::{SECOND, TestCluster};
 
-const SECOND: Duration = Duration::from_secs(1);
-
-fn status(cluster: &ClusterWorld, at: usize) -> Status {
+fn status(cluster: &TestCluster, at: usize) -> Status {
     cluster.node(at).status(cluster.node(at).parts.base.cx.now)
 }
 
@@ -19,11 +15,11 @@ fn commands(status: &Status) -> Vec<String> {
 
 #[test]
 fn with_two_of_three_dead_it_is_clear_what_is_lost_and_what_to_do() {
-    let mut cluster = ClusterWorld::new(1);
+    let mut cluster = TestCluster::daemons(1, "abc");
     cluster.run(SECOND * 5);
     assert_eq!(status(&cluster, 0).hints, Vec::<String>::new());
-    cluster.kill(1);
-    cluster.kill(2);
+    cluster.power_off(1);
+    cluster.power_off(2);
     cluster.run(SECOND * 5);
     let shown = status(&cluster, 0);
     assert_eq!((shown.live, shown.has_quorum), (1, false));
@@ -43,12 +39,12 @@ fn with_two_of_three_dead_it_is_clear_what_is_lost_and_what_to_do() {
 
 #[test]
 fn an_item_that_only_a_dead_server_may_have_is_named() {
-    let mut cluster = ClusterWorld::new(2);
+    let mut cluster = TestCluster::daemons(2, "abc");
     cluster.run(SECOND * 5);
     let only = r#"[{"change_item": {"system": "job", "item": "x", "change": {"servers": ["c"]}}}]"#;
     cluster.answer(0, only).expect("acknowledged");
     cluster.run(SECOND * 2);
-    cluster.kill(2);
+    cluster.power_off(2);
     cluster.run(SECOND * 5);
     let shown = status(&cluster, 0);
     let expected = "x is not active on any server: the config allows it only on c, and that server is down. Start it. If c is permanently \
@@ -65,9 +61,9 @@ fn an_item_that_only_a_dead_server_may_have_is_named() {
 #[test]
 #[ignore = "sim"]
 fn a_server_that_was_stopped_and_forgotten_is_a_problem() {
-    let mut cluster = ClusterWorld::new(4);
+    let mut cluster = TestCluster::daemons(4, "abc");
     cluster.run(SECOND * 5);
-    cluster.feed(1, Input::Leave);
+    cluster.feed(1, NodeInput::Leave);
     cluster.run(SECOND * 5);
     assert!(status(&cluster, 0).healthy(), "{:?}", status(&cluster, 0).problems().next());
     cluster.run(SECOND * 60 * 15);
@@ -78,7 +74,7 @@ fn a_server_that_was_stopped_and_forgotten_is_a_problem() {
 
 #[test]
 fn an_item_that_a_drained_server_keeps_causes_no_hint() {
-    let mut cluster = ClusterWorld::new(3);
+    let mut cluster = TestCluster::daemons(3, "abc");
     cluster.run(SECOND * 5);
     let none = r#"[{"change_server": {"id": "b", "change": {"systems": null}}}, {"change_server": {"id": "c", "change": {"systems": null}}}]"#;
     cluster.answer(0, none).expect("acknowledged");

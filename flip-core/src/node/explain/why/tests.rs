@@ -5,6 +5,7 @@ use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::limits;
 use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
+use crate::interface::NodeInput;
 use crate::io::{Command, Input};
 use crate::node::channel::history::PastMove;
 use crate::placement::plan::WhatIf;
@@ -37,7 +38,8 @@ fn the_more_items_the_fewer_events_a_plan_may_have() {
     let table: [(usize, Event, usize); 5] =
         [(3, down, 256), (3, add, 256), (100, stop, 33), (4000, stop, 1), (4000, down, 250)];
     for (items, event, most) in table {
-        let cluster = TestCluster::new("abc", |config| config.systems[0].items = testing::items(items));
+        let cluster =
+            TestCluster::fixed_config("abc", |config| config.systems[0].items = testing::items(items));
         let plan = |events| cluster.nodes[0].plan(&(0..events).map(event).collect::<Vec<_>>(), cluster.now);
         assert_eq!(plan(most).map(|plan| plan.what_if.len()), Ok(most));
         assert!(plan(most + 1).unwrap_err().contains(&format!(" {} events", most + 1)), "{items}");
@@ -46,7 +48,7 @@ fn the_more_items_the_fewer_events_a_plan_may_have() {
 
 #[test]
 fn at_rest_an_item_is_at_home_and_nothing_is_in_between() {
-    let mut cluster = TestCluster::new("abc", plain);
+    let mut cluster = TestCluster::fixed_config("abc", plain);
     cluster.run(MS(2000));
     for node in 0..3 {
         let why = why(&cluster, node, "1");
@@ -73,7 +75,7 @@ fn at_rest_an_item_is_at_home_and_nothing_is_in_between() {
 #[test]
 fn a_failover_names_the_voters_and_the_move() {
     // The third server waits for longer before it agrees.
-    let mut cluster = TestCluster::new("abc", |config| {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
         plain(config);
         config.timing.ping_timeout *= if config.me == 2 { 2 } else { 1 };
     });
@@ -106,16 +108,16 @@ fn a_failover_names_the_voters_and_the_move() {
 
 #[test]
 fn every_reason_against_a_server_is_named() {
-    let mut cluster = TestCluster::new("abc", |config| {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
         plain(config);
         config.systems[0].items[0].checks =
             vec![testing::check(crate::config::CheckKind::Lua { script: "x".into() })];
     });
     cluster.run(MS(2000));
-    cluster.feed(0, Input::Command { asker: 1, command: Command::Drain { server: "c".into() } });
+    cluster.ask(0, Command::Drain { server: "c".into() });
     let inactive = Command::SetActive { active: false, reason: "disk".into() };
-    cluster.feed(1, Input::Command { asker: 1, command: inactive });
-    cluster.answers[0] = CheckAnswer::Sick;
+    cluster.ask(1, inactive);
+    cluster.effects.check_answers[0] = CheckAnswer::Sick;
     cluster.run(MS(6000));
     let here = why(&cluster, 0, "0");
     assert_eq!(against(&here, "c"), [PlacementObstacle::Drained]);
@@ -133,7 +135,7 @@ fn every_reason_against_a_server_is_named() {
     assert_eq!(why(&cluster, 1, "1").wanted, ["a"]);
     let trouble = Some("eth0 has no carrier".to_owned());
     let item = ItemRef { system: 0, item: 1 };
-    cluster.feed(0, Input::Usable { item, trouble: trouble.clone() });
+    cluster.feed(0, NodeInput::Usable { item, trouble: trouble.clone() });
     cluster.run(MS(100));
     let unusable = why(&cluster, 0, "1");
     assert_eq!(against(&unusable, "a"), [PlacementObstacle::Unhealthy { checks: Vec::new(), trouble }]);
@@ -141,9 +143,9 @@ fn every_reason_against_a_server_is_named() {
 
 #[test]
 fn an_isolated_node_reports_its_open_cases() {
-    let mut cluster = TestCluster::new("abc", plain);
+    let mut cluster = TestCluster::fixed_config("abc", plain);
     cluster.run(MS(2000));
-    cluster.cut = vec![true, true, true];
+    cluster.isolate_all();
     cluster.run(MS(3000));
     let lost = why(&cluster, 0, "1");
     assert!(
@@ -157,10 +159,10 @@ fn an_isolated_node_reports_its_open_cases() {
 /// The home of an item cannot hold it, so it belongs elsewhere, and both commands say so.
 #[test]
 fn an_item_that_fails_at_home_is_healthy_elsewhere() {
-    let mut cluster = TestCluster::new("abc", plain);
+    let mut cluster = TestCluster::fixed_config("abc", plain);
     cluster.run(MS(2000));
-    cluster.broken = Some(0);
-    cluster.feed(0, Input::Observed { item: ItemRef { system: 0, item: 0 }, present: false });
+    cluster.effects.broken = Some(0);
+    cluster.feed(0, NodeInput::Observed { item: ItemRef { system: 0, item: 0 }, present: false });
     cluster.run(MS(5000));
     assert_eq!(cluster.state(0), ItemState::Failing);
     for node in 0..3 {
@@ -173,7 +175,7 @@ fn an_item_that_fails_at_home_is_healthy_elsewhere() {
 
 #[test]
 fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
-    let mut cluster = TestCluster::new("abc", |config| {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
         plain(config);
         config.systems[0].release = ReleaseMechanism::Hook;
         config.systems[0].items[1].policy.isolated = IsolationPolicy::Drop;
@@ -220,7 +222,7 @@ fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
 
 #[test]
 fn a_hook_that_fails_and_what_runs_are_named() {
-    let mut cluster = TestCluster::new("abc", plain);
+    let mut cluster = TestCluster::fixed_config("abc", plain);
     cluster.run(MS(2000));
     let node = &mut cluster.nodes[0];
     let now = cluster.now;
@@ -251,7 +253,7 @@ fn a_hook_that_fails_and_what_runs_are_named() {
 
 #[test]
 fn the_first_start_of_an_item_is_no_failback() {
-    let mut cluster = TestCluster::new("abc", plain);
+    let mut cluster = TestCluster::fixed_config("abc", plain);
     cluster.run(MS(2000));
     for node in 0..3 {
         let came: Vec<_> = why(&cluster, node, "0").moves.into_iter().map(|moved| moved.trigger).collect();
@@ -262,7 +264,7 @@ fn the_first_start_of_an_item_is_no_failback() {
 #[test]
 #[ignore = "sim"]
 fn the_history_is_bounded() {
-    let mut cluster = TestCluster::new("ab", |config| {
+    let mut cluster = TestCluster::fixed_config("ab", |config| {
         plain(config);
         config.quorum = 1;
     });
@@ -270,9 +272,9 @@ fn the_history_is_bounded() {
     let drain = |server: &str| Command::Drain { server: server.into() };
     let undrain = |server: &str| Command::Undrain { server: server.into() };
     for _ in 0..20 {
-        cluster.feed(0, Input::Command { asker: 1, command: drain("a") });
+        cluster.ask(0, drain("a"));
         cluster.run(MS(500));
-        cluster.feed(0, Input::Command { asker: 1, command: undrain("a") });
+        cluster.ask(0, undrain("a"));
         cluster.run(MS(500));
     }
     let why = why(&cluster, 0, "0");

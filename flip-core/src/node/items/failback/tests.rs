@@ -5,9 +5,7 @@ use std::time::Duration;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::io::Command;
-use crate::node::replica::tests::ClusterWorld;
-
-const SECOND: Duration = Duration::from_secs(1);
+use crate::testing::cluster::{SECOND, TestCluster, daemon_files};
 
 /// Longer than a server has to be up after a failure before it gets items again.
 const LONG: Duration = Duration::from_secs(25);
@@ -15,17 +13,23 @@ const LONG: Duration = Duration::from_secs(25);
 /// Item x, whose home is server 0.
 const X: ItemRef = ItemRef { system: 0, item: 0 };
 
-fn holders(cluster: &ClusterWorld, up: &[usize]) -> Vec<usize> {
+/// Returns a cluster in which the entry of the system begins with these settings.
+fn with(seed: u64, settings: &str) -> TestCluster {
+    let change = |file: &String| file.replace("{\"alive\"", &format!("{{{settings}\"alive\""));
+    TestCluster::from_files(seed, daemon_files("abc", r#""x", "y""#).iter().map(change).collect())
+}
+
+fn holders(cluster: &TestCluster, up: &[usize]) -> Vec<usize> {
     let has = |at: &usize| cluster.node(*at).parts.item_state(X).0 == ItemState::Active;
     up.iter().copied().filter(has).collect()
 }
 
 /// Kills the home of x and starts it again. Returns the holders of x while its home is down, and
 /// those a long while after its return.
-fn home_is_away(cluster: &mut ClusterWorld) -> (Vec<usize>, Vec<usize>) {
+fn home_is_away(cluster: &mut TestCluster) -> (Vec<usize>, Vec<usize>) {
     cluster.run(SECOND * 2);
     assert_eq!(holders(cluster, &[0, 1, 2]), [0]);
-    cluster.kill(0);
+    cluster.power_off(0);
     cluster.run(SECOND * 4);
     let taken = holders(cluster, &[1, 2]);
     cluster.start(0);
@@ -35,23 +39,23 @@ fn home_is_away(cluster: &mut ClusterWorld) -> (Vec<usize>, Vec<usize>) {
 
 #[test]
 fn by_default_it_goes_home() {
-    let mut cluster = ClusterWorld::with(1, "");
+    let mut cluster = with(1, "");
     let (taken, after) = home_is_away(&mut cluster);
     assert_eq!((taken.len(), after), (1, vec![0]));
 }
 
 #[test]
 fn it_stays_until_its_holder_fails() {
-    let mut cluster = ClusterWorld::with(2, "\"failback\": \"never\", ");
+    let mut cluster = with(2, "\"failback\": \"never\", ");
     let (taken, after) = home_is_away(&mut cluster);
     assert_eq!((taken.len(), &after), (1, &taken));
     // Only the disks remember where it stays.
-    (0..3).for_each(|at| cluster.kill(at));
+    (0..3).for_each(|at| cluster.power_off(at));
     (0..3).for_each(|at| cluster.start(at));
     cluster.run(SECOND * 5);
     assert_eq!(holders(&cluster, &[0, 1, 2]), taken);
     // Its holder fails: it returns to its home, and stays there.
-    cluster.kill(taken[0]);
+    cluster.power_off(taken[0]);
     cluster.run(SECOND * 4);
     let others: Vec<_> = (0..3).filter(|at| *at != taken[0]).collect();
     assert_eq!(holders(&cluster, &others), [0]);
@@ -67,10 +71,10 @@ fn it_stays_until_its_holder_fails() {
 
 #[test]
 fn somebody_sends_it_home() {
-    let mut cluster = ClusterWorld::with(3, "\"failback\": \"manual\", ");
+    let mut cluster = with(3, "\"failback\": \"manual\", ");
     let (taken, after) = home_is_away(&mut cluster);
     assert_eq!(after, taken);
-    let hints = |cluster: &ClusterWorld| {
+    let hints = |cluster: &TestCluster| {
         let status = cluster.node(1).status(cluster.node(1).parts.base.cx.now);
         status.hints.iter().filter(|hint| hint.contains("`flip move job/x home`")).count()
     };
@@ -90,7 +94,7 @@ fn somebody_sends_it_home() {
 
 #[test]
 fn it_goes_home_after_a_time() {
-    let mut cluster = ClusterWorld::with(4, "\"failback\": 60000, ");
+    let mut cluster = with(4, "\"failback\": 60000, ");
     let (taken, after) = home_is_away(&mut cluster);
     assert_eq!(after, taken);
     let holder = cluster.node(taken[0]);
@@ -105,7 +109,7 @@ fn it_goes_home_after_a_time() {
 
 #[test]
 fn it_stays_where_a_planned_move_took_it() {
-    let mut cluster = ClusterWorld::with(5, "\"failback\": \"never\", ");
+    let mut cluster = with(5, "\"failback\": \"never\", ");
     cluster.run(SECOND * 2);
     cluster.ask(1, Command::Drain { server: "a".into() });
     cluster.run(SECOND * 2);

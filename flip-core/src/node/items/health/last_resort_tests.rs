@@ -1,7 +1,5 @@
 //! An item leaves only for a better place: drained servers, new checks and overloaded services.
 
-use std::sync::Arc;
-
 use serde_json::json;
 
 use crate::base::event::{Event, ItemState};
@@ -9,7 +7,8 @@ use crate::config::checks::PassesOn;
 use crate::config::{
     Config, Failback, IsolationPolicy, RUN_HANDLERS, StartStopCommands, SystemKind, WhenAllFail,
 };
-use crate::io::{Command, Input};
+use crate::interface::NodeInput;
+use crate::io::Command;
 use crate::placement::plan::{self, ClusterState};
 use crate::report::status::{HealthLevel, PROBLEMS_FACT};
 use crate::testing::cluster::{CheckAnswer, MS, TestCluster};
@@ -19,23 +18,22 @@ fn keep(config: &mut Config) {
 }
 
 fn started(change: impl Fn(&mut Config)) -> TestCluster {
-    let mut cluster = TestCluster::new("abc", change);
+    let mut cluster = TestCluster::fixed_config("abc", change);
     cluster.run(MS(8000));
     assert_eq!(cluster.holders(), [0]);
     cluster
 }
 
 fn drain(cluster: &mut TestCluster, server: &str) {
-    cluster.feed(0, Input::Command { asker: 1, command: Command::Drain { server: server.to_owned() } });
+    cluster.ask(0, Command::Drain { server: server.to_owned() });
     cluster.run(MS(2000));
 }
 
 fn adopt(cluster: &mut TestCluster, change: impl Fn(&mut Config)) {
-    for node in 0..cluster.nodes.len() {
+    for node in 0..cluster.hosts.len() {
         let mut config = Config::clone(cluster.nodes[node].config());
         change(&mut config);
-        cluster.nodes[node].adopt(Arc::new(config), cluster.now);
-        cluster.feed(node, Input::Timeout);
+        cluster.adopt(node, config);
     }
 }
 
@@ -59,7 +57,7 @@ fn a_drained_server_is_the_last_resort_if_the_config_says_so() {
         });
         drain(&mut cluster, "a");
         assert_ne!(cluster.holders(), [0]);
-        cluster.answers[1..].fill(CheckAnswer::Sick);
+        cluster.effects.check_answers[1..].fill(CheckAnswer::Sick);
         cluster.run(MS(6000));
         assert_eq!(cluster.holders(), if is_last_resort { vec![0] } else { vec![] });
         let status = cluster.nodes[1].status(cluster.now);
@@ -69,7 +67,7 @@ fn a_drained_server_is_the_last_resort_if_the_config_says_so() {
             "{}",
             status.summary
         );
-        cluster.answers[2] = CheckAnswer::Well;
+        cluster.effects.check_answers[2] = CheckAnswer::Well;
         cluster.run(MS(3000));
         assert_eq!(cluster.holders(), [2]);
     }
@@ -84,17 +82,17 @@ fn a_check_that_fails_everywhere_does_not_switch_off_the_others() {
             item.checks.push(item.checks[0].clone());
             item.policy.isolated = isolated;
         });
-        cluster.answers.fill(CheckAnswer::FirstFails);
+        cluster.effects.check_answers.fill(CheckAnswer::FirstFails);
         cluster.run(MS(6000));
         let [holder] = cluster.holders()[..] else { panic!("one server keeps it") };
 
         let better = (holder + 2) % 3;
-        cluster.answers.fill(CheckAnswer::Sick);
-        cluster.answers[better] = CheckAnswer::FirstFails;
+        cluster.effects.check_answers.fill(CheckAnswer::Sick);
+        cluster.effects.check_answers[better] = CheckAnswer::FirstFails;
         cluster.run(MS(6000));
         assert_eq!(cluster.holders(), [better]);
 
-        cluster.answers.fill(CheckAnswer::FirstFails);
+        cluster.effects.check_answers.fill(CheckAnswer::FirstFails);
         cluster.run(MS(6000));
         assert_eq!(cluster.holders(), [better], "the others are no better");
         assert_eq!(cluster.nodes[holder].status(cluster.now).level(), HealthLevel::Critical);
@@ -104,7 +102,7 @@ fn a_check_that_fails_everywhere_does_not_switch_off_the_others() {
 #[test]
 fn a_sick_last_resort_is_no_standby_and_a_role_needs_a_quorum() {
     let mut cluster = started(keep);
-    cluster.answers[1..].fill(CheckAnswer::Sick);
+    cluster.effects.check_answers[1..].fill(CheckAnswer::Sick);
     cluster.run(MS(6000));
     let status = cluster.nodes[0].status(cluster.now);
     assert!(
@@ -114,7 +112,7 @@ fn a_sick_last_resort_is_no_standby_and_a_role_needs_a_quorum() {
     );
 
     let mut cluster = started(|config| config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One));
-    cluster.answers[1..].fill(CheckAnswer::Other);
+    cluster.effects.check_answers[1..].fill(CheckAnswer::Other);
     cluster.run(MS(6000));
     let status = cluster.nodes[0].status(cluster.now);
     assert!(
@@ -130,11 +128,11 @@ fn a_sick_last_resort_is_no_standby_and_a_role_needs_a_quorum() {
 #[test]
 fn a_server_without_the_role_is_no_standby_while_it_reports_a_problem() {
     let mut cluster = started(|config| config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One));
-    cluster.answers[1..].fill(CheckAnswer::Other);
+    cluster.effects.check_answers[1..].fill(CheckAnswer::Other);
     let problem = json!({ &cluster.nodes[0].config().systems[0].name: "eth0 has no carrier" }).to_string();
     let mut is_healthy_after = |server, value| {
         let command = Command::SetFact { key: PROBLEMS_FACT.to_owned(), value };
-        cluster.feed(server, Input::Command { asker: 1, command });
+        cluster.ask(server, command);
         cluster.run(MS(6000));
         cluster.nodes[0].status(cluster.now).healthy()
     };
@@ -150,7 +148,7 @@ fn a_drained_server_that_is_as_sick_as_the_holder_takes_nothing() {
         keep(config);
     });
     drain(&mut cluster, "a");
-    cluster.answers.fill(CheckAnswer::Sick);
+    cluster.effects.check_answers.fill(CheckAnswer::Sick);
     cluster.run(MS(8000));
     assert!(matches!(cluster.holders()[..], [1 | 2]), "{:?}", cluster.states());
 }
@@ -158,25 +156,25 @@ fn a_drained_server_that_is_as_sick_as_the_holder_takes_nothing() {
 #[test]
 fn the_status_names_the_key_that_has_cost_an_item() {
     let mut cluster = started(|_| {});
-    cluster.answers.fill(CheckAnswer::Sick);
+    cluster.effects.check_answers.fill(CheckAnswer::Sick);
     cluster.run(MS(6000));
-    let hints = cluster.nodes[0].status(cluster.now).hints;
+    let hints = cluster.hints(0);
     assert!(hints.iter().any(|hint| hint.contains("when_all_fail") && hint.contains("edition")), "{hints:?}");
 }
 
 #[test]
 fn a_new_check_takes_nothing_away_before_it_has_passed_somewhere() {
     let mut cluster = started(|_| {});
-    cluster.answers.fill(CheckAnswer::Sick);
+    cluster.effects.check_answers.fill(CheckAnswer::Sick);
     adopt(&mut cluster, |config| config.systems[0].items[0].checks[0].fall = 1);
     cluster.run(MS(20_000));
     assert_eq!(moves(&cluster).iter().filter(|(_, to)| *to == ItemState::Acquiring).count(), 1);
     assert_eq!(cluster.holders(), [0]);
     assert!(!cluster.nodes[0].status(cluster.now).healthy());
-    cluster.answers[2] = CheckAnswer::Well;
+    cluster.effects.check_answers[2] = CheckAnswer::Well;
     cluster.run(MS(5000));
     assert_eq!(cluster.holders(), [2]);
-    cluster.answers[2] = CheckAnswer::Sick;
+    cluster.effects.check_answers[2] = CheckAnswer::Sick;
     cluster.run(MS(5000));
     assert_eq!(cluster.holders(), [0; 0], "it has passed, so it counts");
 }
@@ -184,10 +182,10 @@ fn a_new_check_takes_nothing_away_before_it_has_passed_somewhere() {
 #[test]
 fn a_new_check_that_fails_everywhere_prevents_no_failover() {
     let mut cluster = started(|_| {});
-    cluster.answers.fill(CheckAnswer::Sick);
+    cluster.effects.check_answers.fill(CheckAnswer::Sick);
     adopt(&mut cluster, |config| config.systems[0].items[0].checks[0].fall = 2);
     cluster.run(MS(5000));
-    cluster.cut[0] = true;
+    cluster.cut_off(&[0]);
     cluster.run(MS(15_000));
     assert_eq!(cluster.holders().iter().filter(|holder| **holder > 0).count(), 1, "{:?}", cluster.states());
 }
@@ -198,12 +196,12 @@ fn an_overload_that_follows_the_item_moves_it_once_to_each_server() {
     cluster.events.clear();
     for _ in 0..500 {
         let answer = |state| if state == ItemState::Active { CheckAnswer::Never } else { CheckAnswer::Well };
-        cluster.answers = cluster.states().into_iter().map(answer).collect();
+        cluster.effects.check_answers = cluster.states().into_iter().map(answer).collect();
         cluster.run(MS(100));
     }
     assert_eq!(moves(&cluster).iter().filter(|(_, to)| *to == ItemState::Acquiring).count(), 2);
     let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.states()) };
-    cluster.cut[holder] = true;
+    cluster.cut_off(&[holder]);
     cluster.run(MS(3000));
     assert!(cluster.holders().iter().any(|other| *other != holder), "the others can still take it");
 }
@@ -215,8 +213,11 @@ fn only_the_holder_runs_a_check_that_passes_on_the_holder() {
         checks[0].passes_on = Some(PassesOn::Holder);
         config.systems[0].checks = checks;
     });
-    assert_eq!(cluster.ran.iter().map(Vec::is_empty).collect::<Vec<_>>(), [false, true, true]);
-    cluster.answers[0] = CheckAnswer::Sick;
+    assert_eq!(
+        cluster.effects.check_times.iter().map(Vec::is_empty).collect::<Vec<_>>(),
+        [false, true, true]
+    );
+    cluster.effects.check_answers[0] = CheckAnswer::Sick;
     cluster.run(MS(6000));
     assert!(matches!(cluster.holders()[..], [1 | 2]), "{:?}", cluster.states());
 }
@@ -232,8 +233,7 @@ fn a_job_that_fails_at_each_start_moves_but_an_address_does_not() {
         let item = cluster.nodes[0].config().systems[0].items[0].id;
         for _ in 0..3 {
             assert_eq!(cluster.holders(), [0]);
-            cluster.nodes[0].command_failed(item, "the command has failed".to_owned(), cluster.now);
-            cluster.feed(0, Input::Timeout);
+            cluster.feed(0, NodeInput::CommandFailed { item, why: "the command has failed".to_owned() });
             cluster.run(MS(1000));
         }
         assert_eq!(cluster.state(0), if is_job { ItemState::Failing } else { ItemState::Active });
@@ -275,25 +275,25 @@ fn a_server_that_starts_takes_nothing_from_a_sick_holder_until_its_checks_pass()
             config.systems[0].kind = kind;
             config.rules.drained_as_last_resort = true;
         };
-        let mut cluster = TestCluster::new("abc", change);
+        let mut cluster = TestCluster::fixed_config("abc", change);
         cluster.run(MS(8000));
         if is_drained {
             drain(&mut cluster, "b");
         }
-        cluster.answers[1..].fill(CheckAnswer::Sick);
+        cluster.effects.check_answers[1..].fill(CheckAnswer::Sick);
         cluster.run(MS(6000));
-        cluster.answers[0] = CheckAnswer::Sick;
+        cluster.effects.check_answers[0] = CheckAnswer::Sick;
         cluster.run(MS(6000));
         assert_eq!(cluster.state(0), ItemState::Active);
 
         cluster.events.clear();
-        cluster.nodes[1] = TestCluster::node("abc", 'b', 2, cluster.now, &change);
-        cluster.feed(1, Input::Timeout);
+        cluster.restore(1);
+        cluster.feed(1, NodeInput::Timeout);
         cluster.run(MS(10_000));
         let has_moved = cluster.events.iter().any(|event| matches!(event, (0, Event::Item { .. })));
         assert!(!has_moved, "{kind:?}, drained: {is_drained}: {:?}", cluster.events);
 
-        cluster.answers[1] = CheckAnswer::Well;
+        cluster.effects.check_answers[1] = CheckAnswer::Well;
         cluster.run(MS(10_000));
         assert_eq!(cluster.holders(), [1], "{kind:?}, drained: {is_drained}");
     }

@@ -6,6 +6,7 @@ use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::{Interface, IpItem, IsolationPolicy};
+use crate::interface::NodeInput;
 use crate::io::Input;
 use crate::node::{Node, Start};
 use crate::testing;
@@ -15,12 +16,12 @@ const FOUND: &str = "10.0.0.9/24 on eth0";
 
 /// Reports to a node that its host has the item outside of flip, or no longer has it.
 fn host_has(cluster: &mut TestCluster, node: usize, has: bool) {
-    cluster.feed(node, Input::HostHas { item: ITEM, found: has.then(|| FOUND.to_owned()) });
+    cluster.feed(node, NodeInput::HostHas { item: ITEM, found: has.then(|| FOUND.to_owned()) });
 }
 
 /// Three servers with an item that has this setting for `isolated`. It is at home on the first.
 fn cluster(isolated: IsolationPolicy) -> TestCluster {
-    let mut cluster = TestCluster::new("abc", |config| {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
         config.systems[0].items[0].checks.clear();
         config.systems[0].items[0].policy.isolated = isolated;
     });
@@ -33,7 +34,7 @@ fn cluster(isolated: IsolationPolicy) -> TestCluster {
 fn beside_another_tool(isolated: IsolationPolicy) -> TestCluster {
     let mut cluster = cluster(isolated);
     host_has(&mut cluster, 1, true);
-    cluster.answers_on_wire = Some(1);
+    cluster.effects.answers_on_wire = Some(1);
     cluster.run(MS(30_000));
     assert_eq!(cluster.holders(), [] as [usize; 0], "{isolated:?}: left to the host");
     cluster
@@ -51,14 +52,14 @@ fn what_a_host_has_outlives_its_daemon() {
     ] {
         let mut cluster = beside_another_tool(isolated);
         if stopped {
-            cluster.feed(1, Input::Leave);
+            cluster.feed(1, NodeInput::Leave);
             cluster.run(MS(500));
         }
-        cluster.cut[1] = true;
+        cluster.cut_off(&[1]);
         cluster.run(MS(600_000));
         assert_eq!(cluster.holders(), [] as [usize; 0], "{isolated:?}: its host still answers");
         // The host dies, or the other tool takes the address away.
-        cluster.answers_on_wire = None;
+        cluster.effects.answers_on_wire = None;
         cluster.run(MS(6_000));
         assert_eq!(cluster.holders().len(), 1, "{isolated:?}: now another server has it");
     }
@@ -70,9 +71,9 @@ fn a_host_that_does_not_answer_is_no_reason_to_wait() {
     let takes = |outside: bool| {
         let keep = IsolationPolicy::Keep;
         let mut cluster = if outside { beside_another_tool(keep) } else { cluster(keep) };
-        cluster.answers_on_wire = None;
+        cluster.effects.answers_on_wire = None;
         let dead = usize::from(outside);
-        cluster.cut[dead] = true;
+        cluster.cut_off(&[dead]);
         let begin = cluster.now;
         while !cluster.holders().iter().any(|holder| *holder != dead) {
             assert!(cluster.now.since(begin) < MS(10_000), "nobody takes it");
@@ -108,14 +109,14 @@ fn a_copy_beside_that_of_the_host_stays_and_is_silent() {
 #[test]
 fn a_host_gets_a_copy_while_both_tools_have_the_item() {
     for isolated in [IsolationPolicy::Keep, IsolationPolicy::Take, IsolationPolicy::Drop] {
-        let mut cluster = TestCluster::new("abc", |config| {
+        let mut cluster = TestCluster::fixed_config("abc", |config| {
             config.systems[0].items[0].checks.clear();
             config.systems[0].items[0].policy.isolated = isolated;
             config.systems[0].items[0].prefer = Some(2);
             config.systems[0].both = true;
         });
         host_has(&mut cluster, 1, true);
-        cluster.answers_on_wire = Some(1);
+        cluster.effects.answers_on_wire = Some(1);
         cluster.run(MS(30_000));
         if isolated == IsolationPolicy::Drop {
             assert_eq!(cluster.holders(), [] as [usize; 0], "a copy would end with its lease");
@@ -125,12 +126,12 @@ fn a_host_gets_a_copy_while_both_tools_have_the_item() {
         // The other tool moves it, because it was stopped there first.
         host_has(&mut cluster, 1, false);
         host_has(&mut cluster, 2, true);
-        cluster.answers_on_wire = Some(2);
+        cluster.effects.answers_on_wire = Some(2);
         cluster.run(MS(5_000));
         assert_eq!(cluster.holders(), [2], "{isolated:?}: the copy follows");
         cluster.events.clear();
         host_has(&mut cluster, 2, false);
-        cluster.answers_on_wire = None;
+        cluster.effects.answers_on_wire = None;
         cluster.run(MS(100));
         assert_eq!(cluster.holders(), [2], "{isolated:?}: flip continues with it");
     }
@@ -141,8 +142,8 @@ fn a_host_gets_a_copy_while_both_tools_have_the_item() {
 fn a_copy_beside_that_of_the_host_stays_when_the_daemon_stops() {
     let mut cluster = cluster(IsolationPolicy::Keep);
     host_has(&mut cluster, 0, true);
-    cluster.answers_on_wire = Some(0);
-    cluster.feed(0, Input::Leave);
+    cluster.effects.answers_on_wire = Some(0);
+    cluster.feed(0, NodeInput::Leave);
     cluster.run(MS(30_000));
     assert_eq!(cluster.holders(), [0]);
 }
@@ -151,14 +152,14 @@ fn a_copy_beside_that_of_the_host_stays_when_the_daemon_stops() {
 #[test]
 fn a_copy_that_is_left_alone_goes_if_another_host_answers() {
     let mut cluster = cluster(IsolationPolicy::Keep);
-    cluster.cut[1] = true;
+    cluster.cut_off(&[1]);
     host_has(&mut cluster, 0, true);
     cluster.run(MS(10_000));
-    cluster.answers_on_wire = Some(1);
+    cluster.effects.answers_on_wire = Some(1);
     host_has(&mut cluster, 0, false);
     cluster.run(MS(60_000));
     assert_eq!(cluster.holders(), [] as [usize; 0], "it is left to that host");
-    cluster.answers_on_wire = None;
+    cluster.effects.answers_on_wire = None;
     cluster.run(MS(6_000));
     assert_eq!(cluster.holders(), [0]);
 }
@@ -168,13 +169,13 @@ fn a_copy_that_is_left_alone_goes_if_another_host_answers() {
 #[test]
 fn a_host_that_was_cut_off_does_not_take_what_it_had() {
     let mut cluster = beside_another_tool(IsolationPolicy::Keep);
-    cluster.cut[1] = true;
+    cluster.cut_off(&[1]);
     host_has(&mut cluster, 1, false);
-    cluster.answers_on_wire = Some(2);
+    cluster.effects.answers_on_wire = Some(2);
     host_has(&mut cluster, 2, true);
     cluster.run(MS(20_000));
     cluster.events.clear();
-    cluster.cut[1] = false;
+    cluster.reconnect(1);
     cluster.run(MS(60_000));
     let takes = |(_, event): &(usize, Event)| matches!(event, Event::Item { to: ItemState::Active, .. });
     assert!(!cluster.events.iter().any(takes), "{:?}", cluster.events);

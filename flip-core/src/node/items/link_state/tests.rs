@@ -8,7 +8,7 @@ use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::{Config, Executable, Interface, IpItem, IsolationPolicy};
-use crate::io::Input;
+use crate::interface::NodeInput;
 use crate::node::items::link_state::{ItemLinkFault, LinkFaults, LinkTransition};
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 
@@ -79,7 +79,7 @@ fn it_returns_after_an_uninterrupted_while() {
 
 /// Returns a cluster whose first server holds the item, which has no health checks.
 fn cluster() -> TestCluster {
-    let mut cluster = TestCluster::new("abc", |config| {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
         config.systems[0].items[0].checks.clear();
         config.timing.mature = MATURE;
     });
@@ -90,11 +90,11 @@ fn cluster() -> TestCluster {
 
 fn lose(cluster: &mut TestCluster, node: usize) {
     let trouble = Some("eth0 has no carrier".to_owned());
-    cluster.feed(node, Input::Usable { item: ITEM, trouble });
+    cluster.feed(node, NodeInput::Usable { item: ITEM, trouble });
 }
 
 fn restore(cluster: &mut TestCluster, node: usize) {
-    cluster.feed(node, Input::Usable { item: ITEM, trouble: None });
+    cluster.feed(node, NodeInput::Usable { item: ITEM, trouble: None });
 }
 
 #[test]
@@ -129,8 +129,7 @@ fn the_fault_of_an_item_ends_with_its_old_form() {
     for node in 0..3 {
         let mut config = Config::clone(&cluster.nodes[node].parts.base.cx.config);
         config.systems[0].items[0].ip = IpItem::parse("10.0.0.9", &Interface::Auto).ok();
-        cluster.nodes[node].adopt(Arc::new(config), cluster.now);
-        cluster.feed(node, Input::Timeout);
+        cluster.adopt(node, config);
     }
     cluster.run(MS(1000));
     assert_eq!(cluster.holders(), [0], "it need not be well for a while first");
@@ -176,7 +175,7 @@ fn without_any_link_the_holder_keeps_it_until_the_first_link_returns() {
 #[test]
 fn a_node_without_a_quorum_keeps_what_it_has() {
     let mut cluster = cluster();
-    cluster.cut = vec![true; 3];
+    cluster.isolate_all();
     cluster.run(MS(8000));
     lose(&mut cluster, 0);
     cluster.run(MS(1000));
@@ -185,7 +184,7 @@ fn a_node_without_a_quorum_keeps_what_it_has() {
 
 #[test]
 fn an_exclusive_item_is_released_at_once() {
-    let mut cluster = TestCluster::new("abc", |config| {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
         config.systems[0].items[0].checks.clear();
         config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
     });
@@ -202,17 +201,17 @@ fn an_exclusive_item_is_released_at_once() {
 
 #[test]
 fn link_and_checks_must_both_be_healthy() {
-    let mut cluster = TestCluster::new("abc", |_| {});
+    let mut cluster = TestCluster::fixed_config("abc", |_| {});
     cluster.run(MS(3000));
     lose(&mut cluster, 0);
     cluster.run(MS(100));
     assert_eq!(cluster.holders(), [1]);
-    cluster.answers[0] = CheckAnswer::Sick;
+    cluster.effects.check_answers[0] = CheckAnswer::Sick;
     cluster.run(MS(4000));
     restore(&mut cluster, 0);
     cluster.run(MS(20_000));
     assert_eq!(cluster.holders(), [1], "its checks fail");
-    cluster.answers[0] = CheckAnswer::Well;
+    cluster.effects.check_answers[0] = CheckAnswer::Well;
     cluster.run(MS(3000));
     assert_eq!(cluster.holders(), [0]);
 }
@@ -222,7 +221,7 @@ fn items_that_are_not_in_the_config_are_ignored() {
     let mut cluster = cluster();
     let trouble = Some("?".to_owned());
     for item in [ItemRef { system: 0, item: 9 }, ItemRef { system: 9, item: 0 }] {
-        cluster.feed(0, Input::Usable { item, trouble: trouble.clone() });
+        cluster.feed(0, NodeInput::Usable { item, trouble: trouble.clone() });
     }
     assert!(cluster.nodes[0].parts.items.links.faults.is_empty());
 }
@@ -231,7 +230,7 @@ fn items_that_are_not_in_the_config_are_ignored() {
 #[test]
 fn an_item_comes_home_when_its_program_has_made_this_server_ready() {
     for checked in [false, true] {
-        let mut cluster = TestCluster::new("ab", |config| {
+        let mut cluster = TestCluster::fixed_config("ab", |config| {
             let program = Executable { path: "/notify".to_owned(), args: Vec::new() };
             config.systems[0].items[0].notify = Some(Arc::new(program));
             if !checked {
@@ -242,16 +241,16 @@ fn an_item_comes_home_when_its_program_has_made_this_server_ready() {
         });
         let runs = |cluster: &mut TestCluster, node: usize, runs| {
             let item = cluster.nodes[node].parts.base.cx.item_id(ITEM);
-            cluster.feed(node, Input::Preparing { item, runs });
+            cluster.feed(node, NodeInput::Preparing { item, runs });
         };
         cluster.run(MS(1000));
         runs(&mut cluster, 1, true);
         assert_eq!(cluster.holders(), [0]);
         // The other server is not ready either, but nobody else is there.
-        cluster.feed(0, Input::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
+        cluster.feed(0, NodeInput::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
         cluster.run(MS(100));
         assert_eq!(cluster.holders(), [1], "checked: {checked}");
-        cluster.feed(0, Input::Usable { item: ITEM, trouble: None });
+        cluster.feed(0, NodeInput::Usable { item: ITEM, trouble: None });
         // It is told `released` as soon as it may have the item again.
         let back = |cluster: &TestCluster| cluster.state(0) == Standby;
         while !back(&cluster) {

@@ -2,30 +2,31 @@ use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::config::ReleaseMechanism;
-use crate::io::{Command, Input};
+use crate::io::Command;
 use crate::testing::cluster::{MS, Provider, TestCluster};
 
 /// Starts three servers. The first one has the item of a script, whose moves take `move_ms`.
 fn started(interval: Option<Duration>, move_ms: u64) -> TestCluster {
-    let mut cluster = TestCluster::new("abc", |config| {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
         let system = &mut config.systems[0];
         system.release = ReleaseMechanism::Hook;
         system.hooks.observe_interval = interval;
         system.hooks.timeout = Some(MS(20_000));
     });
-    cluster.provider = Some(Provider::default());
+    cluster.effects.provider = Some(Provider::default());
     cluster.run(MS(8000));
     assert_eq!(cluster.holders(), [0]);
-    cluster.provider = Some(Provider { routed_to: Some(0), move_time: MS(move_ms), ..Provider::default() });
+    cluster.effects.provider =
+        Some(Provider { routed_to: Some(0), move_time: MS(move_ms), ..Provider::default() });
     cluster
 }
 
 fn provider(cluster: &mut TestCluster) -> &mut Provider {
-    cluster.provider.as_mut().unwrap()
+    cluster.effects.provider.as_mut().unwrap()
 }
 
 fn command(cluster: &mut TestCluster, command: Command) {
-    cluster.feed(0, Input::Command { asker: 1, command });
+    cluster.ask(0, command);
 }
 
 fn acquirer(cluster: &TestCluster) -> usize {
@@ -72,7 +73,7 @@ fn an_item_that_keeps_vanishing_moves() {
 #[test]
 fn a_holder_without_a_quorum_does_not_take_the_item_back() {
     let mut cluster = started(Some(MS(1000)), 0);
-    cluster.cut[0] = true;
+    cluster.cut_off(&[0]);
     cluster.run(MS(5000));
     provider(&mut cluster).alive_calls.clear();
     cluster.run(MS(20_000));
@@ -102,7 +103,9 @@ fn the_holder_repairs_a_move_that_was_called_off_or_whose_server_died() {
         command(&mut cluster, Command::Drain { server: "a".to_owned() });
         cluster.run(MS(1000));
         let successor = acquirer(&cluster);
-        cluster.cut[successor] = dies;
+        if dies {
+            cluster.cut_off(&[successor]);
+        }
         command(&mut cluster, Command::Undrain { server: "a".to_owned() });
         cluster.run(MS(100));
         provider(&mut cluster).alive_calls.clear();

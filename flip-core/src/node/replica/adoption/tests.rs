@@ -2,9 +2,7 @@
 
 mod skew;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -12,47 +10,14 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
 use crate::base::event::{Event, ItemState, Reason};
-use crate::base::time::Time;
 use crate::config::{
     Check, CheckKind, Config, Interface, IpItem, IsolationPolicy, Item, ReleaseMechanism, System,
 };
-use crate::io::{Command, HookAction, HookCall, Input, Lifetime, Output};
-use crate::node::{Node, Start};
+use crate::interface::{NodeInput, StopReason};
+use crate::io::{Command, HookAction, Lifetime};
 use crate::rules::view::Liveness;
 use crate::testing;
-
-const MS: fn(u64) -> Duration = Duration::from_millis;
-
-const SECOND: Duration = Duration::from_secs(1);
-
-/// A hook as its driver saw it: the node, the action, the item and the reason.
-type Ran = (usize, HookAction, String, Reason);
-
-/// Nodes that get each other's datagrams and streams at once. The driver of each node reads
-/// positions by the last config that the node put out.
-struct AdoptionNet {
-    nodes: Vec<Node>,
-    configs: Vec<Arc<Config>>,
-    by_addr: BTreeMap<SocketAddr, usize>,
-    /// Nodes that neither hear nor wake.
-    gone: BTreeSet<usize>,
-    /// True if no node hears another one.
-    cut: bool,
-    now: Time,
-    /// Hooks that wait for [`Net::release_hooks`]; none if hooks end at once.
-    held_up: Option<Vec<(usize, HookCall, String)>>,
-    hooks: Vec<Ran>,
-    /// The holders of each item.
-    here: BTreeMap<String, BTreeSet<usize>>,
-    /// Items that their last holder released.
-    emptied: BTreeSet<String>,
-    /// Items that had two holders at once, and for how long.
-    overlaps: BTreeMap<String, Duration>,
-    events: Vec<(usize, Event)>,
-    left: BTreeSet<usize>,
-    /// The lifetimes that active addresses got, in seconds.
-    lifetimes: Vec<u32>,
-}
+use crate::testing::cluster::{CheckAnswer, HookRun, MS, SECOND, TestCluster};
 
 /// Returns a config with these servers and items. The address of a server does not depend on its
 /// place in `ids`.
@@ -75,200 +40,27 @@ fn without(ids: &str, me: char, items: &[&str]) -> Config {
     Config { me: config.servers.len(), ..config }
 }
 
-impl AdoptionNet {
-    /// Starts a node for each server of `ids`. `change` adjusts their configs.
-    fn new(ids: &str, items: &[&str], change: impl Fn(&mut Config)) -> Self {
-        let mut net = Self {
-            nodes: Vec::new(),
-            configs: Vec::new(),
-            by_addr: BTreeMap::new(),
-            gone: BTreeSet::new(),
-            cut: false,
-            now: Time::from_millis(1000),
-            held_up: None,
-            hooks: Vec::new(),
-            here: BTreeMap::new(),
-            emptied: BTreeSet::new(),
-            overlaps: BTreeMap::new(),
-            events: Vec::new(),
-            left: BTreeSet::new(),
-            lifetimes: Vec::new(),
-        };
-        for me in ids.chars() {
-            let mut config = config(ids, me, items);
-            change(&mut config);
-            net.start(config);
-        }
-        net
-    }
+/// Starts a node for each server of `ids`. `change` adjusts their configs.
+fn start(ids: &str, items: &[&str], change: impl Fn(&mut Config)) -> TestCluster {
+    TestCluster::from_configs(ids.chars().map(|me| {
+        let mut config = config(ids, me, items);
+        change(&mut config);
+        config
+    }))
+}
 
-    /// Starts another node.
-    fn start(&mut self, config: Config) {
-        crate::testing::use_cheap_seal();
-        let config = Arc::new(config);
-        let index = self.nodes.len();
-        let start = Start { generation: 1, seed: [u8::try_from(index).expect("few"); 32], keys: None };
-        self.nodes.push(Node::new(Arc::clone(&config), start, self.now));
-        self.by_addr.insert(config.my().addr, index);
-        self.configs.push(config);
-        self.feed(index, Input::Timeout);
-    }
-
-    fn feed(&mut self, node: usize, input: Input<'_>) {
-        self.nodes[node].handle(input, self.now);
-        self.deliver(node);
-    }
-
-    fn adopt(&mut self, node: usize, config: Config) {
-        self.nodes[node].adopt(Arc::new(config), self.now);
-        self.deliver(node);
-    }
-
-    fn receiver(&self, addr: SocketAddr) -> Option<usize> {
-        self.by_addr.get(&addr).copied().filter(|at| !self.cut && !self.gone.contains(at))
-    }
-
-    /// Delivers all outputs of a node, and everything that follows from them.
-    fn deliver(&mut self, node: usize) {
-        let mut busy = VecDeque::from([node]);
-        while let Some(from) = busy.pop_front() {
-            while let Some(output) = self.nodes[from].poll_output() {
-                match output {
-                    Output::Datagram { to, data } => {
-                        let addr = self.configs[from].my().addr;
-                        if let Some(to) = self.receiver(to) {
-                            self.nodes[to].handle(Input::Datagram { from: addr, data: &data }, self.now);
-                            busy.push_back(to);
-                        }
-                    }
-                    Output::Stream { to, data } => {
-                        let Some(to) = self.receiver(to) else { continue };
-                        self.nodes[to].handle(Input::StreamRequest { conn: 7, data: &data }, self.now);
-                        busy.push_back(to);
-                        // This keeps its other messages in order.
-                        self.deliver_stream(from, to);
-                    }
-                    Output::Hook(call) => {
-                        let item = &self.configs[from].systems[call.item.system].items[call.item.item];
-                        self.hooks.push((from, call.action, item.name.clone(), call.reason));
-                        match &mut self.held_up {
-                            Some(waiting) => waiting.push((from, call, item.name.clone())),
-                            None => {
-                                let name = item.name.clone();
-                                self.end(from, &call, &name);
-                                busy.push_back(from);
-                            }
-                        }
-                    }
-                    Output::Refresh(call) => {
-                        self.lifetimes.push(call.lifetime.seconds);
-                        self.nodes[from].handle(Input::Refreshed { id: call.id, gone: Vec::new() }, self.now);
-                        busy.push_back(from);
-                    }
-                    Output::Config(config) => self.configs[from] = config,
-                    Output::Event(event) => self.events.push((from, event)),
-                    Output::Left => {
-                        self.left.insert(from);
-                        self.gone.insert(from);
-                    }
-                    _ => {}
-                }
-            }
-        }
-    }
-
-    /// Brings the answer to a stream's request to its requester, and delivers the other outputs.
-    fn deliver_stream(&mut self, requester: usize, to: usize) {
-        let mut others = Vec::new();
-        while let Some(output) = self.nodes[to].poll_output() {
-            match output {
-                Output::StreamReply { data, .. } => {
-                    self.nodes[requester].handle(Input::StreamReply { data: &data }, self.now);
-                }
-                Output::Datagram { to: addr, data } => others.push((addr, data)),
-                Output::Event(event) => self.events.push((to, event)),
-                Output::Hook(call) => {
-                    let item = &self.configs[to].systems[call.item.system].items[call.item.item];
-                    let name = item.name.clone();
-                    self.hooks.push((to, call.action, name.clone(), call.reason));
-                    self.end(to, &call, &name);
-                }
-                Output::Config(config) => self.configs[to] = config,
-                _ => {}
-            }
-        }
-        let addr = self.configs[to].my().addr;
-        for (receiver, data) in others {
-            let Some(receiver) = self.receiver(receiver) else { continue };
-            self.nodes[receiver].handle(Input::Datagram { from: addr, data: &data }, self.now);
-            self.deliver(receiver);
-        }
-    }
-
-    /// Ends a hook successfully.
-    fn end(&mut self, node: usize, call: &HookCall, name: &str) {
-        let holders = self.here.entry(name.to_owned()).or_default();
-        match call.action {
-            HookAction::Alive => {
-                holders.insert(node);
-            }
-            HookAction::Down => {
-                if holders.remove(&node) && holders.is_empty() {
-                    self.emptied.insert(name.to_owned());
-                }
-            }
-            HookAction::Announce => {}
-        }
-        self.nodes[node].handle(Input::HookDone { hook: call.id, result: Ok(()) }, self.now);
-    }
-
-    /// Ends all hooks that wait. Later ones end at once.
-    fn release_hooks(&mut self) {
-        for (node, call, name) in self.held_up.take().unwrap_or_default() {
-            self.end(node, &call, &name);
-            self.deliver(node);
-        }
-    }
-
-    /// Lets time pass, and wakes each node when it wants to.
-    fn run(&mut self, span: Duration) {
-        let end = self.now + span;
-        loop {
-            let awake = (0..self.nodes.len()).filter(|node| !self.gone.contains(node));
-            let next = awake.filter_map(|node| Some((self.nodes[node].poll_timeout()?, node))).min();
-            let Some((at, node)) = next.filter(|(at, _)| *at <= end) else { break };
-            self.pass(at);
-            self.feed(node, Input::Timeout);
-        }
-        self.pass(end);
-    }
-
-    /// Sets the clock, and adds up how long items had two holders.
-    fn pass(&mut self, at: Time) {
-        let at = at.max(self.now);
-        for (name, holders) in &self.here {
-            if holders.len() > 1 {
-                *self.overlaps.entry(name.clone()).or_default() += at.since(self.now);
-            }
-        }
-        self.now = at;
-    }
-
+impl TestCluster {
     /// Returns the hooks since the last call, without announcements, because every new member
     /// causes some.
-    fn ran(&mut self) -> Vec<Ran> {
-        let all = std::mem::take(&mut self.hooks);
+    fn ran(&mut self) -> Vec<HookRun> {
+        let all = std::mem::take(&mut self.effects.hooks);
         all.into_iter().filter(|(_, action, ..)| *action != HookAction::Announce).collect()
-    }
-
-    fn holders(&self, item: &str) -> Vec<usize> {
-        self.here.get(item).into_iter().flatten().copied().collect()
     }
 
     /// Returns the servers and items in the config that a node works with. Retired ones have a
     /// cross.
     fn names(&self, node: usize) -> (String, Vec<String>) {
-        let config = &self.configs[node];
+        let config = &self.hosts[node].config;
         let cross = |retired: bool| if retired { "+" } else { "" };
         let servers = config.servers.iter().map(|server| format!("{}{}", server.id, cross(server.retired)));
         let items = config.systems.iter().flat_map(|system| &system.items);
@@ -281,27 +73,27 @@ impl AdoptionNet {
     }
 
     /// Returns the states of the items on this node, by name.
-    fn states(&self, node: usize) -> BTreeMap<String, ItemState> {
+    fn states_by_name(&self, node: usize) -> BTreeMap<String, ItemState> {
         let status = self.nodes[node].status(self.now);
         let own = |item: &crate::report::status::ItemStatus| {
-            let here = item.holders.iter().find(|holder| holder.server == self.configs[node].my().id);
+            let here = item.holders.iter().find(|holder| holder.server == self.hosts[node].config.my().id);
             here.map(|holder| (item.item.clone(), holder.state))
         };
         status.items.iter().filter_map(own).collect()
     }
 }
 
-fn alive(node: usize, item: &str, reason: Reason) -> Ran {
+fn alive(node: usize, item: &str, reason: Reason) -> HookRun {
     (node, HookAction::Alive, item.to_owned(), reason)
 }
 
-fn down(node: usize, item: &str, reason: Reason) -> Ran {
+fn down(node: usize, item: &str, reason: Reason) -> HookRun {
     (node, HookAction::Down, item.to_owned(), reason)
 }
 
 #[test]
 fn an_item_comes_and_the_others_are_not_touched() {
-    let mut net = AdoptionNet::new("ab", &["x", "y"], |_| {});
+    let mut net = start("ab", &["x", "y"], |_| {});
     net.run(SECOND);
     net.ran();
     net.events.clear();
@@ -317,19 +109,19 @@ fn an_item_comes_and_the_others_are_not_touched() {
         reported,
         [&(0, Event::ConfigChanged { what: what.clone() }), &(1, Event::ConfigChanged { what })]
     );
-    assert_eq!((net.holders("x"), net.holders("y"), net.holders("z")), (vec![0], vec![1], vec![0]));
+    assert_eq!((net.holders_of("x"), net.holders_of("y"), net.holders_of("z")), (vec![0], vec![1], vec![0]));
     assert!(net.nodes.iter().all(|node| node.status(net.now).healthy()));
 }
 
 #[test]
 fn an_item_that_is_held_goes_once_and_is_forgotten() {
-    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    let mut net = start("abc", &["x", "y", "z"], |_| {});
     net.run(SECOND);
     net.ran();
     // The first change is on another server. It keeps the item, because the holder reports it.
     net.adopt(0, config("abc", 'a', &["x", "z"]));
     assert_eq!(net.names(0).1, ["x", "z", "y+"]);
-    net.held_up = Some(Vec::new());
+    net.block_hooks();
     net.adopt(1, config("abc", 'b', &["x", "z"]));
     net.adopt(2, config("abc", 'c', &["x", "z"]));
     net.run(MS(200));
@@ -343,16 +135,16 @@ fn an_item_that_is_held_goes_once_and_is_forgotten() {
     }
 
     // The list is shorter, so the third item is the second one.
-    assert_eq!((net.holders("x"), net.holders("y"), net.holders("z")), (vec![0], vec![], vec![1]));
+    assert_eq!((net.holders_of("x"), net.holders_of("y"), net.holders_of("z")), (vec![0], vec![], vec![1]));
     assert!(!net.ran().iter().any(|(.., name, _)| name == "y"), "it went once");
 }
 
 #[test]
 fn what_is_taken_out_and_put_back_at_once_stays() {
-    let mut net = AdoptionNet::new("ab", &["x"], |_| {});
+    let mut net = start("ab", &["x"], |_| {});
     net.run(SECOND);
     net.ran();
-    net.held_up = Some(Vec::new());
+    net.block_hooks();
     net.adopt(0, config("ab", 'a', &["y"]));
     // The item is wanted again while its down hook runs.
     assert!(net.ran().contains(&down(0, "x", Reason::Removed)));
@@ -360,7 +152,7 @@ fn what_is_taken_out_and_put_back_at_once_stays() {
     net.adopt(1, config("ab", 'b', &["y", "x"]));
     net.release_hooks();
     net.run(12 * SECOND);
-    assert_eq!((net.holders("x"), net.holders("y")), (vec![1], vec![0]));
+    assert_eq!((net.holders_of("x"), net.holders_of("y")), (vec![1], vec![0]));
     assert_eq!(net.names(0).1, ["y", "x"]);
     // One item leaves in the same change in which another one comes.
     net.ran();
@@ -385,7 +177,7 @@ fn another_order_touches_nothing() {
             item.prefer = Some(at % 3);
         }
     };
-    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], prefer);
+    let mut net = start("abc", &["x", "y", "z"], prefer);
     net.run(2 * SECOND);
     net.ran();
     net.events.clear();
@@ -394,14 +186,14 @@ fn another_order_touches_nothing() {
     for _ in 0..20 {
         let seed = random.random();
         for node in 0..3 {
-            let mut config = (*net.configs[node]).clone();
+            let mut config = (*net.hosts[node].config).clone();
             shuffle(&mut config, seed);
             net.adopt(node, config);
             net.run(MS(random.random_range(0..400)));
         }
     }
     net.run(5 * SECOND);
-    assert_eq!(net.hooks, [], "not even announced");
+    assert_eq!(net.effects.hooks, [], "not even announced");
     let quiet = |event: &Event| matches!(event, Event::ConfigChanged { .. } | Event::ConfigDiffers { .. });
     assert_eq!(net.events.iter().find(|(_, event)| !quiet(event)), None);
     let after: Vec<_> = (0..3).map(|node| sorted(&net, node)).collect();
@@ -442,7 +234,7 @@ fn shuffle(config: &mut Config, seed: u64) {
 }
 
 /// Returns the status in a fixed order, without the parts that change with time.
-fn sorted(net: &AdoptionNet, node: usize) -> (Vec<String>, Vec<String>) {
+fn sorted(net: &TestCluster, node: usize) -> (Vec<String>, Vec<String>) {
     let status = net.nodes[node].status(net.now);
     let mut members: Vec<_> = status
         .members
@@ -464,7 +256,7 @@ fn sorted(net: &AdoptionNet, node: usize) -> (Vec<String>, Vec<String>) {
 
 #[test]
 fn a_changed_item_is_released_in_its_old_form_and_acquired_in_the_new() {
-    let mut net = AdoptionNet::new("ab", &["x", "y", "z"], |_| {});
+    let mut net = start("ab", &["x", "y", "z"], |_| {});
     net.run(SECOND);
     net.ran();
     let own = || Some(serde_json::Map::from_iter([("port".to_owned(), 7.into())]));
@@ -473,17 +265,17 @@ fn a_changed_item_is_released_in_its_old_form_and_acquired_in_the_new() {
         config.systems[0].items[0].own = own();
         config
     };
-    net.held_up = Some(Vec::new());
+    net.block_hooks();
     net.adopt(0, changed('a'));
     net.adopt(1, changed('b'));
     assert_eq!(net.ran(), [down(0, "x", Reason::Redefined)]);
-    assert_eq!(net.configs[0].systems[0].items[0].own, None, "its down hook sees what it was");
-    assert_eq!(net.configs[1].systems[0].items[0].own, own(), "nothing is here that could be otherwise");
+    assert_eq!(net.hosts[0].config.systems[0].items[0].own, None, "its down hook sees what it was");
+    assert_eq!(net.hosts[1].config.systems[0].items[0].own, own(), "nothing is here that could be otherwise");
     net.release_hooks();
     net.run(SECOND);
     assert_eq!(net.ran(), [alive(0, "x", Reason::Failback)]);
-    assert_eq!(net.configs[0].systems[0].items[0].own, own());
-    assert_eq!(net.holders("x"), [0]);
+    assert_eq!(net.hosts[0].config.systems[0].items[0].own, own());
+    assert_eq!(net.holders_of("x"), [0]);
 
     // A setting of the whole system changes all items that are here. New items wait until those are
     // released.
@@ -493,16 +285,16 @@ fn a_changed_item_is_released_in_its_old_form_and_acquired_in_the_new() {
         config.systems[0].config.insert("dir".into(), "/srv".into());
         config
     };
-    net.held_up = Some(Vec::new());
+    net.block_hooks();
     net.adopt(0, with('a', &["x", "y", "z", "q", "r"]));
     let mut ran = net.ran();
     ran.sort_by(|a, b| a.2.cmp(&b.2));
     assert_eq!(ran, [down(0, "x", Reason::Redefined), down(0, "z", Reason::Redefined)]);
-    assert!(net.configs[0].systems[0].config.is_empty());
+    assert!(net.hosts[0].config.systems[0].config.is_empty());
     net.adopt(1, with('b', &["x", "y", "z", "q", "r"]));
     net.release_hooks();
     net.run(12 * SECOND);
-    assert!(net.configs.iter().all(|config| config.systems[0].config.contains_key("dir")));
+    assert!(net.hosts.iter().all(|host| host.config.systems[0].config.contains_key("dir")));
     let mut ran: Vec<_> = net.ran().into_iter().map(|(node, action, name, _)| (node, action, name)).collect();
     ran.sort_by(|a, b| (a.0, &a.2).cmp(&(b.0, &b.2)));
     let came = |node, name: &str| (node, HookAction::Alive, name.to_owned());
@@ -519,15 +311,15 @@ fn active_addresses_get_the_new_lifetime() {
             (config.systems[0].release, config.systems[0].orphan) = (ReleaseMechanism::Kernel, orphan);
         }
     };
-    let mut net = AdoptionNet::new("abc", &["x"], with(None));
+    let mut net = start("abc", &["x"], with(None));
     net.run(3 * SECOND);
-    assert_eq!((net.holders("x"), &net.lifetimes[..]), (vec![0], &[][..]));
+    assert_eq!((net.holders_of("x"), &net.effects.lifetimes[..]), (vec![0], &[][..]));
     for (orphan, seconds) in [(Some(60 * SECOND), 60), (None, Lifetime::FOREVER)] {
         let mut changed = config("abc", 'a', &["x"]);
         with(orphan)(&mut changed);
         net.adopt(0, changed);
         net.run(SECOND);
-        assert_eq!(net.lifetimes.last(), Some(&seconds));
+        assert_eq!(net.effects.lifetimes.last(), Some(&seconds));
     }
 }
 
@@ -545,24 +337,24 @@ fn an_address_with_its_own_mac_outlives_its_daemon_only_briefly() {
         }
     };
     for (mac, seconds) in [(None, 60), (Some([0, 0, 0x5e, 0, 1, 7]), 2)] {
-        let mut net = AdoptionNet::new("abc", &["x"], with(mac));
+        let mut net = start("abc", &["x"], with(mac));
         net.run(30 * SECOND);
-        assert_eq!((net.holders("x"), net.lifetimes.last()), (vec![0], Some(&seconds)));
-        assert!(net.lifetimes.iter().all(|given| *given == seconds), "{:?}", net.lifetimes);
+        assert_eq!((net.holders_of("x"), net.effects.lifetimes.last()), (vec![0], Some(&seconds)));
+        assert!(net.effects.lifetimes.iter().all(|given| *given == seconds), "{:?}", net.effects.lifetimes);
     }
 }
 
 #[test]
 fn a_server_comes_and_gets_its_share() {
-    let mut net = AdoptionNet::new("ab", &["x", "y", "z"], |_| {});
+    let mut net = start("ab", &["x", "y", "z"], |_| {});
     net.run(SECOND);
     net.ran();
     net.adopt(0, config("abc", 'a', &["x", "y", "z"]));
     net.run(MS(100));
     net.adopt(1, config("abc", 'b', &["x", "y", "z"]));
-    net.start(config("abc", 'c', &["x", "y", "z"]));
+    net.add_node(config("abc", 'c', &["x", "y", "z"]));
     net.run(12 * SECOND);
-    assert_eq!(net.holders("z"), [2]);
+    assert_eq!(net.holders_of("z"), [2]);
     let ran: Vec<_> = net.ran().into_iter().map(|(node, action, name, _)| (node, action, name)).collect();
     assert_eq!(ran, [(2, HookAction::Alive, "z".to_owned()), (0, HookAction::Down, "z".to_owned())]);
     for node in 0..3 {
@@ -573,7 +365,7 @@ fn a_server_comes_and_gets_its_share() {
 
 #[test]
 fn a_server_goes_with_its_items_handed_over() {
-    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    let mut net = start("abc", &["x", "y", "z"], |_| {});
     net.run(SECOND);
     net.ran();
     let items = &["x", "y", "z"];
@@ -588,8 +380,8 @@ fn a_server_goes_with_its_items_handed_over() {
     net.adopt(2, without("ab", 'c', items));
     assert!(net.events.contains(&(2, Event::Outcast)));
     net.run(3 * SECOND);
-    assert_eq!(net.left, BTreeSet::from([2]));
-    assert_eq!(net.holders("z"), [0]);
+    assert_eq!(net.stops, [(2, StopReason::Removed)]);
+    assert_eq!(net.holders_of("z"), [0]);
     let ran: Vec<_> = net.ran().into_iter().map(|(node, action, name, _)| (node, action, name)).collect();
     assert_eq!(
         ran,
@@ -605,15 +397,15 @@ fn a_server_goes_with_its_items_handed_over() {
 
 #[test]
 fn a_server_that_goes_and_is_silent_is_given_up() {
-    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    let mut net = start("abc", &["x", "y", "z"], |_| {});
     net.run(SECOND);
     net.ran();
-    net.gone.insert(2);
+    net.suspend(2);
     for (node, me) in ['a', 'b'].into_iter().enumerate() {
         net.adopt(node, config("ab", me, &["x", "y", "z"]));
     }
     assert!(net.names(0).0 == "abc+" && net.ran().is_empty(), "what it has counts as held");
-    let patience = net.nodes[0].parts.base.cx.startup_grace() + net.configs[0].timing.ping_timeout;
+    let patience = net.nodes[0].parts.base.cx.startup_grace() + net.hosts[0].config.timing.ping_timeout;
     net.run(patience + SECOND);
     assert_eq!((net.names(0).0.as_str(), net.names(1).0.as_str()), ("ab", "ab"));
     assert_eq!(net.ran(), [alive(0, "z", Reason::Failback)]);
@@ -621,9 +413,9 @@ fn a_server_that_goes_and_is_silent_is_given_up() {
 
 #[test]
 fn a_change_during_a_case_does_not_stop_it() {
-    let mut net = AdoptionNet::new("abcd", &["x", "y", "z", "w"], |_| {});
+    let mut net = start("abcd", &["x", "y", "z", "w"], |_| {});
     net.run(SECOND);
-    net.gone.insert(3);
+    net.power_off(3);
     while net.nodes[0].parts.base.members.cases.is_empty() {
         net.run(MS(5));
     }
@@ -640,19 +432,16 @@ fn a_change_during_a_case_does_not_stop_it() {
 
     // Its items are taken over, and every item has one holder in the end.
     net.run(12 * SECOND);
-    net.here.values_mut().for_each(|holders| {
-        holders.remove(&3);
-    });
     for item in ["v", "x", "y", "z", "w"] {
-        assert_eq!(net.holders(item).len(), 1, "{item}");
+        assert_eq!(net.holders_of(item).len(), 1, "{item}");
     }
 }
 
 #[test]
 fn a_hook_that_runs_ends_and_then_the_item_goes() {
-    let mut net = AdoptionNet::new("ab", &[], |_| {});
+    let mut net = start("ab", &[], |_| {});
     net.run(SECOND);
-    net.held_up = Some(Vec::new());
+    net.block_hooks();
     net.adopt(0, config("ab", 'a', &["x"]));
     net.adopt(1, config("ab", 'b', &["x"]));
     assert_eq!(net.ran(), [alive(0, "x", Reason::Home)]);
@@ -669,11 +458,11 @@ fn a_hook_that_runs_ends_and_then_the_item_goes() {
 
 #[test]
 fn a_drain_and_a_departure_outlive_a_change() {
-    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    let mut net = start("abc", &["x", "y", "z"], |_| {});
     net.run(SECOND);
-    net.feed(0, Input::Command { asker: 1, command: Command::Drain { server: "b".into() } });
+    net.ask(0, Command::Drain { server: "b".into() });
     net.run(SECOND);
-    assert!(net.holders("y") != [1]);
+    assert!(net.holders_of("y") != [1]);
     net.ran();
     for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
         let mut config = config("cba", me, &["x", "y", "z", "w"]);
@@ -687,17 +476,17 @@ fn a_drain_and_a_departure_outlive_a_change() {
         net.nodes.iter().all(|node| node.parts.base.gossip.is_drained(&node.parts.base.cx, 1)),
         "b stands where it stood"
     );
-    assert!(net.holders("w") != [1] && net.holders("w").len() == 1);
-    net.held_up = Some(Vec::new());
-    net.feed(0, Input::Leave);
+    assert!(net.holders_of("w") != [1] && net.holders_of("w").len() == 1);
+    net.block_hooks();
+    net.feed(0, NodeInput::Leave);
     for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
         net.adopt(node, config("abc", me, &["x", "y", "z", "w", "v"]));
     }
     net.release_hooks();
     net.run(5 * SECOND);
-    assert_eq!(net.left, BTreeSet::from([0]));
+    assert_eq!(net.stops, [(0, StopReason::Left)]);
     for item in ["x", "y", "z", "w", "v"] {
-        assert_eq!(net.holders(item), [2], "{item}");
+        assert_eq!(net.holders_of(item), [2], "{item}");
     }
 }
 
@@ -709,9 +498,9 @@ fn dropped(config: &mut Config) {
 /// its own.
 #[test]
 fn with_other_voters_leases_continue_and_new_ones_wait() {
-    let mut net = AdoptionNet::new("abc", &["x", "y"], dropped);
+    let mut net = start("abc", &["x", "y"], dropped);
     net.run(8 * SECOND);
-    assert_eq!((net.holders("x"), net.holders("y")), (vec![0], vec![1]));
+    assert_eq!((net.holders_of("x"), net.holders_of("y")), (vec![0], vec![1]));
     net.ran();
     let with = |me| {
         let mut config = config("abcd", me, &["x", "y", "z"]);
@@ -723,25 +512,25 @@ fn with_other_voters_leases_continue_and_new_ones_wait() {
         net.adopt(node, with(me));
         net.run(MS(50));
     }
-    net.start(with('d'));
+    net.add_node(with('d'));
     let began = net.now;
-    while net.holders("z").is_empty() {
+    while net.holders_of("z").is_empty() {
         net.run(MS(50));
         assert!(net.now.since(began) < 10 * SECOND);
     }
     let waited = net.now.since(began);
-    let quarantine = crate::rules::lease::quarantine_duration(net.configs[0].lease);
+    let quarantine = crate::rules::lease::quarantine_duration(net.hosts[0].config.lease);
     assert!(waited > quarantine - MS(300) && waited < quarantine + SECOND, "{waited:?} {quarantine:?}");
     assert_eq!(net.ran(), [alive(2, "z", Reason::Home)], "nothing else moved");
-    assert_eq!((net.holders("x"), net.holders("y")), (vec![0], vec![1]));
+    assert_eq!((net.holders_of("x"), net.holders_of("y")), (vec![0], vec![1]));
 }
 
 /// A planned move waits until the next holder can get its lease.
 #[test]
 fn no_leased_item_is_released_while_other_voters_grant_nothing() {
-    let mut net = AdoptionNet::new("abc", &["x", "y"], dropped);
+    let mut net = start("abc", &["x", "y"], dropped);
     net.run(8 * SECOND);
-    assert_eq!((net.holders("x"), net.holders("y")), (vec![0], vec![1]));
+    assert_eq!((net.holders_of("x"), net.holders_of("y")), (vec![0], vec![1]));
     // Without b, x belongs on c. The last server changes a moment later.
     for (node, me) in [(0, 'a'), (2, 'c')] {
         let mut config = config("ac", me, &["x", "y"]);
@@ -752,8 +541,8 @@ fn no_leased_item_is_released_while_other_voters_grant_nothing() {
     }
     let began = net.now;
     let mut missed = Duration::ZERO;
-    while net.holders("x") != [2] {
-        missed += if net.holders("x").is_empty() { MS(10) } else { Duration::ZERO };
+    while net.holders_of("x") != [2] {
+        missed += if net.holders_of("x").is_empty() { MS(10) } else { Duration::ZERO };
         net.run(MS(10));
         assert!(net.now.since(began) < 15 * SECOND);
     }
@@ -764,23 +553,23 @@ fn no_leased_item_is_released_while_other_voters_grant_nothing() {
 /// runs under it.
 #[test]
 fn a_server_with_a_new_name_keeps_its_items_until_others_have_them() {
-    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    let mut net = start("abc", &["x", "y", "z"], |_| {});
     net.run(SECOND);
-    assert_eq!(net.holders("x"), [0]);
+    assert_eq!(net.holders_of("x"), [0]);
     let renamed = |mut config: Config| {
         let new = config.servers.iter().position(|server| server.id == "d").expect("it is named");
         config.servers[new].addr.set_port(2200);
         config
     };
-    net.emptied.clear();
+    net.effects.emptied.clear();
     for (node, me) in [(1, 'b'), (2, 'c')] {
         net.adopt(node, renamed(config("dbc", me, &["x", "y", "z"])));
     }
     net.adopt(0, renamed(without("dbc", 'a', &["x", "y", "z"])));
     net.run(10 * SECOND);
-    assert_eq!(net.left, BTreeSet::from([0]));
-    assert!(net.holders("x") == [1] || net.holders("x") == [2], "{:?}", net.holders("x"));
-    assert!(net.emptied.is_empty(), "{:?}", net.emptied);
+    assert_eq!(net.stops, [(0, StopReason::Removed)]);
+    assert!(net.holders_of("x") == [1] || net.holders_of("x") == [2], "{:?}", net.holders_of("x"));
+    assert!(net.effects.emptied.is_empty(), "{:?}", net.effects.emptied);
     assert!(!net.events.iter().any(|(_, event)| matches!(event, Event::DuplicateId { .. })));
 }
 
@@ -788,26 +577,26 @@ fn a_server_with_a_new_name_keeps_its_items_until_others_have_them() {
 #[test]
 fn after_two_had_an_item_the_script_of_the_one_that_keeps_it_runs_again() {
     let ran = |alive: &str| {
-        let mut net = AdoptionNet::new("ab", &["x"], |config| {
+        let mut net = start("ab", &["x"], |config| {
             config.systems[0].alive = alive.to_owned();
             config.systems[0].items[0].policy.isolated = IsolationPolicy::Take;
         });
         net.run(SECOND);
         net.ran();
-        net.cut = true;
+        net.isolate_all();
         net.run(5 * SECOND);
-        net.cut = false;
+        net.heal();
         net.run(5 * SECOND);
-        assert_eq!(net.holders("x"), [0]);
+        assert_eq!(net.holders_of("x"), [0]);
         let split: Vec<_> = net.ran().into_iter().map(|(node, action, ..)| (node, action)).collect();
-        let kept = |net: &mut AdoptionNet| {
+        let kept = |net: &mut TestCluster| {
             let events = std::mem::take(&mut net.events).into_iter();
             let kept = events.filter(|(_, event)| matches!(event, Event::Kept { .. }));
             kept.map(|(node, _)| node).collect::<Vec<_>>()
         };
         assert_eq!(kept(&mut net), [0]);
         // A planned move runs each hook once.
-        net.feed(0, Input::Command { asker: 1, command: Command::Drain { server: "a".to_owned() } });
+        net.ask(0, Command::Drain { server: "a".to_owned() });
         net.run(5 * SECOND);
         let moved: Vec<_> = net.ran().into_iter().map(|(node, action, ..)| (node, action)).collect();
         assert_eq!(moved, [(1, HookAction::Alive), (0, HookAction::Down)]);
@@ -822,7 +611,7 @@ fn after_two_had_an_item_the_script_of_the_one_that_keeps_it_runs_again() {
 /// Leases are renewed in time, even if the next ones are much longer or shorter.
 #[test]
 fn other_lengths_of_leases_move_nothing() {
-    let mut net = AdoptionNet::new("abc", &["x", "y"], dropped);
+    let mut net = start("abc", &["x", "y"], dropped);
     net.run(8 * SECOND);
     net.ran();
     for seconds in [60, 3, 30, 4] {
@@ -841,7 +630,7 @@ fn other_lengths_of_leases_move_nothing() {
 /// A leased item that leaves the config is released first, so that it can come back at once.
 #[test]
 fn a_leased_item_is_released_before_it_is_forgotten() {
-    let mut net = AdoptionNet::new("abc", &["x", "y"], dropped);
+    let mut net = start("abc", &["x", "y"], dropped);
     net.run(8 * SECOND);
     net.ran();
     let with = |me, items: &[&str]| {
@@ -874,7 +663,7 @@ fn another_isolation_policy_moves_nothing() {
             config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = isolated);
             config
         };
-        let mut net = AdoptionNet::new("abc", &["x", "y"], |config| config.systems[0].release = release);
+        let mut net = start("abc", &["x", "y"], |config| config.systems[0].release = release);
         // One second after the start, voters promise nothing yet.
         for (wait, isolated) in [
             (SECOND, IsolationPolicy::Drop),
@@ -890,7 +679,7 @@ fn another_isolation_policy_moves_nothing() {
             }
             net.run(10 * SECOND);
             assert_eq!(net.ran(), [], "{release:?} {isolated:?}");
-            assert_eq!((net.holders("x"), net.holders("y")), (vec![0], vec![1]));
+            assert_eq!((net.holders_of("x"), net.holders_of("y")), (vec![0], vec![1]));
             let lease = net.nodes[0].status(net.now).items[0].lease_ms;
             assert_eq!(lease.is_some_and(|left| left > 0), isolated == IsolationPolicy::Drop, "{lease:?}");
         }
@@ -900,10 +689,10 @@ fn another_isolation_policy_moves_nothing() {
 /// An item that has just become "drop" is released if no majority grants a lease.
 #[test]
 fn what_becomes_drop_where_nobody_grants_a_lease_goes() {
-    let mut net = AdoptionNet::new("abc", &["x", "y"], |_| {});
+    let mut net = start("abc", &["x", "y"], |_| {});
     net.run(8 * SECOND);
     net.ran();
-    net.cut = true;
+    net.isolate_all();
     let mut changed = config("abc", 'a', &["x", "y"]);
     dropped(&mut changed);
     net.adopt(0, changed);
@@ -914,11 +703,12 @@ fn what_becomes_drop_where_nobody_grants_a_lease_goes() {
 #[test]
 fn unchanged_checks_continue_and_new_ones_start() {
     let check = |name: &str| -> Check { testing::check(CheckKind::Lua { script: name.into() }) };
-    let mut net = AdoptionNet::new("ab", &["x", "y"], |config| {
+    let mut net = start("ab", &["x", "y"], |config| {
         config.systems[0].items[0].checks = vec![check("one")];
     });
+    net.effects.check_answers.fill(CheckAnswer::Never);
     net.run(SECOND);
-    let probes = |net: &AdoptionNet| -> Vec<_> { net.nodes[0].status(net.now).items };
+    let probes = |net: &TestCluster| -> Vec<_> { net.nodes[0].status(net.now).items };
     for (node, me) in ['a', 'b'].into_iter().enumerate() {
         let mut config = config("ab", me, &["y", "x"]);
         config.systems[0].items[1].checks = vec![check("two"), check("one")];
@@ -938,7 +728,7 @@ fn unchanged_checks_continue_and_new_ones_start() {
 /// A whole system is added, and then removed with its items.
 #[test]
 fn a_system_comes_and_goes() {
-    let mut net = AdoptionNet::new("ab", &["x"], |_| {});
+    let mut net = start("ab", &["x"], |_| {});
     net.run(SECOND);
     net.ran();
     let with = |me, second: bool| {
@@ -955,17 +745,17 @@ fn a_system_comes_and_goes() {
     }
     net.run(SECOND);
     assert_eq!(net.ran(), [alive(0, "s", Reason::Home), alive(1, "t", Reason::Home)]);
-    net.held_up = Some(Vec::new());
+    net.block_hooks();
     for (node, me) in ['a', 'b'].into_iter().enumerate() {
         net.adopt(node, with(me, false));
     }
     assert_eq!(net.ran(), [down(0, "s", Reason::Removed), down(1, "t", Reason::Removed)]);
-    let names: Vec<_> = net.configs[0].systems.iter().map(|system| system.name.as_str()).collect();
+    let names: Vec<_> = net.hosts[0].config.systems.iter().map(|system| system.name.as_str()).collect();
     assert_eq!(names, ["test", "second"]);
-    assert!(net.configs[0].my().systems == [0, 1], "whoever has something of it takes part in it");
+    assert!(net.hosts[0].config.my().systems == [0, 1], "whoever has something of it takes part in it");
     net.release_hooks();
     net.run(SECOND);
-    assert!(net.configs.iter().all(|config| config.systems.len() == 1 && config.my().systems == [0]));
-    assert_eq!(net.states(0), BTreeMap::from([("x".to_owned(), ItemState::Active)]));
-    assert_eq!(net.overlaps, BTreeMap::new());
+    assert!(net.hosts.iter().all(|host| host.config.systems.len() == 1 && host.config.my().systems == [0]));
+    assert_eq!(net.states_by_name(0), BTreeMap::from([("x".to_owned(), ItemState::Active)]));
+    assert_eq!(net.effects.overlaps, BTreeMap::new());
 }

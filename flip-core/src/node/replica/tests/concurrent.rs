@@ -1,5 +1,7 @@
 //! Concurrent changes of one entry's keys, and of a system's members.
 
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
 use super::*;
@@ -14,14 +16,15 @@ fn item(name: &str) -> CatalogKey {
     CatalogKey::Item("job".into(), name.into())
 }
 
-impl ClusterWorld {
+impl TestCluster {
     fn catalog(&self, at: usize) -> &Catalog {
         self.node(at).catalog().expect("it has one")
     }
 
     /// Returns an entry, after checking that all servers agree and have stopped writing.
     fn settled(&mut self, key: &CatalogKey) -> Value {
-        (self.loss, self.cut) = (0.0, Vec::new());
+        self.network.loss = 0.0;
+        self.heal();
         self.run(SECOND * 10);
         let digest = self.catalog(0).digest();
         self.run(SECOND * 3);
@@ -36,7 +39,7 @@ impl ClusterWorld {
 
 #[test]
 fn keys_that_are_set_at_once_all_stay() {
-    let mut cluster = ClusterWorld::new(1);
+    let mut cluster = TestCluster::daemons(1, "abc");
     cluster.run(SECOND);
     for (key, kind, mut edit) in [
         (item("x"), "change_item", json!({"system": "job", "item": "x"})),
@@ -49,7 +52,7 @@ fn keys_that_are_set_at_once_all_stay() {
                 cluster.edit(at, &json!([{kind: edit}]).to_string())
             });
             cluster.run(SECOND / 3);
-            assert!(asked.iter().all(|asker| cluster.answers[asker].is_ok()), "{:?}", cluster.answers);
+            assert!(asked.iter().all(|asker| cluster.responses[asker].is_ok()), "{:?}", cluster.responses);
             for at in 0..3 {
                 let text = cluster.catalog(at).value(&key).expect("it is there");
                 let value: Value = serde_json::from_str(&text).expect("JSON");
@@ -64,19 +67,22 @@ fn keys_that_are_set_at_once_all_stay() {
 fn no_acknowledged_key_is_lost_in_partitions_and_restarts() {
     let mut acknowledged = 0;
     for seed in 0..testing::seeds(20) {
-        let mut cluster = ClusterWorld::new(seed);
+        let mut cluster = TestCluster::daemons(seed, "abc");
         cluster.run(SECOND);
         cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
         let name = if seed % 2 == 0 { "x" } else { "z" };
-        cluster.loss = [0.0, 0.1, 0.3][seed as usize % 3];
+        cluster.network.loss = [0.0, 0.1, 0.3][seed as usize % 3];
         let mut asked = Vec::new();
         for step in 0..50 {
             let at = cluster.rng.random_range(0..3);
             match cluster.rng.random_range(0..10) {
-                0 => cluster.cut = vec![at],
-                1 => cluster.cut.clear(),
+                0 => {
+                    cluster.heal();
+                    cluster.cut_off(&[at]);
+                }
+                1 => cluster.heal(),
                 2 => {
-                    cluster.kill(at);
+                    cluster.power_off(at);
                     cluster.start(at);
                 }
                 _ => asked.push((step, cluster.edit(at, &change(name, &json!({format!("k{step}"): step}))))),
@@ -86,7 +92,7 @@ fn no_acknowledged_key_is_lost_in_partitions_and_restarts() {
         }
         let value = cluster.settled(&item(name));
         for (step, _) in
-            asked.iter().filter(|(_, asker)| cluster.answers.get(asker).is_some_and(Result::is_ok))
+            asked.iter().filter(|(_, asker)| cluster.responses.get(asker).is_some_and(Result::is_ok))
         {
             acknowledged += 1;
             assert_eq!(value[format!("k{step}")], *step, "seed {seed}: {value}");
@@ -105,10 +111,10 @@ fn a_merge_undoes_no_later_edit() {
         (replace.to_owned(), json!({"name": "z", "new": 1})),
         (remove.to_owned(), Value::Null),
     ] {
-        let mut cluster = ClusterWorld::new(2);
+        let mut cluster = TestCluster::daemons(2, "abc");
         cluster.run(SECOND);
         cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-        cluster.cut = vec![2];
+        cluster.cut_off(&[2]);
         cluster.edit(2, &change("z", &json!({"c": 1})));
         cluster.answer(0, &change("z", &json!({"a": 1}))).expect("acknowledged");
         cluster.answer(0, &later).expect("acknowledged");
@@ -120,7 +126,7 @@ fn a_merge_undoes_no_later_edit() {
 
 /// Returns a catalog with the item z, and the records of two concurrent changes of it.
 fn two_patches() -> (Catalog, [Vec<catalog::CatalogEntry>; 2]) {
-    let mut cluster = ClusterWorld::new(3);
+    let mut cluster = TestCluster::daemons(3, "abc");
     cluster.run(SECOND);
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
     let patches = [(100, json!({"a": 1})), (200, json!({"b": 1}))].map(|(writer, patch)| {
@@ -168,9 +174,9 @@ fn keys_that_are_invalid_together_are_not_merged() {
 
 #[test]
 fn a_later_file_ends_the_changes_of_both_sides() {
-    let mut cluster = ClusterWorld::new(4);
+    let mut cluster = TestCluster::daemons(4, "abc");
     cluster.run(SECOND);
-    cluster.cut = vec![2];
+    cluster.cut_off(&[2]);
     cluster.edit(2, &change("x", &json!({"c": 1})));
     cluster.answer(0, &change("x", &json!({"a": 1}))).expect("acknowledged");
     cluster.ask(0, Command::File { text: file("a", 2, "\"x\""), scripts: Vec::new() });
@@ -180,15 +186,15 @@ fn a_later_file_ends_the_changes_of_both_sides() {
 }
 
 fn add_server(id: char) -> String {
-    let value = json!({"ip": address(place(id)), "systems": ["job"], "votes": false});
+    let value = json!({"ip": host_ip(('a'..id).count()), "systems": ["job"], "votes": false});
     json!([{"set_server": {"id": id, "value": value, "new": true}}]).to_string()
 }
 
 /// Returns three servers with 64 shards. The last shard was moved to a, the one before prefers b.
-fn sharded(seed: u64) -> ClusterWorld {
+fn sharded(seed: u64) -> TestCluster {
     let shards: Vec<_> = (0..64).map(|n| format!("\"s{n}\"")).collect();
     let files = ["a", "b", "c"].map(|id| file(id, 1, &shards.join(",")));
-    let mut cluster = ClusterWorld::from_files(seed, files.to_vec());
+    let mut cluster = TestCluster::from_files(seed, files.to_vec());
     cluster.run(SECOND);
     cluster.answer(0, r#"[{"move_item": {"system": "job", "item": "s63", "to": "a"}}]"#).expect("moved");
     cluster.answer(0, &change("s62", &json!({"prefer": "b"}))).expect("acknowledged");
@@ -205,8 +211,10 @@ fn servers_that_are_added_at_once_get_even_shares() {
     for seed in 0..testing::seeds(18) {
         let mut cluster = sharded(seed);
         let before = cluster.homes();
-        cluster.loss = [0.0, 0.2][seed as usize % 2];
-        cluster.cut = Vec::from_iter((seed % 3 == 0).then_some(2));
+        cluster.network.loss = [0.0, 0.2][seed as usize % 2];
+        if seed % 3 == 0 {
+            cluster.cut_off(&[2]);
+        }
         for (at, id) in ['d', 'e', 'f'].into_iter().enumerate() {
             cluster.edit(at, &add_server(id));
             let pause = *[0, 0, 4, 1200].choose(&mut cluster.rng).expect("one");
@@ -214,7 +222,7 @@ fn servers_that_are_added_at_once_get_even_shares() {
         }
         cluster.run(SECOND / 2);
         for at in (0..3).filter(|_| seed % 4 == 1) {
-            cluster.kill(at);
+            cluster.power_off(at);
             cluster.start(at);
         }
         cluster.settled(&CatalogKey::Cluster);

@@ -1,11 +1,12 @@
 //! Servers that join.
 
 use super::*;
+use crate::wire::join::JOIN_MAGIC;
 
 #[test]
 #[ignore = "sim"]
 fn a_server_joins_with_its_id_the_key_and_an_address() {
-    let mut cluster = ClusterWorld::new(11);
+    let mut cluster = TestCluster::daemons(11, "abc");
     cluster.run(SECOND * 11);
     // The catalog needs more than one page, and contains a removal.
     let long = "long".repeat(10_000);
@@ -40,29 +41,17 @@ fn a_server_joins_with_its_id_the_key_and_an_address() {
     cluster.run(SECOND);
     assert_eq!(cluster.node(0).catalog().map(Catalog::count), before);
     // A file without settings for the cluster can be read again, too.
-    let started = Start { generation: 9, seed: [1; 32], keys: None };
-    let mut node = Node::new(Arc::new(state.config), started, cluster.now);
-    node.set_catalog(state.catalog, local);
-    let text = text.replace("debug", "error");
-    node.handle(
-        Input::Command { asker: 1, command: Command::File { text, scripts: Vec::new() } },
-        cluster.now,
-    );
-    while let Some(output) = node.poll_output() {
-        if let Output::StoreCatalog { id, .. } = output {
-            node.handle(Input::Stored { id, result: Ok(()) }, cluster.now);
-        } else if let Output::Done { result, .. } = output {
-            let reply = result.expect("it is good");
-            assert!(reply.contains("contains only local settings") && reply.contains("log_level"), "{reply}");
-            return;
-        }
-    }
-    panic!("no answer");
+    let at = cluster.add_host_with_file(text.clone(), None);
+    cluster.hosts[at].disk.set_catalog(&state.catalog);
+    cluster.start(at);
+    let reload = Command::File { text: text.replace("debug", "error"), scripts: Vec::new() };
+    let reply = cluster.command(at, reload).expect("it is good");
+    assert!(reply.contains("contains only local settings") && reply.contains("log_level"), "{reply}");
 }
 
 #[test]
 fn a_refused_join_gets_the_reason() {
-    let mut cluster = ClusterWorld::new(12);
+    let mut cluster = TestCluster::daemons(12, "abc");
     cluster.run(SECOND * 2);
     for (id, bind, rest, expected, time_mends) in [
         (
@@ -89,11 +78,11 @@ fn a_refused_join_gets_the_reason() {
     }
     let (other, _) = joining("d", "10.0.0.4", r#", "key": "another key than the cluster has""#);
     let frame = attempt_of(&other, [3; 16]).question([1; 24]);
-    assert!(cluster.stranger(0, &frame).is_none(), "who has another key learns nothing");
+    assert!(cluster.request(0, &frame).is_none(), "who has another key learns nothing");
     let (other, _) = joining("d", "10.0.0.4", r#", "cluster_id": "other""#);
-    assert!(cluster.stranger(0, &attempt_of(&other, [3; 16]).question([1; 24])).is_none());
+    assert!(cluster.request(0, &attempt_of(&other, [3; 16]).question([1; 24])).is_none());
     for len in 0..100 {
-        assert!(cluster.stranger(0, &vec![JOIN_MAGIC; len]).is_none());
+        assert!(cluster.request(0, &vec![JOIN_MAGIC; len]).is_none());
     }
     assert_eq!(cluster.servers(0), ["a", "b", "c"]);
 }
@@ -101,7 +90,7 @@ fn a_refused_join_gets_the_reason() {
 /// A server that never connected has no vote, whoever announced it.
 #[test]
 fn a_server_that_is_entered_in_advance_costs_no_quorum() {
-    let mut cluster = ClusterWorld::of(16, "a");
+    let mut cluster = TestCluster::daemons(16, "a");
     cluster.run(SECOND * 2);
     let reply =
         cluster.answer(0, r#"[{"set_server": {"id": "b", "value": {"ip": "10.0.0.22"}, "new": true}}]"#);
@@ -112,17 +101,17 @@ fn a_server_that_is_entered_in_advance_costs_no_quorum() {
     cluster.run(SECOND * 5);
     assert!(cluster.node(0).has_quorum() && cluster.held(0) == ["x", "y"]);
     cluster.answer(0, r#"[{"remove_server": {"id": "b"}}]"#).expect("the typo can be undone");
-    let text = file_of("abc", "a", 2, "\"x\"");
+    let text = daemon_file("abc", "a", 2, "\"x\"");
     let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
     cluster.run(SECOND * 5);
-    assert!(cluster.answers[&requester].is_ok(), "{:?}", cluster.answers[&requester]);
+    assert!(cluster.responses[&requester].is_ok(), "{:?}", cluster.responses[&requester]);
     assert!(cluster.node(0).has_quorum() && cluster.held(0) == ["x"], "a file announces servers, too");
 }
 
 /// Item `x` needs a lease from each majority, and there is always one.
 #[test]
 fn servers_join_one_by_one_and_no_lease_is_lost() {
-    let mut cluster = ClusterWorld::of(17, "a");
+    let mut cluster = TestCluster::daemons(17, "a");
     cluster.run(SECOND * 2);
     cluster
         .answer(0, r#"[{"change_item": {"system": "job", "item": "x", "change": {"isolated": "drop", "prefer": "a"}}}]"#)
@@ -130,17 +119,18 @@ fn servers_join_one_by_one_and_no_lease_is_lost() {
     cluster.run(SECOND * 8);
     assert!(cluster.held(0).contains(&"x".to_owned()));
     for (id, voters) in [('b', 2), ('c', 3), ('d', 3)] {
-        cluster.add(0, id);
+        cluster.add_joiner(0);
         for _ in 0..1_500 {
-            cluster.run(STEP * 5);
-            let holders = (0..cluster.nodes.len()).filter(|at| cluster.held(*at).contains(&"x".to_owned()));
+            cluster.run(MS(10));
+            let holders = (0..cluster.hosts.len()).filter(|at| cluster.held(*at).contains(&"x".to_owned()));
             assert_eq!(holders.count(), 1, "{id} joins, at {:?}", cluster.now);
             assert!(cluster.node(0).has_quorum(), "{id} joins");
         }
         assert_eq!(cluster.node(0).config().voters.len(), voters, "{id} joined");
     }
     // The last one has no vote, until another one is removed.
-    cluster.answer(0, r#"[{"remove_server": {"id": "b"}}]"#).expect("two others agree");
+    let removal = Command::from_edits(vec![Edit::RemoveServer { id: "b".into() }], false);
+    cluster.command(0, removal).expect("two others agree");
     cluster.run(SECOND * 15);
     let config = cluster.node(0).config();
     let voters: Vec<_> = config.voters.iter().map(|voter| &config.servers[*voter].id[..]).collect();
@@ -150,29 +140,34 @@ fn servers_join_one_by_one_and_no_lease_is_lost() {
 /// A healthy cluster of three has to survive the loss of its first server.
 #[test]
 fn a_cluster_is_not_healthy_before_those_who_joined_have_their_votes() {
-    let mut cluster = ClusterWorld::of(18, "a");
+    // With the agreement, the first one that joins has its vote at once.
+    waits_for_votes(TestCluster::daemons(18, "a"), "(c: becomes a voter in a few seconds");
+    waits_for_votes(legacy(18, "a"), "(b: becomes a voter in a few seconds; c: becomes a voter");
+}
+
+fn waits_for_votes(mut cluster: TestCluster, problem: &str) {
     cluster.run(SECOND * 2);
     cluster
         .answer(0, r#"[{"change_item": {"system": "job", "item": "x", "change": {"isolated": "drop"}}}]"#)
         .expect("it is alone");
     cluster.run(SECOND * 8);
-    cluster.add(0, 'b');
-    cluster.add(0, 'c');
+    cluster.add_joiner(0);
+    cluster.add_joiner(0);
     cluster.run(SECOND);
-    let troubles = |cluster: &ClusterWorld| cluster.node(0).status(cluster.now).problem_summary();
+    let troubles = |cluster: &TestCluster| cluster.node(0).status(cluster.now).problem_summary();
     let first = troubles(&cluster).unwrap_or_default();
-    assert!(first.contains("(b: becomes a voter in a few seconds; c: becomes a voter"), "{first}");
+    assert!(first.contains(problem), "{first}");
     let end = cluster.now + SECOND * 30;
     while let Some(troubles) = troubles(&cluster) {
         assert!(cluster.now < end, "{troubles}");
-        cluster.run(STEP * 5);
+        cluster.run(MS(10));
     }
     assert_eq!(cluster.node(0).config().voters.len(), 3);
 }
 
 #[test]
 fn servers_that_join_and_die_cost_the_others_no_quorum() {
-    let mut cluster = ClusterWorld::new(14);
+    let mut cluster = TestCluster::daemons(14, "abc");
     cluster.run(SECOND * 11);
     for (at, id) in ["d", "e", "f", "g"].into_iter().enumerate() {
         let (file, _) = joining(id, &format!("10.0.0.{}", 4 + at), "");
@@ -187,12 +182,12 @@ fn servers_that_join_and_die_cost_the_others_no_quorum() {
 
 #[test]
 fn a_server_that_is_down_comes_back_at_another_address() {
-    let mut cluster = ClusterWorld::new(15);
+    let mut cluster = TestCluster::daemons(15, "abc");
     cluster.run(SECOND * 11);
     let (moved, _) = joining("c", "10.0.0.33", "");
     let (why, _) = cluster.join(0, &mut attempt_of(&moved, [1; 16])).expect_err("it is up");
     assert!(why.contains("is already running at"), "{why}");
-    cluster.kill(2);
+    cluster.power_off(2);
     cluster.run(SECOND * 5);
     let catalog = cluster.join(0, &mut attempt_of(&moved, [2; 16])).expect("nobody is there any more");
     let entry = catalog.value(&CatalogKey::Server("c".into())).expect("it is there");
@@ -203,20 +198,20 @@ fn a_server_that_is_down_comes_back_at_another_address() {
 
 #[test]
 fn replayed_join_requests_change_nothing() {
-    let mut cluster = ClusterWorld::new(13);
+    let mut cluster = TestCluster::daemons(13, "abc");
     cluster.run(SECOND * 11);
     let (file, _) = joining("d", "10.0.0.4", "");
     let mut joiner = attempt_of(&file, [1; 16]);
     let first = joiner.question([1; 24]);
-    let answer = cluster.stranger(0, &first).expect("a challenge");
+    let answer = cluster.request(0, &first).expect("a challenge");
     assert!(answer.len() < first.len() + 64, "it is not worth to be asked in another's name");
     assert!(matches!(joiner.answer(&answer), Ok(JoinStep::Ask)));
     assert!(joiner.answer(&first).is_err(), "a question is no answer");
     assert!(attempt_of(&file, [2; 16]).answer(&answer).is_err(), "it is another's");
     let entering = joiner.question([2; 24]);
     // Other servers take this frame for a replay, and after a while this one does, too.
-    let mut reply = |cluster: &mut ClusterWorld, at: usize| {
-        let answer = cluster.stranger(at, &entering).expect("an answer");
+    let mut reply = |cluster: &mut TestCluster, at: usize| {
+        let answer = cluster.request(at, &entering).expect("an answer");
         joiner.answer(&answer).expect("it is one")
     };
     assert!(matches!(reply(&mut cluster, 1), JoinStep::Ask), "a challenge");

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{ClusterWorld, SECOND, TestDisk, address};
+use super::{Disk, SECOND, TestCluster, TestProtocol, host_ip};
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::io::Command;
@@ -19,7 +19,7 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// Returns the file of a server with two systems of `drop` addresses. `items` are those of `ip`.
 fn file(id: &str, version: u64, lease: Duration, items: &str) -> String {
-    let server = |at, id| format!(r#""{id}": {{"ip": "{}", "systems": ["ip", "other"]}}"#, address(at));
+    let server = |at, id| format!(r#""{id}": {{"ip": "{}", "systems": ["ip", "other"]}}"#, host_ip(at));
     let system = |items: &str| {
         format!(
             r#"{{"alive": "ip_up", "down": "ip_down", "isolated": "drop",
@@ -37,9 +37,13 @@ fn file(id: &str, version: u64, lease: Duration, items: &str) -> String {
 }
 
 /// Returns a cluster in which `a` holds the address.
-fn cluster(seed: u64, lease: Duration, items: &str) -> ClusterWorld {
+fn cluster(seed: u64, lease: Duration, items: &str) -> TestCluster {
+    cluster_with(TestProtocol::Agreement, seed, lease, items)
+}
+
+fn cluster_with(protocol: TestProtocol, seed: u64, lease: Duration, items: &str) -> TestCluster {
     let files = ["a", "b", "c"].map(|id| file(id, 1, lease, items));
-    let mut cluster = ClusterWorld::from_files(seed, files.to_vec());
+    let mut cluster = TestCluster::with_protocol(seed, protocol, files.to_vec());
     cluster.run(quarantine_duration(lease) + SECOND * 2);
     assert!(has_address(cluster.node(0)));
     cluster
@@ -49,35 +53,27 @@ fn has_address(node: &Node) -> bool {
     let vip: IpAddr = VIP.parse().expect("an address");
     node.parts.base.cx.item_refs().any(|at| {
         let item = &node.config().systems[at.system].items[at.item];
-        let is_up = !matches!(node.parts.item_state(at).0, ItemState::Standby | ItemState::Failing);
+        let is_up = !matches!(node.item_state(at), ItemState::Standby | ItemState::Failing);
         is_up && item.ip.as_ref().is_some_and(|ip| ip.has(vip))
     })
 }
 
-/// Cuts `a` off. Returns it, and for how long it may keep the address.
-fn cut_off_holder(cluster: &mut ClusterWorld) -> (Node, Duration) {
-    let node = cluster.nodes[0].take().expect("it runs");
+/// Cuts `a` off. Returns for how long it may keep the address.
+fn cut_off_holder(cluster: &mut TestCluster) -> Duration {
+    cluster.suspend(0);
+    let node = cluster.node(0);
     let deadline = node.parts.base.leases.lease_deadline(&node.parts.base.cx, ItemRef { system: 0, item: 0 });
-    (node, deadline.expect("a lease").since(cluster.now))
+    deadline.expect("a lease").since(cluster.now)
 }
 
 /// Runs until `b` or `c` has the address, and returns how long that took.
-fn time_until_taken(cluster: &mut ClusterWorld, what: &str) -> Duration {
+fn time_until_taken(cluster: &mut TestCluster, what: &str) -> Duration {
     let start = cluster.now;
-    while !cluster.nodes[1..].iter().flatten().any(has_address) {
+    while !cluster.running().any(|at| at > 0 && has_address(cluster.node(at))) {
         assert!(cluster.now.since(start) < SECOND * 30, "{what}: no server takes the address");
         cluster.run(TICK);
     }
     cluster.now.since(start)
-}
-
-/// Starts a server again. The daemon would have stored the length of its promises.
-fn restart(cluster: &mut ClusterWorld, at: usize, stored: Option<Duration>) {
-    cluster.kill(at);
-    cluster.start(at);
-    if let (Some(node), Some(stored)) = (&mut cluster.nodes[at], stored) {
-        node.set_longest_lease(stored);
-    }
 }
 
 /// Returns ways to give the address to another item on `b`: the items before, and the edits.
@@ -106,7 +102,7 @@ fn a_moved_address_waits_for_the_lease_of_a_holder_that_is_cut_off() {
             for seed in 0..4 {
                 let what = format!("{isolated}, move {index}, seed {seed}");
                 let mut cluster = cluster(seed, LEASE, before);
-                let (holder, left) = cut_off_holder(&mut cluster);
+                let left = cut_off_holder(&mut cluster);
                 let end = cluster.now + left;
                 cluster.run(SECOND);
                 if seed % 2 == 0 {
@@ -117,21 +113,22 @@ fn a_moved_address_waits_for_the_lease_of_a_holder_that_is_cut_off() {
                     }
                 }
                 if seed >= 2 {
-                    restart(&mut cluster, 1, Some(LEASE));
+                    cluster.power_off(1);
+                    cluster.start(1);
                 }
-                cluster.loss = if seed == 1 { 0.1 } else { 0.0 };
+                cluster.network.loss = if seed == 1 { 0.1 } else { 0.0 };
                 let waited = time_until_taken(&mut cluster, &what);
                 assert!(cluster.now >= end, "{what}: {:?} too early", end.since(cluster.now));
                 assert!(waited < LEASE + SECOND * 3, "{what}: {waited:?}");
 
                 // The former holder still runs the old config when it is back.
-                cluster.nodes[0] = Some(holder);
+                cluster.resume(0);
                 cluster.run(TICK * 5);
                 for _ in 0..200 {
                     cluster.run(TICK);
                     assert!(!has_address(cluster.node(0)), "{what}");
                 }
-                assert!(cluster.nodes.iter().flatten().any(has_address), "{what}");
+                assert!(cluster.nodes.iter().any(has_address), "{what}");
             }
         }
     }
@@ -141,11 +138,11 @@ fn a_moved_address_waits_for_the_lease_of_a_holder_that_is_cut_off() {
 fn an_address_that_a_file_renames_waits_for_the_lease() {
     for item in [r#""name": "db""#, r#""name": "db", "isolated": "keep""#, r#""isolated": "keep""#] {
         let mut cluster = cluster(1, LEASE, PLAIN);
-        let (_, left) = cut_off_holder(&mut cluster);
+        let left = cut_off_holder(&mut cluster);
         let text = file("b", 2, LEASE, &format!(r#"{{{item}, "ip": "{VIP}"}}"#));
         let asker = cluster.ask(1, Command::File { text, scripts: Vec::new() });
         let waited = time_until_taken(&mut cluster, item);
-        assert!(cluster.answers[&asker].is_ok(), "{:?}", cluster.answers[&asker]);
+        assert!(cluster.responses[&asker].is_ok(), "{:?}", cluster.responses[&asker]);
         assert!((left..LEASE + SECOND * 2).contains(&waited), "{item}: {waited:?}");
     }
 }
@@ -174,16 +171,13 @@ fn a_holder_with_the_old_config_keeps_the_address_alone() {
         for (index, (before, edits)) in moves(isolated).into_iter().enumerate() {
             let what = format!("{isolated}, move {index}");
             let mut cluster = cluster(2, LEASE, before);
-            cluster.disks[0].full = true;
+            cluster.hosts[0].disk.is_full = true;
             cluster.edit(1, &format!("[{}]", edits.join(",")));
             for _ in 0..1000 {
                 cluster.run(TICK);
-                assert!(
-                    cluster.nodes.iter().flatten().filter(|node| has_address(node)).count() < 2,
-                    "{what}"
-                );
+                assert!(cluster.nodes.iter().filter(|node| has_address(node)).count() < 2, "{what}");
             }
-            cluster.disks[0].full = false;
+            cluster.hosts[0].disk.is_full = false;
             time_until_taken(&mut cluster, &what);
             assert!(!has_address(cluster.node(0)), "{what}");
         }
@@ -216,30 +210,31 @@ fn a_voter_with_an_old_disk_waits_for_the_longest_lease() {
     let (short, long) = (SECOND * 3, SECOND * 15);
     for how in ["snapshot", "snapshot and old file", "lost", "lost and cut off"] {
         for seed in 0..3 {
-            let mut cluster = cluster(seed, short, PLAIN);
+            // With the agreement, a new disk has no vote, so b and c would be no quorum.
+            let is_lost = how.starts_with("lost");
+            let protocol = if is_lost { TestProtocol::Legacy } else { TestProtocol::Agreement };
+            let mut cluster = cluster_with(protocol, seed, short, PLAIN);
             cluster.run(SECOND * 2);
-            let snapshot = cluster.disks[1].bytes.clone();
+            let snapshot = cluster.hosts[1].disk.clone();
             cluster.ask(0, Command::File { text: file("a", 2, long, PLAIN), scripts: Vec::new() });
             for _ in 0..300 {
                 cluster.run(TICK);
                 assert!(has_address(cluster.node(0)), "a longer lease is no reason for a quarantine");
                 assert!(cluster.node(1).parts.base.leases.quarantine_remaining(cluster.now).is_zero());
             }
-            cluster.kill(0);
-            cluster.kill(1);
-            let is_lost = how.starts_with("lost");
-            let bytes = if is_lost { Vec::new() } else { snapshot };
-            cluster.disks[1] = TestDisk { bytes, ..TestDisk::default() };
+            cluster.power_off(0);
+            cluster.power_off(1);
+            cluster.hosts[1].disk = if is_lost { Disk::default() } else { snapshot };
             if how == "snapshot" {
-                cluster.files[1] = file("b", 2, long, PLAIN);
+                cluster.hosts[1].file = file("b", 2, long, PLAIN);
             }
-            restart(&mut cluster, 1, (!is_lost).then_some(short));
+            cluster.start(1);
             let end = cluster.now + quarantine_duration(long);
             if how == "lost and cut off" {
-                cluster.loss = 1.0;
+                cluster.network.loss = 1.0;
                 cluster.run(SECOND * 7);
             }
-            cluster.loss = 0.1;
+            cluster.network.loss = 0.1;
             time_until_taken(&mut cluster, how);
             assert!((end..end + SECOND * 3).contains(&cluster.now), "{how}, seed {seed}: {:?}", cluster.now);
         }
@@ -250,9 +245,11 @@ fn a_voter_with_an_old_disk_waits_for_the_longest_lease() {
 fn a_restart_with_a_short_lease_is_not_slower() {
     let short = Duration::from_millis(400);
     let files = ["a", "b", "c"].map(|id| file(id, 1, short, PLAIN));
-    let mut cluster = ClusterWorld::from_files(1, files.to_vec());
+    let mut cluster = TestCluster::from_files(1, files.to_vec());
     cluster.run(SECOND * 7);
-    restart(&mut cluster, 1, Some(short));
+    cluster.power_off(1);
+    cluster.hosts[1].disk.node.longest_lease = Some(short);
+    cluster.start(1);
     cluster.run(quarantine_duration(short));
     assert!(cluster.node(1).parts.base.leases.quarantine_remaining(cluster.now).is_zero());
 }

@@ -1,32 +1,17 @@
 //! Host names in a catalog that servers share, while each has its own answers.
 
-use std::net::IpAddr;
-
-use super::{ClusterWorld, SECOND};
+use super::{SECOND, TestCluster, legacy};
 use crate::catalog::FEATURE_VERSION;
-use crate::io::{Command, Input};
-use crate::rules::view::Liveness;
+use crate::io::Command;
 use crate::wire::message::FeatureVersion;
 
-impl ClusterWorld {
-    /// Lets time pass, and answers the lookups of one server. The others get no answer.
-    fn run_with_dns(&mut self, server: usize, seconds: u32, address: &str) -> usize {
-        let (address, mut asked): (IpAddr, _) = (address.parse().expect("an address"), 0);
-        for _ in 0..seconds {
-            self.run(SECOND);
-            for at in 0..self.nodes.len() {
-                while let Some(name) = self.nodes[at].as_mut().and_then(|node| node.poll_lookup()) {
-                    asked += 1;
-                    let result = if at == server { Ok(vec![address]) } else { Err("no answer".to_owned()) };
-                    self.feed(at, Input::LookedUp { name, result });
-                }
-            }
-        }
-        asked
-    }
-
-    fn all_up(&self) -> bool {
-        (0..3).all(|at| self.node(at).view().iter().all(|record| record.life == Liveness::Up))
+impl TestCluster {
+    /// Lets time pass, in which the name of c resolves on a alone. Returns the number of lookups.
+    fn run_with_dns(&mut self, seconds: u32, address: &str) -> usize {
+        self.network.dns.insert("c.example.net".into(), vec![address.parse().expect("an address")]);
+        self.hosts[1..].iter_mut().for_each(|host| host.has_dns = false);
+        self.run(SECOND * seconds);
+        self.network.lookups.len()
     }
 
     fn address(&self, at: usize, of: usize) -> String {
@@ -38,11 +23,11 @@ const NAMED: &str = r#"[{"change_server": {"id": "c", "change": {"ip": "c.exampl
 
 #[test]
 fn all_agree_on_a_name_whatever_they_find() {
-    let mut cluster = ClusterWorld::new(31);
+    let mut cluster = TestCluster::daemons(31, "abc");
     cluster.run(SECOND * 2);
-    assert_eq!(cluster.run_with_dns(0, 5, "10.0.0.3"), 0, "a config of addresses needs no lookup");
+    assert_eq!(cluster.run_with_dns(5, "10.0.0.3"), 0, "a config of addresses needs no lookup");
     cluster.answer(0, NAMED).expect("acknowledged");
-    assert!(cluster.run_with_dns(0, 5, "10.0.0.3") >= 2);
+    assert!(cluster.run_with_dns(5, "10.0.0.3") >= 2);
     assert!(cluster.is_one() && cluster.all_up());
     let found: Vec<_> = (0..3).map(|at| cluster.node(at).config().servers[2].is_resolved()).collect();
     assert_eq!(found, [true, false, true], "b gets no answer, and c knows where it is");
@@ -54,11 +39,11 @@ fn all_agree_on_a_name_whatever_they_find() {
     assert!(cluster.is_one() && cluster.node(0).config().servers[2].is_resolved());
 
     // Nobody writes an address over the name when the server moves.
-    cluster.kill(2);
+    cluster.power_off(2);
     cluster.run(SECOND * 3);
-    cluster.hosts[2] = ("10.0.0.9".parse().expect("an address"), None);
+    cluster.hosts[2].ip = "10.0.0.9".parse().expect("an address");
     cluster.start(2);
-    cluster.run_with_dns(0, 20, "10.0.0.9");
+    cluster.run_with_dns(20, "10.0.0.9");
     assert!(cluster.is_one() && cluster.all_up(), "{:?}", cluster.events.last());
     for at in 0..3 {
         assert_eq!(cluster.address(at, 2), "10.0.0.9:2200");
@@ -68,9 +53,9 @@ fn all_agree_on_a_name_whatever_they_find() {
 
 #[test]
 fn a_name_waits_until_all_servers_can_read_it() {
-    let mut cluster = ClusterWorld::new(32);
+    let mut cluster = TestCluster::daemons(32, "abc");
     cluster.run(SECOND * 2);
-    let base = &mut cluster.nodes[0].as_mut().expect("it runs").parts.base;
+    let base = &mut cluster.nodes[0].parts.base;
     base.members.on_feature_version(
         &mut base.cx,
         1,
@@ -78,36 +63,36 @@ fn a_name_waits_until_all_servers_can_read_it() {
     );
     let why = cluster.answer(0, NAMED).expect_err("b cannot read it");
     assert!(why.contains("b runs an older release, which cannot look up c.example.net"), "{why}");
-    let text = cluster.files[0].replace("10.0.0.3", "c.example.net");
-    assert_ne!(text, cluster.files[0]);
+    let text = cluster.hosts[0].file.replace("10.0.0.3", "c.example.net");
+    assert_ne!(text, cluster.hosts[0].file);
     let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
     cluster.run(SECOND);
-    assert_eq!(cluster.answers[&requester], Err(why), "a file has to wait too");
+    assert_eq!(cluster.responses[&requester], Err(why), "a file has to wait too");
     cluster
         .answer(0, r#"[{"change_server": {"id": "c", "change": {"ip": "10.0.0.3"}}}]"#)
         .expect("an address");
     let edits = serde_json::from_str(NAMED).expect("edits");
     let requester = cluster.ask(0, Command::Edit { edits, local: false, force: true, timeout: SECOND * 3 });
     cluster.run(SECOND);
-    assert!(cluster.answers[&requester].is_ok(), "the operator may know better");
+    assert!(cluster.responses[&requester].is_ok(), "the operator may know better");
 }
 
 #[test]
 fn forget_after_waits_until_all_servers_can_read_it() {
-    let mut cluster = ClusterWorld::new(33);
+    let mut cluster = legacy(33, "abc");
     cluster.run(SECOND * 2);
-    let text = cluster.files[0].replacen('{', r#"{"forget_after": 30000, "#, 1);
+    let text = cluster.hosts[0].file.replacen('{', r#"{"forget_after": 30000, "#, 1);
     let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
     cluster.run(SECOND);
-    let why = cluster.answers[&requester].clone().expect_err("the others do not agree on their voters");
+    let why = cluster.responses[&requester].clone().expect_err("the others do not agree on their voters");
     assert!(why.contains("`forget_after` requires a newer release on b and c"), "{why}");
 }
 
 #[test]
 fn so_does_a_key_in_an_edit_but_not_its_removal() {
-    let mut cluster = ClusterWorld::new(34);
+    let mut cluster = legacy(34, "abc");
     cluster.run(SECOND * 2);
-    let system = cluster.nodes[0].as_ref().expect("it runs").config().systems[0].name.clone();
+    let system = cluster.nodes[0].config().systems[0].name.clone();
     let edit = |value: &str| {
         format!(r#"[{{"change_system": {{"name": "{system}", "change": {{"observe_interval": {value}}}}}}}]"#)
     };

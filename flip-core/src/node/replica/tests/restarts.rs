@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::{ClusterWorld, SECOND};
+use super::{SECOND, TestCluster};
 use crate::base::event::Event;
-use crate::catalog::{self, CatalogKey};
+use crate::catalog::CatalogKey;
 
 const ADD_KEPT: &str = r#"[{"set_item": {"system": "job", "value": "kept"}}]"#;
 const ADD_OTHER: &str = r#"[{"set_item": {"system": "job", "value": "other"}}]"#;
@@ -18,11 +18,11 @@ const REMOVE_OTHER: &str = r#"[{"remove_item": {"system": "job", "item": "other"
 #[ignore = "sim"]
 fn a_restart_during_edits_forgets_nothing() {
     for seed in 0..4 {
-        let mut cluster = ClusterWorld::new(seed);
+        let mut cluster = TestCluster::daemons(seed, "abc");
         cluster.run(SECOND);
         cluster.answer(1, ADD_KEPT).expect("acknowledged");
-        cluster.stream_delay = Duration::from_millis(1000);
-        cluster.loss = 0.2;
+        cluster.network.reply_delay = Duration::from_millis(1000);
+        cluster.network.loss = 0.2;
         for restart in 0..12 {
             for edit in [ADD_OTHER, REMOVE_OTHER].repeat(3) {
                 cluster.edit(1, edit);
@@ -30,14 +30,14 @@ fn a_restart_during_edits_forgets_nothing() {
                 cluster.run(pause);
             }
             assert!(cluster.items(0).contains(&"kept".to_owned()), "seed {seed}, restart {restart}");
-            cluster.kill(0);
+            cluster.power_off(0);
             cluster.start(0);
         }
-        cluster.loss = 0.0;
-        cluster.stream_delay = Duration::ZERO;
+        cluster.network.loss = 0.0;
+        cluster.network.reply_delay = Duration::ZERO;
         cluster.run(SECOND * 10);
         assert!(cluster.is_one(), "seed {seed}");
-        let hints: Vec<_> = (0..3).flat_map(|at| cluster.node(at).status(cluster.now).hints).collect();
+        let hints: Vec<_> = (0..3).flat_map(|at| cluster.hints(at)).collect();
         assert!(!hints.iter().any(|hint| hint.contains("but not on this server")), "seed {seed}: {hints:?}");
     }
 }
@@ -45,7 +45,7 @@ fn a_restart_during_edits_forgets_nothing() {
 /// Release a547dcd could leave such a disk.
 #[test]
 fn a_server_that_lost_an_entry_reports_which_one() {
-    let mut cluster = ClusterWorld::new(5);
+    let mut cluster = TestCluster::daemons(5, "abc");
     cluster.run(SECOND);
     for edit in [ADD_KEPT, ADD_OTHER, REMOVE_OTHER] {
         cluster.answer(1, edit).expect("acknowledged");
@@ -53,17 +53,17 @@ fn a_server_that_lost_an_entry_reports_which_one() {
     cluster.run(SECOND * 5);
     let mut damaged = cluster.node(0).catalog().expect("it has one").clone();
     damaged.purge(&CatalogKey::Item("job".into(), "kept".into()));
-    cluster.kill(0);
-    cluster.disks[0].bytes = catalog::disk::encode_file(&damaged);
+    cluster.power_off(0);
+    cluster.hosts[0].disk.set_catalog(&damaged);
     cluster.start(0);
     cluster.run(SECOND * 5);
-    let hints = cluster.node(0).status(cluster.now).hints.join("\n");
+    let hints = cluster.hints(0).join("\n");
     assert!(hints.contains("item job/kept exists on"), "{hints}");
 
     cluster.answer(0, ADD_KEPT).expect("acknowledged");
     cluster.run(SECOND * 5);
     assert!(cluster.is_one());
-    assert_eq!(cluster.node(0).status(cluster.now).hints, [""; 0]);
+    assert_eq!(cluster.hints(0), [""; 0]);
 }
 
 /// The config that follows has no position for the server that composes it.
@@ -77,7 +77,7 @@ fn a_server_can_remove_itself_beside_any_other_edit() {
     ];
     for (at, id) in [(0, "a"), (2, "c")] {
         for other in others {
-            let mut cluster = ClusterWorld::new(6);
+            let mut cluster = TestCluster::daemons(6, "abc");
             cluster.run(SECOND * 11);
             let removal = cluster.edit(at, &format!(r#"[{other}, {{"remove_server": {{"id": "{id}"}}}}]"#));
             // More edits come while it leaves.
@@ -87,7 +87,7 @@ fn a_server_can_remove_itself_beside_any_other_edit() {
                 assert_eq!(cluster.node(at).status(cluster.now).node, id);
             }
             cluster.run(SECOND * 4);
-            assert!(cluster.answers[&removal].is_ok(), "{id}, {other}: {:?}", cluster.answers[&removal]);
+            assert!(cluster.responses[&removal].is_ok(), "{id}, {other}: {:?}", cluster.responses[&removal]);
             assert!(!cluster.servers(1).contains(&id.to_owned()), "{id}, {other}");
             assert!(cluster.events.contains(&(at, Event::Outcast)), "{id}, {other}");
         }

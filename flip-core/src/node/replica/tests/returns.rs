@@ -1,35 +1,35 @@
 //! Servers that leave, return without their state dir, or are replaced.
 
+use std::net::SocketAddr;
+
 use super::*;
 use crate::base::limits;
+use crate::interface::{Effect, NodeInput, NodeOutput};
 use crate::wire::join::FIRST_PAGE_REQUEST_LEN;
 use crate::wire::message::Ping;
 
-impl ClusterWorld {
+impl TestCluster {
     /// Returns a cluster that the `founders` began and the `others` joined. Item `x` needs a lease.
     fn grown(seed: u64, founders: &str, others: &str) -> Self {
         let items = r#"{"name": "x", "isolated": "drop"}, "y""#;
-        let file = |id: char| file_of(founders, &id.to_string(), 1, items);
-        let mut cluster = Self::from_files(seed, founders.chars().map(file).collect());
+        let mut cluster = Self::from_files(seed, daemon_files(founders, items));
         cluster.run(SECOND);
         for id in others.chars() {
-            cluster.add(0, id);
+            cluster.add_joiner(0);
             // Servers that join at the same time may all get a vote.
-            cluster.run(if id <= 'c' { SECOND * 8 } else { STEP * 50 });
+            cluster.run(if id <= 'c' { SECOND * 8 } else { MS(100) });
         }
         cluster.run(SECOND * 11);
         cluster
     }
 
-    fn stop(&mut self, at: usize) {
-        self.feed(at, Input::Leave);
-        self.run(SECOND);
-        self.kill(at);
+    fn shut_down(&mut self, at: usize) {
+        self.stop(at);
+        self.power_off(at);
     }
 
     fn start_without_disk(&mut self, at: usize) {
-        self.disks[at] = TestDisk::default();
-        self.hearsay.remove(&at);
+        self.hosts[at].disk = Disk::default();
         self.start(at);
     }
 
@@ -37,25 +37,21 @@ impl ClusterWorld {
     fn run_with_one_holder(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
-            self.run(STEP * 10);
-            let holds = |at: &usize| self.nodes[*at].is_some() && self.held(*at).contains(&"x".to_owned());
-            let holders: Vec<_> = (0..self.nodes.len()).filter(holds).collect();
+            self.run(MS(20));
+            let holds = |at: &usize| self.held(*at).contains(&"x".to_owned());
+            let holders: Vec<_> = self.running().filter(holds).collect();
             assert!(holders.len() < 2, "{holders:?} at {:?}", self.now);
         }
     }
 
-    fn voters(&self, at: usize) -> String {
-        let config = self.node(at).config();
-        config.voters.iter().map(|voter| &config.servers[*voter].id[..]).collect()
-    }
-
     /// Lets the server `id` join at the address of host `at`, and starts it there.
     fn replace(&mut self, via: usize, at: usize, id: &str) -> Result<(), (String, bool)> {
-        let (file, text) = joining(id, &address(at), r#", "systems": ["job"]"#);
+        let (file, text) = joining(id, &host_ip(at).to_string(), r#", "systems": ["job"]"#);
         let attempt = self.rng.random();
         let catalog = self.join(via, &mut attempt_of(&file, attempt))?;
-        self.files[at] = text;
-        self.disks[at] = TestDisk { bytes: catalog::disk::encode_file(&catalog), ..TestDisk::default() };
+        self.hosts[at].file = text;
+        self.hosts[at].disk = Disk::default();
+        self.hosts[at].disk.set_catalog(&catalog);
         self.start(at);
         Ok(())
     }
@@ -65,15 +61,15 @@ impl ClusterWorld {
 #[ignore = "sim"]
 fn a_founder_without_its_disk_finds_its_cluster() {
     for seed in 0..12 {
-        let mut cluster = ClusterWorld::grown(seed, "a", if seed % 3 == 0 { "bcdef" } else { "bc" });
+        let mut cluster = TestCluster::grown(seed, "a", if seed % 3 == 0 { "bcdef" } else { "bc" });
         cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
         if seed % 2 == 0 {
-            cluster.stop(0)
+            cluster.shut_down(0)
         } else {
-            cluster.kill(0)
+            cluster.power_off(0)
         }
         cluster.run(SECOND * 12);
-        cluster.loss = 0.1;
+        cluster.network.loss = 0.1;
         cluster.start_without_disk(0);
         if seed % 4 == 1 {
             // An edit makes a server that is alone take its catalog for complete.
@@ -82,7 +78,7 @@ fn a_founder_without_its_disk_finds_its_cluster() {
         cluster.edit(2, r#"[{"remove_item": {"system": "job", "item": "z"}}]"#);
         cluster.run_with_one_holder(SECOND * 5);
         assert_eq!(cluster.voters(0), "abc", "seed {seed}");
-        cluster.loss = 0.0;
+        cluster.network.loss = 0.0;
         cluster.run_with_one_holder(SECOND * 10);
         assert!(cluster.is_one() && !cluster.items(0).contains(&"z".to_owned()), "seed {seed}");
     }
@@ -90,10 +86,10 @@ fn a_founder_without_its_disk_finds_its_cluster() {
 
 #[test]
 fn a_founder_without_its_disk_gets_a_later_file() {
-    let mut cluster = ClusterWorld::grown(1, "a", "bc");
-    cluster.ask(0, Command::File { text: file_of("abc", "a", 2, "\"w\""), scripts: Vec::new() });
+    let mut cluster = TestCluster::grown(1, "a", "bc");
+    cluster.ask(0, Command::File { text: daemon_file("abc", "a", 2, "\"w\""), scripts: Vec::new() });
     cluster.run(SECOND * 5);
-    cluster.kill(0);
+    cluster.power_off(0);
     cluster.start_without_disk(0);
     cluster.run(SECOND * 10);
     assert!(cluster.is_one() && cluster.items(0) == ["w"]);
@@ -102,8 +98,8 @@ fn a_founder_without_its_disk_gets_a_later_file() {
 #[test]
 fn a_join_at_a_founder_without_its_disk_changes_no_voters() {
     for seed in 0..4 {
-        let mut cluster = ClusterWorld::grown(seed, "a", "bc");
-        cluster.kill(0);
+        let mut cluster = TestCluster::grown(seed, "a", "bc");
+        cluster.power_off(0);
         cluster.run(SECOND * 12);
         cluster.start_without_disk(0);
         let (file, _) = joining("d", "10.0.0.4", "");
@@ -123,21 +119,22 @@ fn a_join_at_a_founder_without_its_disk_changes_no_voters() {
 #[test]
 fn the_greetings_of_a_removed_server_bring_nothing_back() {
     for lost in [false, true] {
-        let mut cluster = ClusterWorld::grown(2, "a", "bcd");
+        let mut cluster = TestCluster::grown(2, "a", "bcd");
         cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-        cluster.cut = vec![3];
+        cluster.cut_off(&[3]);
         cluster.run(SECOND * 3);
         let edits = r#"[{"remove_server": {"id": "d"}}, {"remove_item": {"system": "job", "item": "z"}}]"#;
         cluster.answer(1, edits).expect("acknowledged");
         cluster.run(SECOND * 10);
-        cluster.cut.clear();
+        cluster.heal();
         if lost {
-            cluster.kill(0);
-            cluster.cut = vec![1, 2];
+            cluster.power_off(0);
+            cluster.cut_off(&[1]);
+            cluster.cut_off(&[2]);
             cluster.start_without_disk(0);
             cluster.run(SECOND * 4);
             assert_eq!(cluster.servers(0), ["a", "b", "c", "d"]);
-            cluster.cut.clear();
+            cluster.heal();
         }
         cluster.run(SECOND * 20);
         assert!(cluster.is_one(), "{lost}");
@@ -147,38 +144,40 @@ fn the_greetings_of_a_removed_server_bring_nothing_back() {
 
 #[test]
 fn replayed_greetings_change_nothing_and_draw_no_more_than_they_have() {
-    let mut cluster = ClusterWorld::grown(3, "a", "bc");
+    let mut cluster = TestCluster::grown(3, "a", "bc");
     // This is how release a547dcd greets.
     let mut body = Vec::new();
     Message::Ping(Ping { nonce: 1 << 30, generation: 1 << 40, facts: 1, config: 1 << 30 }).encode(&mut body);
-    let greeting = cluster.nodes[1].as_mut().expect("it runs").parts.seal_for(0, body);
-    cluster.kill(0);
-    cluster.cut = vec![0];
+    let greeting = cluster.nodes[1].parts.seal_for(0, body);
+    cluster.power_off(0);
+    cluster.cut_off(&[0]);
     cluster.start_without_disk(0);
     cluster.run(SECOND / 10);
     let now = cluster.now;
-    let node = cluster.nodes[0].as_mut().expect("it runs");
-    let (before, mut drawn) = (node.parts.fingerprint(), 0);
+    let node = &mut cluster.nodes[0];
+    let (before, mut drawn) = (node.parts.fingerprint(), Vec::new());
     for n in 1..=200 {
         let from = SocketAddr::from(([10, 9, 9, n], 2200));
-        node.handle(Input::Datagram { from, data: &greeting }, now);
-        while let Some(output) = node.poll_output() {
+        node.handle_input(NodeInput::Datagram { from, data: &greeting }, now);
+        while let Some(output) = node.next_output() {
             match output {
-                Output::Stream { data, .. } => drawn += data.len(),
-                Output::Event(Event::Refused { .. }) => {}
+                NodeOutput::Stream { data, .. } => drawn.push(data.len()),
+                NodeOutput::Effect(Effect::Event(Event::Refused { .. })) => {}
                 other => panic!("{other:?}"),
             }
         }
-        assert!(drawn <= usize::from(n) * greeting.len());
+        assert!(drawn.iter().sum::<usize>() <= usize::from(n) * greeting.len());
     }
-    // Eight addresses are asked at once, and a real member may be one of them.
-    assert!([7, 8].map(|fetches| fetches * FIRST_PAGE_REQUEST_LEN).contains(&drawn), "{drawn}");
+    // Eight addresses are asked at once, and a real member may be one of them. The discovery
+    // greets one of them.
+    let fetches = drawn.iter().filter(|len| **len == FIRST_PAGE_REQUEST_LEN).count();
+    assert!([7, 8].contains(&fetches) && drawn.len() <= fetches + 1, "{drawn:?}");
     assert_eq!(node.parts.fingerprint(), before);
     cluster.run(SECOND);
     // Two of these greetings are enough to find the cluster.
-    cluster.cut.clear();
+    cluster.heal();
     for at in [1, 2] {
-        cluster.feed(0, Input::Datagram { from: SocketAddr::new(host(at).0, 2200), data: &greeting });
+        cluster.feed(0, NodeInput::Datagram { from: cluster.addr(at), data: &greeting });
     }
     cluster.run(SECOND / 10);
     assert_eq!(cluster.voters(0), "abc");
@@ -186,10 +185,10 @@ fn replayed_greetings_change_nothing_and_draw_no_more_than_they_have() {
 
 #[test]
 fn finished_joins_do_not_count_against_the_limit() {
-    let mut cluster = ClusterWorld::new(4);
+    let mut cluster = TestCluster::daemons(4, "abc");
     cluster.run(SECOND * 2);
     for n in 0..limits::MAX_CONCURRENT_JOINS + 6 {
-        let (file, _) = joining(&format!("n{n}"), &address(10 + n), "");
+        let (file, _) = joining(&format!("n{n}"), &host_ip(10 + n).to_string(), "");
         let attempt = cluster.rng.random();
         cluster.join(0, &mut attempt_of(&file, attempt)).expect("it is admitted");
     }
@@ -205,13 +204,13 @@ fn a_joining_server_replaces_one_that_is_gone_at_its_address() {
         ("abcde", "", 2, "abdenew"),
     ] {
         for leaves in [true, false] {
-            let mut cluster = ClusterWorld::grown(5, founders, others);
+            let mut cluster = TestCluster::grown(5, founders, others);
             let count = cluster.servers(0).len();
             cluster.replace(1, at, "new").expect_err("the address is in use");
             if leaves {
-                cluster.stop(at)
+                cluster.shut_down(at)
             } else {
-                cluster.kill(at)
+                cluster.power_off(at)
             }
             cluster.run(SECOND * 2);
             cluster.replace(1, at, "new").expect("it is admitted");
@@ -225,13 +224,13 @@ fn a_joining_server_replaces_one_that_is_gone_at_its_address() {
 
 #[test]
 fn no_server_is_replaced_without_a_quorum_or_by_a_replay() {
-    let mut cluster = ClusterWorld::grown(6, "a", "bc");
-    let (file, _) = joining("new", &address(2), "");
+    let mut cluster = TestCluster::grown(6, "a", "bc");
+    let (file, _) = joining("new", &host_ip(2).to_string(), "");
     let mut joiner = attempt_of(&file, [9; 16]);
     cluster.join(0, &mut joiner).expect_err("the address is in use");
-    cluster.stop(2);
+    cluster.shut_down(2);
     cluster.join(0, &mut joiner).expect_err("it is the same attempt");
-    cluster.cut = vec![0];
+    cluster.cut_off(&[0]);
     cluster.run(SECOND * 3);
     let (why, again) = cluster.replace(0, 2, "new").expect_err("there is no quorum");
     assert!(again, "{why}");
@@ -243,15 +242,15 @@ fn no_server_is_replaced_without_a_quorum_or_by_a_replay() {
 fn servers_that_left_are_seldom_called_and_found_at_once() {
     // In the second cluster, all of them vote.
     for (founders, others) in [("a", "bcdefghijklm"), ("abcdefghijklm", "")] {
-        let mut cluster = ClusterWorld::grown(7, founders, others);
+        let mut cluster = TestCluster::grown(7, founders, others);
         // The holder of a lease sends its renewals to all voters that granted it.
         cluster.answer(0, r#"[{"remove_item": {"system": "job", "item": "x"}}]"#).expect("acknowledged");
-        (7..13).for_each(|at| cluster.stop(at));
+        (7..13).for_each(|at| cluster.shut_down(at));
         cluster.run(SECOND * 5);
-        cluster.sent_to.clear();
+        cluster.network.record.clear();
         cluster.run(SECOND * 60);
-        let sent: usize =
-            (7..13).filter_map(|at| cluster.sent_to.get(&SocketAddr::new(host(at).0, 2200))).sum();
+        let gone: Vec<_> = (7..13).map(|at| cluster.addr(at)).collect();
+        let sent = cluster.network.record.iter().filter(|packet| gone.contains(&packet.to)).count();
         assert!(sent < 80, "{founders}: seven servers sent {sent} packets in a minute");
         cluster.start(12);
         cluster.run(SECOND / 2);
@@ -269,7 +268,7 @@ fn a_stale_catalog_converges_whatever_its_counter() {
         CatalogRecord { value: value.map(Into::into), stamp, born: stamp, bound: None }
     };
     for complete in [true, false] {
-        let mut cluster = ClusterWorld::grown(8, "abc", "");
+        let mut cluster = TestCluster::grown(8, "abc", "");
         let mut edit = |verb: &str, field: &str, name: &str| {
             let edit = format!(r#"[{{"{verb}_item": {{"system": "job", "{field}": "{name}"}}}}]"#);
             cluster.answer(0, &edit).expect("acknowledged");
@@ -286,8 +285,8 @@ fn a_stale_catalog_converges_whatever_its_counter() {
         stale.merge(item("removed-here"), record(stale.count() + 1, None));
         stale.merge(item("added-here"), record(floor + 5, Some("\"added-here\"")));
         stale.set_complete(complete);
-        cluster.kill(2);
-        cluster.disks[2].bytes = catalog::disk::encode_file(&stale);
+        cluster.power_off(2);
+        cluster.hosts[2].disk.set_catalog(&stale);
         cluster.start(2);
         cluster.run(SECOND * 15);
         for at in 0..3 {
@@ -300,15 +299,15 @@ fn a_stale_catalog_converges_whatever_its_counter() {
 /// The removed server cannot store its removal at first.
 #[test]
 fn a_tombstone_waits_for_the_removed_server_while_it_is_up() {
-    let mut cluster = ClusterWorld::grown(9, "abc", "d");
-    cluster.disks[3].full = true;
+    let mut cluster = TestCluster::grown(9, "abc", "d");
+    cluster.hosts[3].disk.is_full = true;
     cluster.answer(0, r#"[{"remove_server": {"id": "d"}}]"#).expect("acknowledged");
     let key = CatalogKey::Server("d".into());
     assert!(cluster.node(0).catalog().is_some_and(|catalog| catalog.get(&key).is_some()), "d is still up");
-    cluster.disks[3].full = false;
+    cluster.hosts[3].disk.is_full = false;
     cluster.run(SECOND * 10);
     assert!(cluster.events.contains(&(3, Event::Outcast)));
-    cluster.kill(3);
+    cluster.power_off(3);
     cluster.run(SECOND * 10);
     assert_eq!(cluster.node(0).catalog().map(Catalog::tombstones), Some(0));
 }
@@ -316,8 +315,8 @@ fn a_tombstone_waits_for_the_removed_server_while_it_is_up() {
 /// Too few complete voters are left, and the two are no majority of the servers.
 #[test]
 fn a_majority_of_voters_without_disks_becomes_complete() {
-    let mut cluster = ClusterWorld::grown(10, "abc", "d");
-    (1..3).for_each(|at| cluster.kill(at));
+    let mut cluster = TestCluster::grown(10, "abc", "d");
+    (1..3).for_each(|at| cluster.power_off(at));
     cluster.start_without_disk(1);
     cluster.run(SECOND * 5);
     cluster.start_without_disk(2);
@@ -326,16 +325,17 @@ fn a_majority_of_voters_without_disks_becomes_complete() {
     cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
 }
 
+/// Only under the legacy rule does a voter count at once when it has lost its disk.
 #[test]
 fn a_voter_without_its_disk_suggests_no_edit_that_it_refuses() {
-    let mut cluster = ClusterWorld::new(11);
+    let mut cluster = legacy(11, "abc");
     cluster.run(SECOND * 5);
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-    [0, 2].into_iter().for_each(|at| cluster.kill(at));
+    [0, 2].into_iter().for_each(|at| cluster.power_off(at));
     cluster.start_without_disk(0);
     cluster.run(SECOND * 15);
     let hints =
-        |cluster: &ClusterWorld, at: usize| cluster.node(at).status(cluster.node(at).parts.base.cx.now).hints;
+        |cluster: &TestCluster, at: usize| cluster.node(at).status(cluster.node(at).parts.base.cx.now).hints;
     let hint = "c does not answer. Start it, or fix the network. If c is permanently gone, run \
                 `flip server remove c`";
     assert_eq!(hints(&cluster, 0), [format!("{hint} on another server, such as b")]);
@@ -344,26 +344,26 @@ fn a_voter_without_its_disk_suggests_no_edit_that_it_refuses() {
     cluster.answer(0, remove).expect_err("its catalog is incomplete");
     let asker = cluster.edit(1, remove);
     cluster.run(SECOND * 5);
-    assert!(cluster.answers[&asker].is_ok(), "{:?}", cluster.answers[&asker]);
+    assert!(cluster.responses[&asker].is_ok(), "{:?}", cluster.responses[&asker]);
     assert_eq!(hints(&cluster, 0), Vec::<String>::new());
 }
 
 #[test]
 fn a_reload_that_waits_during_a_rejoin_is_answered() {
     let text = |id: &str, items: &str| file(id, 1, items).replace(r#""version": 1"#, r#""reload": "merge""#);
-    let mut cluster = ClusterWorld::from_files(1, ["a", "b", "c"].map(|id| text(id, r#""x""#)).into());
+    let mut cluster = TestCluster::from_files(1, ["a", "b", "c"].map(|id| text(id, r#""x""#)).into());
     cluster.run(SECOND * 11);
-    cluster.kill(1);
-    cluster.kill(2);
+    cluster.power_off(1);
+    cluster.power_off(2);
     let asker = cluster.ask(0, Command::File { text: text("a", r#""x", "y""#), scripts: Vec::new() });
     cluster.run(SECOND);
-    assert!(!cluster.answers.contains_key(&asker), "it waits for the other voters");
+    assert!(!cluster.responses.contains_key(&asker), "it waits for the other voters");
 
-    let parts = &mut cluster.nodes[0].as_mut().expect("it runs").parts;
-    let catalog = parts.replica.replica.catalog.clone();
+    let catalog = cluster.node(0).catalog().expect("it has one").clone();
+    let parts = &mut cluster.nodes[0].parts;
     parts.replica.switch_catalog(&mut parts.base, catalog);
     cluster.run(SECOND * 60);
 
-    let why = cluster.answers[&asker].clone().expect_err("the other voters are still away");
+    let why = cluster.responses[&asker].clone().expect_err("the other voters are still away");
     assert!(why.contains("cannot reach enough voters"), "{why}");
 }

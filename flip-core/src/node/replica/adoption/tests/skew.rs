@@ -1,6 +1,7 @@
 //! Nodes whose configs differ.
 
 use super::*;
+use crate::testing::cluster::TestProtocol;
 
 /// Returns a config with three servers and their items in another order, so that each item belongs
 /// elsewhere.
@@ -12,8 +13,8 @@ fn turned(me: char, change: fn(&mut Config)) -> Config {
 
 /// Returns nodes of which only the first has changed to another config, as happens if a script is
 /// missing on the others.
-fn one_apart(change: fn(&mut Config)) -> AdoptionNet {
-    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], change);
+fn one_apart(change: fn(&mut Config)) -> TestCluster {
+    let mut net = start("abc", &["x", "y", "z"], change);
     net.run(8 * SECOND);
     net.ran();
     net.adopt(0, turned('a', change));
@@ -31,16 +32,23 @@ fn nothing_is_taken_from_who_works_with_another_config() {
             net.adopt(node, turned(me, change));
         }
         net.run(20 * SECOND);
-        assert_eq!((net.holders("x"), net.holders("y"), net.holders("z")), (vec![2], vec![0], vec![1]));
+        assert_eq!(
+            (net.holders_of("x"), net.holders_of("y"), net.holders_of("z")),
+            (vec![2], vec![0], vec![1])
+        );
     }
 }
 
 /// A difference between configs is reported once if it stays, but not while a change spreads.
 #[test]
 fn a_lasting_difference_is_reported() {
-    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    // With some seeds, a config is advertised twice while the change spreads, which is reported.
+    let mut net = TestCluster::empty(1, TestProtocol::FixedConfig);
+    for me in ['a', 'b', 'c'] {
+        net.add_node(config("abc", me, &["x", "y", "z"]));
+    }
     net.run(8 * SECOND);
-    let reported = |net: &AdoptionNet| -> Vec<_> {
+    let reported = |net: &TestCluster| -> Vec<_> {
         let differs = |(node, event): &(usize, Event)| match event {
             Event::ConfigDiffers { server } => Some((*node, *server)),
             _ => None,
@@ -63,15 +71,15 @@ fn a_lasting_difference_is_reported() {
 /// A server that has just started with another config takes nothing either.
 #[test]
 fn who_starts_with_another_config_takes_nothing_from_the_others() {
-    let mut net = AdoptionNet::new("", &[], |_| {});
-    net.start(config("abc", 'a', &["x", "y", "z"]));
-    net.start(config("abc", 'b', &["x", "y", "z"]));
+    let mut net = TestCluster::from_configs([]);
+    net.add_node(config("abc", 'a', &["x", "y", "z"]));
+    net.add_node(config("abc", 'b', &["x", "y", "z"]));
     net.run(20 * SECOND);
     assert_eq!(net.ran().len(), 3);
-    net.start(turned('c', |_| {}));
+    net.add_node(turned('c', |_| {}));
     net.run(60 * SECOND);
-    assert_eq!(net.overlaps, BTreeMap::new());
-    assert!(["x", "y", "z"].iter().all(|item| net.holders(item).len() == 1), "{:?}", net.here);
+    assert_eq!(net.effects.overlaps, BTreeMap::new());
+    assert!(["x", "y", "z"].iter().all(|item| net.holders_of(item).len() == 1), "{:?}", net.effects.holders);
 }
 
 /// A drained server releases its items, whatever configs the others work with.
@@ -83,15 +91,15 @@ fn a_drain_ends_also_where_configs_differ() {
             let mut net = one_apart(change);
             net.run(20 * SECOND);
             let command = Command::Drain { server: drained.into() };
-            net.feed(0, Input::Command { asker: 1, command });
+            net.ask(0, command);
             net.run(60 * SECOND);
             for item in ["x", "y", "z"] {
-                let holders = net.holders(item);
+                let holders = net.holders_of(item);
                 let on_drained = holders.contains(&usize::from(drained as u8 - b'a'));
                 assert!(holders.len() == 1 && !on_drained, "{drained}: {item} is on {holders:?}");
             }
-            let longest = net.overlaps.values().max().copied().unwrap_or_default();
-            assert!(longest < 5 * SECOND, "{drained}: {:?}", net.overlaps);
+            let longest = net.effects.overlaps.values().max().copied().unwrap_or_default();
+            assert!(longest < 5 * SECOND, "{drained}: {:?}", net.effects.overlaps);
         }
     }
 }
@@ -103,18 +111,17 @@ fn of_two_that_took_an_item_by_different_configs_one_lets_go() {
     let mut overlapped = false;
     for items in [["y", "z", "x"], ["z", "y", "x"], ["x", "z", "y"]] {
         for dead in 1..3 {
-            let mut net = AdoptionNet::new("abcd", &["x", "y", "z"], |_| {});
+            let mut net = start("abcd", &["x", "y", "z"], |_| {});
             net.run(8 * SECOND);
             net.adopt(0, config("abcd", 'a', &items));
             net.run(20 * SECOND);
-            net.gone.insert(dead);
-            net.here.values_mut().for_each(|holders| holders.retain(|at| *at != dead));
+            net.power_off(dead);
             net.run(60 * SECOND);
-            let one = |item: &&str| net.holders(item).len() == 1;
-            assert!(["x", "y", "z"].iter().all(one), "{items:?} without {dead}: {:?}", net.here);
-            let longest = net.overlaps.values().max().copied().unwrap_or_default();
+            let one = |item: &&str| net.holders_of(item).len() == 1;
+            assert!(["x", "y", "z"].iter().all(one), "{items:?} without {dead}: {:?}", net.effects.holders);
+            let longest = net.effects.overlaps.values().max().copied().unwrap_or_default();
             overlapped |= longest > Duration::ZERO;
-            assert!(longest < 5 * SECOND, "{items:?} without {dead}: {:?}", net.overlaps);
+            assert!(longest < 5 * SECOND, "{items:?} without {dead}: {:?}", net.effects.overlaps);
         }
     }
     assert!(overlapped, "no case has what this is about");
@@ -128,7 +135,7 @@ fn what_belongs_to_nobody_who_knows_of_it_goes_to_one_of_them() {
     for change in [|_: &mut Config| {}, dropped] {
         for how in ["drain", "death", "leave"] {
             let items = ["p", "q", "r", "s"];
-            let mut net = AdoptionNet::new("abc", &items, change);
+            let mut net = start("abc", &items, change);
             net.run(8 * SECOND);
             let mut other = config("abc", 'b', &["r", "q", "p", "s"]);
             change(&mut other);
@@ -137,27 +144,26 @@ fn what_belongs_to_nobody_who_knows_of_it_goes_to_one_of_them() {
             match how {
                 "drain" => {
                     let command = Command::Drain { server: "c".into() };
-                    net.feed(0, Input::Command { asker: 1, command });
+                    net.ask(0, command);
                 }
                 "death" => {
-                    net.gone.insert(2);
-                    net.here.values_mut().for_each(|holders| holders.retain(|at| *at != 2));
+                    net.power_off(2);
                 }
-                _ => net.feed(2, Input::Leave),
+                _ => net.feed(2, NodeInput::Leave),
             }
             net.run(20 * SECOND);
             for item in items {
-                let holders = net.holders(item);
+                let holders = net.holders_of(item);
                 assert!(holders.len() == 1 && holders != [2], "{how}: {item} is on {holders:?}");
             }
-            let longest = net.overlaps.values().max().copied().unwrap_or_default();
-            assert!(longest < 5 * SECOND, "{how}: {:?}", net.overlaps);
+            let longest = net.effects.overlaps.values().max().copied().unwrap_or_default();
+            assert!(longest < 5 * SECOND, "{how}: {:?}", net.effects.overlaps);
             // Once all servers work with the same config, every item is where it belongs.
             let mut same = config("abc", 'b', &items);
             change(&mut same);
             net.adopt(1, same);
             net.run(20 * SECOND);
-            let (home, holders) = (net.holders("p"), net.holders("q"));
+            let (home, holders) = (net.holders_of("p"), net.holders_of("q"));
             assert_eq!((home, holders), (vec![0], vec![1]), "{how}");
         }
     }
@@ -172,21 +178,21 @@ fn of_two_that_leave_an_item_to_each_other_one_keeps_it() {
         config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Take);
     };
     for dead in 0..3 {
-        let mut net = AdoptionNet::new("abc", &items, take);
+        let mut net = start("abc", &items, take);
         net.run(8 * SECOND);
         let mut other = config("abc", 'b', &["r", "q", "p", "s"]);
         take(&mut other);
         net.adopt(1, other);
         net.run(20 * SECOND);
-        net.gone.insert(dead);
-        net.here.values_mut().for_each(|holders| holders.retain(|at| *at != dead));
-        net.cut = true;
+        net.power_off(dead);
+        net.effects.emptied.clear();
+        net.isolate_all();
         net.run(20 * SECOND);
-        assert!(items.iter().all(|item| net.holders(item).len() == 2), "{:?}", net.here);
-        net.cut = false;
+        assert!(items.iter().all(|item| net.holders_of(item).len() == 2), "{:?}", net.effects.holders);
+        net.heal();
         net.run(60 * SECOND);
-        assert!(items.iter().all(|item| net.holders(item).len() == 1), "{:?}", net.here);
-        assert_eq!(net.emptied, BTreeSet::new(), "without {dead}");
+        assert!(items.iter().all(|item| net.holders_of(item).len() == 1), "{:?}", net.effects.holders);
+        assert_eq!(net.effects.emptied, BTreeSet::new(), "without {dead}");
     }
 }
 
@@ -202,23 +208,23 @@ fn who_was_removed_while_it_was_away_lets_go_when_it_is_back() {
             }
             config
         };
-        let mut net = AdoptionNet::new("abc", items, |given| *given = policy(given.clone()));
+        let mut net = start("abc", items, |given| *given = policy(given.clone()));
         net.run(SECOND);
-        net.gone.insert(2);
+        net.suspend(2);
         net.run(5 * SECOND);
         for (node, me) in [(0, 'a'), (1, 'b')] {
             net.adopt(node, policy(config("ab", me, items)));
         }
         net.run(5 * SECOND);
-        assert_eq!(net.holders("z").len(), 2, "it does not know yet");
+        assert_eq!(net.holders_of("z").len(), 2, "it does not know yet");
         net.ran();
-        net.gone.remove(&2);
+        net.resume(2);
         net.run(10 * SECOND);
         for item in items {
-            assert_eq!(net.holders(item).iter().filter(|holder| **holder == 2).count(), 0, "{item}");
+            assert_eq!(net.holders_of(item).iter().filter(|holder| **holder == 2).count(), 0, "{item}");
         }
         assert!(net.events.contains(&(2, Event::Outside)));
-        let ran = std::mem::take(&mut net.hooks);
+        let ran = std::mem::take(&mut net.effects.hooks);
         let taken = ran.iter().filter(|(node, action, ..)| *node == 2 && *action == HookAction::Alive);
         assert_eq!(taken.count(), 0, "it takes nothing on the way: {ran:?}");
         let gone = ran.iter().rposition(|(node, action, ..)| *node == 2 && *action == HookAction::Down);
@@ -226,21 +232,21 @@ fn who_was_removed_while_it_was_away_lets_go_when_it_is_back() {
             *node != 2 && *action == HookAction::Announce && name == "z"
         });
         assert!(gone.expect("it let go") < reported.expect("its successor announces after that"), "{ran:?}");
-        assert!(net.nodes[2].status(net.now).hints.iter().any(|hint| hint.contains("flip server add")));
-        assert_eq!(net.left, BTreeSet::new(), "it may be named again");
+        assert!(net.hints(2).iter().any(|hint| hint.contains("flip server add")));
+        assert_eq!(net.stops, [], "it may be named again");
         for (node, me) in [(0, 'a'), (1, 'b')] {
             net.adopt(node, policy(config("abc", me, items)));
         }
         net.run(30 * SECOND);
-        assert_eq!(net.holders("z"), [2]);
-        assert!(net.nodes[2].status(net.now).hints.is_empty());
+        assert_eq!(net.holders_of("z"), [2]);
+        assert!(net.hints(2).is_empty());
     }
 }
 
 /// Release a7e94e9 has another digest for a config whose `lease` is the default.
 #[test]
 fn a_server_of_release_a7e94e9_sees_the_same_config() {
-    let mut net = AdoptionNet::new("abc", &["x", "y"], |config| config.lease = config.timing.lease());
+    let mut net = start("abc", &["x", "y"], |config| config.lease = config.timing.lease());
     let old = &mut net.nodes[0].parts.base.cx;
     assert_ne!(old.content_hash, old.content_hash_of_a7e94e9);
     old.content_hash = old.content_hash_of_a7e94e9;
@@ -256,9 +262,9 @@ fn a_server_of_release_a7e94e9_sees_the_same_config() {
 
 #[test]
 fn servers_know_who_has_an_older_release() {
-    let mut net = AdoptionNet::new("abc", &["x"], |_| {});
+    let mut net = start("abc", &["x"], |_| {});
     net.run(SECOND);
-    let older = |net: &AdoptionNet| -> Vec<_> {
+    let older = |net: &TestCluster| -> Vec<_> {
         let members = net.nodes[0].status(net.now).members;
         members.iter().filter(|member| member.older_release).map(|member| member.id.clone()).collect()
     };

@@ -1,0 +1,135 @@
+//! Members of the library that find their cluster again, meet a second one, or lose their quorum.
+
+use std::time::Duration;
+
+use crate::interface::{Alert, RecoveryCause};
+use crate::testing::cluster::{MemberOptions, SECOND, TestCluster};
+
+const RECOVER_AFTER: Duration = Duration::from_secs(10);
+
+/// Bootstraps three members that find each other by DNS. Returns them, and the holder's token.
+fn three_members(recover_after: Option<Duration>) -> (TestCluster, u64) {
+    let cluster = TestCluster::members(1, &MemberOptions { recover_after, ..MemberOptions::by_dns(3) });
+    let token = highest_token(&cluster);
+    (cluster, token)
+}
+
+fn highest_token(cluster: &TestCluster) -> u64 {
+    cluster.running().filter_map(|at| cluster.token(at)).max().expect("a holder")
+}
+
+fn recoveries(cluster: &TestCluster) -> Vec<(usize, RecoveryCause)> {
+    let recovery = |(at, alert): &(usize, Alert)| match alert {
+        Alert::Recovered { cause, .. } => Some((*at, *cause)),
+        _ => None,
+    };
+    cluster.alerts.iter().filter_map(recovery).collect()
+}
+
+/// Returns whether all members are in one cluster, in which one of them holds the singleton.
+fn is_united(cluster: &TestCluster) -> bool {
+    let count = cluster.hosts.len();
+    cluster.running().count() == count
+        && cluster.running().all(|at| cluster.servers(at).len() == count)
+        && cluster.all_up()
+        && cluster.settled_set().is_some()
+        && cluster.holders_of("job").len() == 1
+}
+
+#[test]
+fn a_forgotten_member_returns() {
+    let mut options = MemberOptions::by_address(3);
+    options.timing.forget_after = 10 * SECOND;
+    let mut cluster = TestCluster::members(1, &options);
+    let spare = cluster.add_member(&options);
+    cluster.declare_singleton(spare);
+    let founding = cluster.voter_set(0).expect("a set").founding;
+    cluster.cut_off(&[2]);
+    cluster.run_until(|cluster| cluster.servers(0) == ["a", "b", "d"]);
+    assert_eq!(cluster.voters(0), "abd");
+
+    cluster.heal();
+    cluster.run_until(is_united);
+    assert_eq!(cluster.voter_set(2).map(|set| set.founding), Some(founding));
+    assert!(cluster.effects.overlaps.is_empty(), "{:?}", cluster.effects.overlaps);
+}
+
+#[test]
+fn of_two_clusters_with_one_name_one_goes_on_with_higher_tokens() {
+    let options = MemberOptions::by_dns(1);
+    let mut cluster = TestCluster::members(1, &options);
+    cluster.cut_off(&[0]);
+    cluster.list_in_dns(&[1]);
+    let second = cluster.add_member(&options);
+    cluster.declare_singleton(second);
+    cluster.run_until(|cluster| cluster.holders() == [0, 1]);
+    let (older, token) = (cluster.voter_set(0).expect("a set").founding, highest_token(&cluster));
+
+    cluster.heal();
+    cluster.list_in_dns(&[0, 1]);
+    cluster.run_until(is_united);
+    assert_eq!(cluster.settled_set().map(|set| set.founding), Some(older));
+    assert!(highest_token(&cluster) > token);
+    for (at, prevails) in [(0, true), (1, false)] {
+        let alert = Alert::SplitBrain { other: cluster.addr(1 - at), prevails };
+        assert!(cluster.alerts.contains(&(at, alert)), "{:?}", cluster.alerts);
+    }
+}
+
+#[test]
+fn force_quorum_continues_without_a_lost_majority() {
+    let (mut cluster, token) = three_members(None);
+    let before = cluster.voter_set(0).expect("a set").founding;
+    (1..3).for_each(|at| cluster.power_off(at));
+    cluster.list_in_dns(&[0]);
+    cluster.run(15 * SECOND);
+    assert!(cluster.holders().is_empty());
+    assert_eq!(
+        cluster.alerts,
+        [(0, Alert::NoQuorum { missing: vec!["b".into(), "c".into()], listed: Vec::new() })]
+    );
+
+    cluster.force_quorum(0).expect("it is not leaving");
+    cluster.run_until(|cluster| cluster.holders() == [0]);
+    assert_eq!(recoveries(&cluster), [(0, RecoveryCause::Forced)]);
+    assert!(cluster.voter_set(0).is_some_and(|set| set.founding.replaces(&before)));
+    assert!(highest_token(&cluster) > token);
+}
+
+#[test]
+fn force_quorum_changes_nothing_while_there_is_a_quorum() {
+    let (mut cluster, token) = three_members(None);
+    let before = cluster.settled_set().cloned();
+    cluster.force_quorum(0).expect("there is nothing to do");
+
+    assert_eq!(cluster.settled_set(), before.as_ref());
+    assert_eq!((highest_token(&cluster), &cluster.alerts[..]), (token, &[][..]));
+}
+
+#[test]
+fn voters_that_were_given_up_follow_the_forced_quorum() {
+    let (mut cluster, _) = three_members(None);
+    cluster.cut_off(&[1, 2]);
+    cluster.force_quorum(0).expect("it is not leaving");
+    cluster.run_until(|cluster| cluster.voters(0) == "a" && cluster.holders().len() == 2);
+    let forced = cluster.voter_set(0).expect("a set").founding;
+
+    cluster.heal();
+    cluster.run_until(is_united);
+    assert_eq!(cluster.settled_set().map(|set| set.founding), Some(forced));
+}
+
+#[test]
+fn recover_after_counts_from_when_dns_drops_the_voters() {
+    let (mut cluster, token) = three_members(Some(RECOVER_AFTER));
+    (1..3).for_each(|at| cluster.power_off(at));
+    cluster.run(2 * RECOVER_AFTER);
+    assert_eq!(recoveries(&cluster), [], "they may only be cut off");
+
+    cluster.list_in_dns(&[0]);
+    let dropped_at = cluster.now;
+    cluster.run_until(|cluster| cluster.holders() == [0]);
+    assert!(cluster.now.since(dropped_at) >= RECOVER_AFTER);
+    assert_eq!(recoveries(&cluster), [(0, RecoveryCause::Unlisted)]);
+    assert!(highest_token(&cluster) > token);
+}

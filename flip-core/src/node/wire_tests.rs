@@ -70,12 +70,7 @@ impl TestCluster {
     fn wire_state(&self, n: usize) -> String {
         let node = &self.nodes[n];
         let liveness: Vec<_> = (0..node.parts.base.cx.config.servers.len())
-            .map(|server| {
-                (
-                    node.parts.base.members.view.get(server).clone(),
-                    node.parts.base.gossip.facts.of(server).clone(),
-                )
-            })
+            .map(|server| (node.view().get(server).clone(), node.parts.base.gossip.facts.of(server).clone()))
             .collect();
         let sessions: Vec<_> = (0..liveness.len())
             .map(|server| node.parts.base.cx.channel.sessions.live_session(server))
@@ -131,7 +126,7 @@ fn what_was_recorded_before_a_restart_changes_nothing() {
     // other.
     lan.network.in_flight.extend(recorded);
     lan.run(SECOND);
-    assert!(lan.nodes[1].parts.base.members.view.iter().all(|record| record.life == Liveness::Up));
+    assert!(lan.nodes[1].view().all_up());
 }
 
 /// Neither packets of old sessions nor recorded ones of the live session can end the live session.
@@ -159,10 +154,7 @@ fn a_replay_of_former_generations_leaves_the_live_session_alone() {
     assert!(lan.count(0, Refusal::Replay) > replays, "its own packets are seen by the window");
     lan.run(SECOND);
     assert_eq!(lan.wire_state(0).split('[').next(), before.split('[').next());
-    assert!(
-        lan.duplicates(0) == 0
-            && lan.nodes[0].parts.base.members.view.iter().all(|record| record.life == Liveness::Up)
-    );
+    assert!(lan.duplicates(0) == 0 && lan.nodes[0].view().all_up());
 }
 
 /// A start costs one round trip more than it would without the challenge.
@@ -173,12 +165,12 @@ fn a_start_costs_one_round_trip_more() {
     lan.restore_as(0, 99);
     lan.handle(0, NodeInput::Timeout);
     let mut hops = 0;
-    while lan.nodes[0].parts.base.members.view.get(1).life != Liveness::Up {
+    while lan.nodes[0].view().get(1).life != Liveness::Up {
         lan.hop();
         hops += 1;
         assert!(hops <= 4, "greeting, challenge, proof with the greeting again, answer");
     }
-    assert_eq!(lan.nodes[1].parts.base.members.view.get(0).generation, 99);
+    assert_eq!(lan.nodes[1].view().get(0).generation, 99);
 }
 
 /// A sender that has not proven itself gets no answer that is longer than its packet. Only a
@@ -223,9 +215,7 @@ fn answers_to_the_unproven_are_no_longer_than_what_was_sent() {
     }
     assert!(answers > 1_000, "{answers} answers");
     assert!(elsewhere > 100);
-    assert!(
-        lan.nodes[1].parts.base.members.view.iter().filter(|record| record.life == Liveness::Up).count() <= 1
-    );
+    assert!(lan.nodes[1].view().iter().filter(|record| record.life == Liveness::Up).count() <= 1);
 }
 
 /// A flood in which everything but the seal is right costs a bounded number of decryptions, and
@@ -250,10 +240,7 @@ fn a_flood_spends_its_own_budget() {
     let datagrams = lan.network.in_flight.len();
     lan.handle(0, NodeInput::Timeout);
     lan.run(3 * SECOND);
-    assert!(
-        datagrams == 0
-            && lan.nodes[0].parts.base.members.view.iter().all(|record| record.life == Liveness::Up)
-    );
+    assert!(datagrams == 0 && lan.nodes[0].view().all_up());
     let events = lan.events.iter().filter(|(n, event)| *n == 0 && matches!(event, Event::Refused { .. }));
     assert!(events.count() < 20, "refusals are counted, not reported one by one");
 }
@@ -297,7 +284,7 @@ fn a_new_key_in_the_file_cuts_nobody_off() {
         lan.restore(n);
         lan.handle(n, NodeInput::Timeout);
         lan.run(3 * SECOND);
-        assert!(lan.nodes.iter().all(|node| node.parts.base.members.view.all_up()), "{n}");
+        assert!(lan.all_up(), "{n}");
     }
 }
 
@@ -310,9 +297,9 @@ fn a_resumed_snapshot_is_accepted_again() {
     lan.run(150 * SECOND);
     lan.nodes[0].parts.base.cx.channel.seals.rewind();
     lan.run(2 * SECOND);
-    assert!(!lan.nodes[0].has_quorum() && !lan.nodes[1].parts.base.members.view.is_up(0));
+    assert!(!lan.nodes[0].has_quorum() && !lan.nodes[1].view().is_up(0));
     lan.run(10 * SECOND);
-    assert!(lan.nodes[0].has_quorum() && lan.nodes[1].parts.base.members.view.is_up(0));
+    assert!(lan.nodes[0].has_quorum() && lan.nodes[1].view().is_up(0));
     assert!(lan.stops.is_empty());
 }
 
@@ -330,7 +317,7 @@ fn a_server_may_restart_at_another_address() {
     lan.run(12 * SECOND);
     assert!(lan.stops.is_empty() && (0..3).all(|n| lan.duplicates(n) == 0), "{:?}", lan.events);
     for node in lan.nodes.iter() {
-        assert!(node.parts.base.members.view.all_up());
+        assert!(node.view().all_up());
         assert!(node.status(lan.now).members[0].address == "127.0.0.1:2998");
     }
 }
@@ -346,9 +333,7 @@ fn a_rewritten_port_is_heard_and_named() {
         lan.add_node(testing::config("abc", id));
     }
     lan.run(5 * SECOND);
-    for node in lan.nodes.iter() {
-        assert!(node.parts.base.members.view.iter().all(|record| record.life == Liveness::Up));
-    }
+    assert!(lan.all_up());
     assert!(lan.stops.is_empty() && (0..3).all(|n| lan.duplicates(n) == 0), "{:?}", lan.events);
     let hints = lan.hints(1);
     let named = format!(
@@ -416,7 +401,7 @@ fn a_second_daemon_gives_way() {
     for (n, before) in (1..3).zip(before) {
         let (was, is) = (before.split_once('[').expect("liveness"), lan.wire_state(n));
         assert_eq!(Some(was.0), is.split('[').next());
-        assert_eq!(lan.nodes[n].parts.base.members.view.get(0).generation, 1, "the first keeps all");
+        assert_eq!(lan.nodes[n].view().get(0).generation, 1, "the first keeps all");
     }
     for n in [0, 1] {
         let hints = lan.hints(n);
@@ -465,7 +450,7 @@ fn a_copy_is_no_second_daemon() {
     lan.run(SECOND);
     assert!(lan.stops.is_empty() && (0..3).all(|n| lan.duplicates(n) == 0), "{:?}", lan.events);
     for n in 1..3 {
-        assert_eq!(lan.nodes[n].parts.base.members.view.get(0).generation, 50);
+        assert_eq!(lan.nodes[n].view().get(0).generation, 50);
         assert_eq!(lan.hints(n), Vec::<String>::new());
     }
 }
@@ -481,11 +466,7 @@ fn two_that_share_an_address_are_told_apart() {
     lan.restore_as(second, 9);
     lan.handle(second, NodeInput::Timeout);
     lan.run(Duration::from_millis(20));
-    assert_eq!(
-        lan.nodes[1].parts.base.members.view.get(0).generation,
-        9,
-        "for all they know it was restarted"
-    );
+    assert_eq!(lan.nodes[1].view().get(0).generation, 9, "for all they know it was restarted");
     lan.freeze(second);
     lan.thaw(0);
     lan.run(SECOND);
@@ -509,7 +490,7 @@ fn two_that_share_an_address_are_told_apart() {
     assert!(lan.stops.iter().all(|(n, _)| *n == 3), "the older does not");
     lan.power_off(3);
     lan.run(8 * SECOND);
-    assert!(lan.nodes[1].parts.base.members.view.is_up(0), "the first is back");
+    assert!(lan.nodes[1].view().is_up(0), "the first is back");
     assert!(lan.nodes[0].parts.base.cx.generation > 9);
 }
 
@@ -624,8 +605,7 @@ fn a_rolling_upgrade_loses_nothing() {
         lan.nodes[n].speak_next_version();
         lan.handle(n, NodeInput::Timeout);
         lan.run(3 * SECOND);
-        assert!(lan.nodes.iter().all(|node| node.parts.base.members.has_quorum
-            && node.parts.base.members.view.iter().all(|r| r.life == Liveness::Up)));
+        assert!(lan.nodes.iter().all(|node| node.has_quorum() && node.view().all_up()));
     }
     lan.run(3 * SECOND);
     assert_eq!(versions(&lan), [0xF2].into());

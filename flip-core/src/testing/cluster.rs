@@ -27,7 +27,7 @@ use rand::{RngExt, SeedableRng};
 
 pub(crate) use self::disk::Disk;
 use self::effects::HostEffects;
-pub(crate) use self::effects::{CheckAnswer, HookRun, Provider};
+pub(crate) use self::effects::{CheckAnswer, HookRun, Messages, Provider};
 pub(crate) use self::host::TestProtocol;
 use self::host::{Host, HostState};
 use self::network::Network;

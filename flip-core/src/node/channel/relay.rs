@@ -27,82 +27,29 @@ impl Ctx {
 
 #[cfg(test)]
 mod tests {
-    use crate::base::time::Time;
-    use crate::node::Node;
-    use std::collections::VecDeque;
-    use std::net::SocketAddr;
-    use std::sync::Arc;
-    use std::time::Duration;
-
     use super::*;
-    use crate::io::Input;
-    use crate::io::Output;
-    use crate::node::Start;
+    use crate::interface::NodeInput;
     use crate::testing;
+    use crate::testing::cluster::{MS, Messages, TestCluster};
 
-    /// The messages that one node received: sender, topic and content.
-    type Heard = Vec<(usize, u8, Vec<u8>)>;
-
-    struct Net {
-        nodes: Vec<Node>,
-        now: Time,
-        heard: Vec<Heard>,
+    fn start(ids: &str) -> TestCluster {
+        TestCluster::from_configs(ids.chars().map(|id| testing::config(ids, &id.to_string())))
     }
 
-    impl Net {
-        fn new(ids: &str) -> Self {
-            let now = Time::from_millis(1000);
-            let node = |(n, id): (u8, char)| {
-                let start = Start { generation: 1, seed: [n; 32], keys: None };
-                Node::new(Arc::new(testing::config(ids, &id.to_string())), start, now)
-            };
-            let nodes: Vec<_> = (1u8..).zip(ids.chars()).map(node).collect();
-            let heard = nodes.iter().map(|_| Vec::new()).collect();
-            let mut net = Self { nodes, now, heard };
-            for node in 0..net.nodes.len() {
-                net.feed(node, Input::Timeout);
-            }
-            net
-        }
-
-        /// Passes an input to a node. All datagrams arrive at once.
-        fn feed(&mut self, node: usize, input: Input<'_>) {
-            self.nodes[node].handle(input, self.now);
-            let mut air: VecDeque<(SocketAddr, SocketAddr, Vec<u8>)> = VecDeque::new();
-            let mut busy = node;
-            loop {
-                while let Some(output) = self.nodes[busy].poll_output() {
-                    match output {
-                        Output::Datagram { to, data } => {
-                            assert!(data.len() <= limits::MAX_DATAGRAM_LEN);
-                            air.push_back((self.nodes[busy].parts.base.cx.config.my().addr, to, data));
-                        }
-                        Output::Heard { from, topic, data } => self.heard[busy].push((from, topic, data)),
-                        _ => {}
-                    }
-                }
-                let Some((from, to, data)) = air.pop_front() else { return };
-                let Some(at) = self.nodes.iter().position(|node| node.parts.base.cx.config.my().addr == to)
-                else {
-                    continue;
-                };
-                busy = at;
-                self.nodes[busy].handle(Input::Datagram { from, data: &data }, self.now);
-            }
-        }
-
+    impl TestCluster {
         fn say(&mut self, node: usize, to: Option<usize>, data: Vec<u8>) {
-            self.feed(node, Input::Say { to, topic: 9, data });
+            self.feed(node, NodeInput::SendMessage { to, topic: 9, data });
         }
 
-        fn take(&mut self) -> Vec<Heard> {
-            self.heard.iter_mut().map(std::mem::take).collect()
+        /// Returns the messages that each node has received since the last call.
+        fn take(&mut self) -> Vec<Messages> {
+            self.effects.messages.iter_mut().map(std::mem::take).collect()
         }
     }
 
     #[test]
     fn a_message_reaches_only_its_recipients() {
-        let mut net = Net::new("abc");
+        let mut net = start("abc");
         net.say(0, None, b"all".to_vec());
         let all = |from| vec![(from, 9, b"all".to_vec())];
         assert_eq!(net.take(), [vec![], all(0), all(0)]);
@@ -121,7 +68,7 @@ mod tests {
 
     #[test]
     fn the_longest_fits_and_a_longer_one_is_not_sent() {
-        let mut net = Net::new("ab");
+        let mut net = start("ab");
         net.say(0, None, vec![7; limits::MAX_USER_MESSAGE_LEN]);
         assert_eq!(net.take()[1], [(0, 9, vec![7; limits::MAX_USER_MESSAGE_LEN])]);
         net.say(0, None, vec![7; limits::MAX_USER_MESSAGE_LEN + 1]);
@@ -134,7 +81,7 @@ mod tests {
 
     #[test]
     fn each_sender_has_its_own_rate_limit() {
-        let mut net = Net::new("abc");
+        let mut net = start("abc");
         for _ in 0..limits::USER_MESSAGE_BURST + 50 {
             net.say(0, Some(2), vec![1]);
         }
@@ -142,7 +89,7 @@ mod tests {
         assert_eq!(net.nodes[2].parts.base.cx.channel.refused.counts().get("budget"), Some(&50));
         net.say(1, Some(2), vec![2]);
         assert_eq!(net.take()[2], [(1, 9, vec![2])]);
-        net.now += Duration::from_millis(100);
+        net.now += MS(100);
         for _ in 0..100 {
             net.say(0, Some(2), vec![1]);
         }

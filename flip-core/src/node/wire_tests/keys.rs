@@ -2,6 +2,10 @@
 
 use super::*;
 
+fn ring(node: &Node) -> &KeyRing {
+    node.parts.base.cx.channel.seals.ring()
+}
+
 /// Fault matrix row 40: all servers keep talking, nothing is refused, and the old key opens nothing
 /// in the end.
 #[test]
@@ -20,7 +24,7 @@ fn keys_rotate_under_load_without_a_gap() {
     lan.run(20 * SECOND);
     assert_eq!((lan.unopened(), lan.verdicts()), (0, 0));
     for (n, node) in lan.nodes.iter().enumerate() {
-        assert_eq!(node.parts.base.cx.channel.seals.ring().ids().collect::<Vec<_>>(), [new]);
+        assert_eq!(ring(node).ids().collect::<Vec<_>>(), [new]);
         let status = node.status(lan.now).keys;
         assert!(status.len() == 1 && status[0].in_use && status[0].servers.len() == 5, "{n}: {status:?}");
     }
@@ -32,7 +36,7 @@ fn keys_rotate_under_load_without_a_gap() {
     lan.restore_as(3, 33);
     lan.handle(3, NodeInput::Timeout);
     lan.run(3 * SECOND);
-    assert!(lan.nodes[0].parts.base.members.view.get(3).generation == 33 && lan.verdicts() == 0);
+    assert!(lan.nodes[0].view().get(3).generation == 33 && lan.verdicts() == 0);
 }
 
 /// The same if packets overtake each other and each step follows the last one at once. No server
@@ -56,11 +60,7 @@ fn keys_rotate_however_packets_are_ordered() {
         }
         lan.run(20 * SECOND);
         assert_eq!((lan.unopened(), lan.verdicts()), (0, 0), "seed {seed}");
-        assert!(
-            lan.nodes
-                .iter()
-                .all(|node| node.parts.base.cx.channel.seals.ring().ids().collect::<Vec<_>>() == [last])
-        );
+        assert!(lan.nodes.iter().all(|node| ring(node).ids().collect::<Vec<_>>() == [last]));
     }
 }
 
@@ -71,7 +71,7 @@ fn a_returning_server_learns_the_keys() {
     let new = key_id(&NEW);
     lan.cut_off(&[4]);
     lan.run(5 * SECOND);
-    assert!(!lan.nodes[0].parts.base.members.view.is_up(4));
+    assert!(!lan.nodes[0].view().is_up(4));
     let answer = lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
     assert!(
         answer.ends_with(
@@ -84,20 +84,9 @@ fn a_returning_server_learns_the_keys() {
     assert!(alone.is_err_and(|error| error.contains("no quorum")));
     lan.heal();
     lan.run(10 * SECOND);
-    assert!(
-        lan.nodes.iter().all(|node| node
-            .parts
-            .base
-            .members
-            .view
-            .iter()
-            .all(|record| record.life == Liveness::Up))
-    );
-    assert_eq!(
-        lan.nodes[4].parts.base.cx.channel.seals.ring(),
-        lan.nodes[0].parts.base.cx.channel.seals.ring()
-    );
-    assert_eq!(lan.nodes[4].parts.base.cx.channel.seals.ring().active(), new);
+    assert!(lan.all_up());
+    assert_eq!(ring(&lan.nodes[4]), ring(&lan.nodes[0]));
+    assert_eq!(ring(&lan.nodes[4]).active(), new);
 }
 
 /// The key was written into the config of a cluster that had none, and the daemons were restarted.
@@ -167,12 +156,8 @@ fn a_key_that_somebody_lacks_is_not_used() {
     assert!(error.contains("but c did not confirm the change"), "{error}");
     let error = lan.command(0, Command::KeyUse { id: key_id(&NEW) }).expect_err("c cannot confirm");
     assert!(error.starts_with("nothing was changed: c did not confirm"), "{error}");
-    assert!(lan.nodes.iter().all(|node| node.parts.base.cx.channel.seals.ring().active() != key_id(&NEW)));
-    assert_eq!(
-        lan.nodes[2].parts.base.cx.channel.seals.ring(),
-        lan.nodes[0].parts.base.cx.channel.seals.ring(),
-        "c learned it from the others"
-    );
+    assert!(lan.nodes.iter().all(|node| ring(node).active() != key_id(&NEW)));
+    assert_eq!(ring(&lan.nodes[2]), ring(&lan.nodes[0]), "c learned it from the others");
     lan.heal();
     assert!(lan.command(2, Command::KeyUse { id: key_id(&NEW) }).is_ok());
 }

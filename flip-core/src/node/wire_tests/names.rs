@@ -31,7 +31,7 @@ fn named(ids: &str, me: &str, own: u8, known: &str) -> Config {
 }
 
 fn sees_all(lan: &TestCluster) -> bool {
-    lan.nodes.iter().all(|node| node.parts.base.members.view.all_up() && node.has_quorum())
+    lan.nodes.iter().all(|node| node.view().all_up() && node.has_quorum())
 }
 
 #[test]

@@ -60,6 +60,9 @@ impl Provider {
 /// A hook as its driver saw it: the host, the action, the item and the reason.
 pub(crate) type HookRun = (usize, HookAction, String, Reason);
 
+/// The messages that one host has received: the sender, the topic and the content.
+pub(crate) type Messages = Vec<(usize, u8, Vec<u8>)>;
+
 #[derive(Default)]
 pub(crate) struct HostEffects {
     /// By host.
@@ -74,6 +77,8 @@ pub(crate) struct HostEffects {
     /// When each host has begun a check.
     pub(crate) check_times: Vec<Vec<Time>>,
     pub(crate) hooks: Vec<HookRun>,
+    /// By host.
+    pub(crate) messages: Vec<Messages>,
     /// The lifetimes that refreshes gave to addresses, in seconds.
     pub(crate) lifetimes: Vec<u32>,
     /// The hosts that have each item, by their hooks.
@@ -146,6 +151,7 @@ impl TestCluster {
         match effect {
             Effect::Config(config) => self.hosts[at].config = config,
             Effect::Event(event) => self.events.push((at, event)),
+            Effect::Message { from, topic, data } => self.effects.messages[at].push((from, topic, data)),
             Effect::Hook(call) => self.begin_hook(at, call),
             Effect::Check(call) => self.begin_check(at, call),
             Effect::Refresh(call) => {
@@ -167,7 +173,6 @@ impl TestCluster {
             | Effect::Cancel { .. }
             | Effect::StopAnnouncing { .. }
             | Effect::PingWitness { .. }
-            | Effect::Message { .. }
             | Effect::Query { .. } => {}
         }
     }

@@ -112,6 +112,7 @@ impl TestCluster {
         self.nodes.0.push(None);
         self.effects.check_answers.push(CheckAnswer::Well);
         self.effects.check_times.push(Vec::new());
+        self.effects.messages.push(Vec::new());
         self.hosts.len() - 1
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::{HostState, Pending, TestCluster};
-use crate::base::limits::STREAM_TIMEOUT;
+use crate::base::limits::{MAX_DATAGRAM_LEN, STREAM_TIMEOUT};
 use crate::base::time::Time;
 use crate::config::SeedAddress;
 use crate::interface::NodeInput;
@@ -134,6 +134,7 @@ impl TestCluster {
     }
 
     pub(super) fn send(&mut self, sender: usize, to: SocketAddr, kind: PacketKind, data: Vec<u8>) {
+        assert!(kind != PacketKind::Datagram || data.len() <= MAX_DATAGRAM_LEN, "{} bytes", data.len());
         let mut from = self.addr(sender);
         let mut due = self.now + self.draw_latency();
         match kind {

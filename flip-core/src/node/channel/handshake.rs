@@ -195,7 +195,7 @@ impl Ctx {
         self.follow_live_session(server);
 
         let second = PacketHeader { session, ..*header };
-        let Some((first, known_for)) = self.channel.sessions.other_live_session(&second, self.now) else {
+        let Some(first) = self.channel.sessions.other_live_session(&second, self.now) else {
             return;
         };
         if !self.channel.sessions.pass_duplicate_notice_rate_limit(server, self.now) {
@@ -204,11 +204,12 @@ impl Ctx {
 
         // `known_ms: 0` tells a daemon that it is the first of the two, so the second daemon gets
         // at least 1.
-        let known_ms = u32::try_from(known_for.as_millis()).unwrap_or(u32::MAX).max(1);
-        let to_second = DuplicateNotice { session, known_ms, other: self.addr_of(server) };
+        let known_ms = u32::try_from(first.known_for.as_millis()).unwrap_or(u32::MAX).max(1);
+        let to_second =
+            DuplicateNotice { session, known_ms, other: first.addr.unwrap_or_else(|| self.addr_of(server)) };
         self.reply_now(at, &Message::Duplicate(to_second), header);
 
-        let to_first = DuplicateNotice { session: first, known_ms: 0, other: at };
+        let to_first = DuplicateNotice { session: first.session, known_ms: 0, other: at };
         self.seal_and_send(server, encode(&Message::Duplicate(to_first)));
     }
 

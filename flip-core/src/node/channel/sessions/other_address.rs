@@ -23,6 +23,14 @@ use crate::node::channel::rate_limit::pass_rate_limit;
 use crate::wire::message::Hello;
 use crate::wire::seal::PacketHeader;
 
+/// The daemon that this node accepts, of two with one id.
+pub(crate) struct FirstDaemon {
+    pub(crate) session: u64,
+    pub(crate) known_for: Duration,
+    /// Where it has proved itself. The config may have got the address of the second one since.
+    pub(crate) addr: Option<SocketAddr>,
+}
+
 impl Sessions {
     /// Returns where to challenge a sender at another address. Either a daemon runs at the source
     /// address, or NAT has rewritten the source of the known daemon. So the two addresses take
@@ -96,12 +104,13 @@ impl Sessions {
             && now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW
     }
 
-    /// Returns the live session of a server and for how long it is known, if it was heard recently
-    /// and is not the one in the header.
-    pub(crate) fn other_live_session(&self, header: &PacketHeader, now: Time) -> Option<(u64, Duration)> {
+    /// Returns the live session of a server, if it was heard recently and is not the one in the
+    /// header.
+    pub(crate) fn other_live_session(&self, header: &PacketHeader, now: Time) -> Option<FirstDaemon> {
         let live = self.get(header.server)?.live.as_ref()?;
-        let recent = now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW;
-        (recent && live.id != header.session).then(|| (live.id, now.since(live.since)))
+        let is_recent = now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW;
+        let first = FirstDaemon { session: live.id, known_for: now.since(live.since), addr: live.from };
+        (is_recent && live.id != header.session).then_some(first)
     }
 
     /// Applies the rate limit for the notices that tell two daemons that they share an id. Returns

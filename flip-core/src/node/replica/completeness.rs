@@ -201,7 +201,7 @@ impl Replica {
             .filter(|(key, record)| record.stamp.count <= floor && !theirs.contains(*key))
             .map(|(key, _)| key.clone())
             .collect();
-        self.keep_own_entry(&mut removed);
+        self.keep_own_entry(&mut removed, floor);
         if removed.is_empty() {
             return;
         }

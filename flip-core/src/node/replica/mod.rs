@@ -81,7 +81,7 @@ use crate::node::replica::exchange::{FullSyncProgress, PeerCatalogs, PullSchedul
 use crate::node::replica::join::JoinTable;
 use crate::node::replica::lookups::HostLookups;
 use crate::node::replica::push::Pushes;
-use crate::node::replica::readmission::Readmission;
+use crate::node::replica::readmission::{Readmission, WithheldRemoval};
 use crate::node::replica::requester::Requester;
 use crate::node::replica::store::CatalogStore;
 
@@ -119,6 +119,7 @@ pub(crate) struct Replica {
     store: CatalogStore,
     applier: ConfigApplier,
     completeness: Completeness,
+    withheld_removal: Option<WithheldRemoval>,
 
     // The exchange with other servers.
     pushes: Pushes,
@@ -164,8 +165,6 @@ pub(crate) struct QueuedChanges {
     requests: VecDeque<EditRequest>,
     /// The entries of a rebalance: new homes, and *notes* (entries that are no part of the config).
     homes: Vec<(CatalogKey, String)>,
-    /// True if a full sync has lacked this server's own entry.
-    has_own_removal: bool,
 }
 
 impl QueuedChanges {
@@ -476,6 +475,7 @@ impl Replica {
             catalog,
             local,
             generation,
+            withheld_removal: None,
             queued: QueuedChanges::default(),
             pushes: Pushes::default(),
             pulls: PullSchedule::default(),

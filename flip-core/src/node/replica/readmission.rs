@@ -30,6 +30,7 @@ use std::net::SocketAddr;
 
 use serde_json::{Map, Value};
 
+pub(super) use self::absence::WithheldRemoval;
 use self::errands::{Errand, Errands, Outcome};
 use self::merge::MergeState;
 use crate::base::event::Event;
@@ -103,6 +104,7 @@ impl ReplicaManager {
     /// only voter.
     pub(crate) fn trust_own_catalog(&mut self, base: &mut LowerLayers) {
         self.readmission.end();
+        self.replica.withheld_removal = None;
         self.replica.set_complete(true);
         self.write_next(base);
     }

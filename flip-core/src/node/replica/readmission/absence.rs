@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::errands::Errand;
 use crate::base::id::ServerHash;
 use crate::base::limits::MAX_ALL_VOTING_SERVERS;
-use crate::catalog::{self, CatalogKey};
+use crate::catalog::{self, CatalogKey, LamportStamp};
 use crate::config::VOTES;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -28,6 +28,12 @@ enum Absence {
     OnlyInOwnFile,
 }
 
+/// An automatic removal of this server, which its own catalog does not show.
+pub(in crate::node::replica) struct WithheldRemoval {
+    stamp: LamportStamp,
+    file_version: u64,
+}
+
 impl ReplicaManager {
     /// Handles the page that would have this server's entry, from the catalog of the member `by`,
     /// which does not know this server.
@@ -37,23 +43,41 @@ impl ReplicaManager {
         }
     }
 
-    /// Keeps an automatic removal of this server out of its catalog, and acts on it as on a page.
-    /// The node would stop if it ran a config without itself.
+    /// Keeps an automatic removal of this server out of its catalog. The node would stop if it ran a
+    /// config without itself.
     pub(in crate::node::replica) fn intercept_own_removal(&mut self, base: &mut LowerLayers) {
-        let Replica { catalog, local, queued, .. } = &mut self.replica;
+        let Replica { catalog, local, queued, withheld_removal, .. } = &mut self.replica;
         let removals = queued.entries.extract_if(.., |(key, record)| {
             record.is_forgotten() && matches!(key, CatalogKey::Server(id) if *id == local.id)
         });
-        let is_new = removals.filter(|(key, record)| catalog.wants(key, record)).count() > 0;
-        if !std::mem::take(&mut queued.has_own_removal) && !is_new {
+        let Some((_, tombstone)) = removals.filter(|(key, record)| catalog.wants(key, record)).last() else {
             return;
-        }
+        };
+        *withheld_removal =
+            Some(WithheldRemoval { stamp: tombstone.stamp, file_version: catalog.file().version });
 
-        // A member that does not have the removal yet withdraws it, and the next pull brings it again.
-        let LowerLayers { cx, members, .. } = &*base;
-        let peers = cx.other_voters().chain(cx.others()).find(|server| members.is_up_and_responsive(*server));
-        if let Some(by) = peers.map(|server| cx.hash_of(server)) {
-            self.on_absence(base, by, Absence::Forgotten);
+        // The first voter has made the removal.
+        let voter = base.cx.other_voters().find(|voter| base.members.is_up_and_responsive(*voter));
+        if let Some(voter) = voter {
+            self.act_on_withheld_removal(base, voter);
+        }
+    }
+
+    /// Acts on such a removal as on a page from `member`, unless it is over. That member may not
+    /// have it yet, and then withdraws it. So each member with another catalog is tried in turn.
+    pub(in crate::node::replica) fn act_on_withheld_removal(
+        &mut self,
+        base: &mut LowerLayers,
+        member: usize,
+    ) {
+        let Replica { catalog, local, withheld_removal, .. } = &mut self.replica;
+        withheld_removal.take_if(|removal| {
+            let own = catalog.get(&CatalogKey::Server(local.id.clone()));
+            own.is_some_and(|own| own.stamp > removal.stamp) || catalog.file().version != removal.file_version
+        });
+
+        if withheld_removal.is_some() {
+            self.on_absence(base, base.cx.hash_of(member), Absence::Forgotten);
         }
     }
 
@@ -123,15 +147,17 @@ impl Replica {
         }
     }
 
-    /// Takes this server out of the keys that a full sync has shown to be removed, if
+    /// Takes this server out of the keys that a full sync up to `floor` has shown to be removed, if
     /// `forget_after` may have done that.
-    pub(in crate::node::replica) fn keep_own_entry(&mut self, removed: &mut Vec<CatalogKey>) {
+    pub(in crate::node::replica) fn keep_own_entry(&mut self, removed: &mut Vec<CatalogKey>, floor: u64) {
         let forgets =
             self.applier.composed().is_some_and(|composed| composed.config().forget_after.is_some());
         let own_key = CatalogKey::Server(self.local.id.clone());
         if self.local.joins && forgets && removed.contains(&own_key) {
             removed.retain(|key| *key != own_key);
-            self.queued.has_own_removal = true;
+            let stamp = LamportStamp { count: floor, writer: u16::MAX };
+            self.withheld_removal =
+                Some(WithheldRemoval { stamp, file_version: self.catalog.file().version });
         }
     }
 }

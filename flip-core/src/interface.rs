@@ -132,6 +132,8 @@ pub enum NodeInput<'a> {
 /// A state that the driver reports in each turn, whether it has changed or not.
 #[derive(Debug)]
 pub enum HostState<'a> {
+    /// Whether the program that embeds flip has declared systems, and has a handler for none.
+    OnlyObserves(bool),
     /// Whether this host has a fence: a mechanism that silences addresses when their lease expires,
     /// even if this process is dead or stopped.
     Fenced(bool),

@@ -42,7 +42,7 @@ use arc_swap::ArcSwap;
 use flip_core::config::Config;
 use flip_core::event::Event;
 use flip_core::id::ItemId;
-use flip_core::internal::{CommandFailure, Effect, NodeInput, StateWrite};
+use flip_core::internal::{CommandFailure, Effect, HostState, NodeInput, StateWrite};
 use flip_core::{Command, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
 use flip_runtime::environment::{Environment, Host};
@@ -266,6 +266,8 @@ impl EffectHandler for Agent {
             }
             Request::Declare(name, system) => {
                 self.systems.insert(name, system);
+                let only_observes = self.systems.values().all(|system| system.handler.is_none());
+                driver.deliver(self, NodeInput::Host(HostState::OnlyObserves(only_observes)));
                 self.systems_changed = true;
                 self.snapshot.invalidate();
             }

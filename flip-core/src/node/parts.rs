@@ -220,6 +220,7 @@ impl NodeParts {
         let LowerLayers { cx, gossip, leases, .. } = &mut self.base;
         match state {
             HostState::Fenced(is_fenced) => leases.set_fenced(cx, is_fenced),
+            HostState::OnlyObserves(only_observes) => cx.only_observes = only_observes,
             HostState::LeaseStored(is_stored) => leases.set_persistent(is_stored),
             HostState::RunningCommands(commands) => leases.commands = commands,
             HostState::DrainingConnections(draining) => gossip.set_draining_connections(cx, draining),

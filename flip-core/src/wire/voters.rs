@@ -21,6 +21,8 @@ use crate::base::voter_set::{ClusterFounding, DiskId, SetId, VoterSet};
 
 /// The first feature version at which servers agree on their voters.
 pub(crate) const AGREEMENT_VERSION: u16 = 4;
+/// The first feature version at which observers and abstainers give up their seats.
+pub(crate) const SEATING_VERSION: u16 = 6;
 /// The kind of a [`VoterMessage`] on the wire.
 pub(crate) const VOTER_MESSAGE_KIND: u8 = 38;
 /// The kind of a [`MessagePart`] on the wire.
@@ -54,8 +56,8 @@ pub(crate) enum VoterMessage {
     /// Another cluster may have used the fencing tokens below this value, so holders with a lower
     /// token draw a new one (V18).
     MinToken(u64),
-    /// Follows each status in a cluster of the library (V12). Release 0.1.2 ignores it.
-    Willingness { abstains: bool },
+    /// Follows each status of a member that refuses to vote (V12).
+    Abstention,
 }
 
 /// A voter's answer to a proposed fencing token (rule V11).

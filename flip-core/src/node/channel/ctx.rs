@@ -61,6 +61,8 @@ pub(crate) struct Ctx {
     pub(crate) is_federation: bool,
     /// True in a member of the library that has no state dir.
     pub(crate) is_stateless: bool,
+    /// True in a member of the library that has declared systems, and has a handler for none.
+    pub(crate) only_observes: bool,
     /// True if no other server can exist, so that there is nobody to wait for after the start.
     pub(crate) is_standalone: bool,
     /// The generation of this node: its incarnation number, which grows at each start and whenever
@@ -129,6 +131,7 @@ impl Ctx {
             has_health_checks: false,
             is_federation: false,
             is_stateless: false,
+            only_observes: false,
             is_standalone: false,
             facts_seq: 0,
             config,

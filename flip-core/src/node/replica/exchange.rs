@@ -66,6 +66,7 @@ impl ReplicaManager {
     pub(crate) fn on_catalog_digest(&mut self, base: &mut LowerLayers, server: usize, theirs: CatalogDigest) {
         // If this server or the sender has moved to another address, an edit records that.
         self.record_address_changes(base, server);
+        self.end_inherited_participation(base);
 
         let peer = base.cx.hash_of(server);
         let replica = &mut self.replica;
@@ -102,6 +103,9 @@ impl ReplicaManager {
             self.schedule_catalog_timer(base);
         }
 
+        if !comparison.has_same_records {
+            self.act_on_withheld_removal(base, server);
+        }
         if is_new_conflict {
             self.on_file_conflict(base, server, theirs.version);
         }

@@ -4,10 +4,14 @@
 //! its `systems`. Another member may overwrite the entry with an older copy, when it records a new
 //! address or handles a late request to join. So this member notes its systems before each change
 //! of the config, and afterwards makes an edit that restores those that are missing.
+//!
+//! A process also inherits the entry of an earlier one with its id. If it only observes, it takes
+//! those systems out. They would get it a seat, and keep a new version of a system waiting.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 
 use crate::base::limits;
 use crate::catalog::Edit;
@@ -16,6 +20,9 @@ use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::node::replica::requester::Requester;
+
+/// How long after its start a program that only observes may be about to run a system too.
+const DECLARATION_PERIOD: Duration = Duration::from_secs(10);
 
 impl ReplicaManager {
     /// Remembers this member's systems, before the config changes.
@@ -28,7 +35,7 @@ impl ReplicaManager {
 
     /// Adds the systems to this member's entry again that it has lost.
     pub(crate) fn restore_participation(&mut self, base: &mut LowerLayers) {
-        if self.declared_systems.is_empty() || base.members.leaving.is_some() {
+        if self.declared_systems.is_empty() || base.cx.only_observes || base.members.leaving.is_some() {
             return;
         }
 
@@ -51,12 +58,28 @@ impl ReplicaManager {
                 wanted.insert(&spec.name);
             }
         }
-        if wanted == present {
+        if wanted != present {
+            let systems = json!(wanted);
+            self.set_own_systems(base, systems);
+        }
+    }
+
+    /// Takes inherited systems out of the entry of a member that only observes.
+    pub(super) fn end_inherited_participation(&mut self, base: &mut LowerLayers) {
+        let LowerLayers { cx, members, .. } = &*base;
+        if !cx.only_observes || cx.now.since(cx.started) < DECLARATION_PERIOD || !members.has_quorum {
             return;
         }
 
-        let change = Map::from_iter([("systems".to_owned(), json!(wanted))]);
-        let edits = vec![Edit::ChangeServer { id: config.my().id.clone(), change }];
+        let has_systems = own_systems(&self.adoption.wanted).is_some_and(|systems| !systems.is_empty());
+        if has_systems && self.replica.is_applied() {
+            self.set_own_systems(base, json!([]));
+        }
+    }
+
+    fn set_own_systems(&mut self, base: &mut LowerLayers, systems: Value) {
+        let change = Map::from_iter([("systems".to_owned(), systems)]);
+        let edits = vec![Edit::ChangeServer { id: base.cx.config.my().id.clone(), change }];
         let command = Command::Edit { edits, local: true, force: false, timeout: limits::PROPOSAL_TTL };
         self.on_edit_command(base, Requester::Nobody, &command);
     }

@@ -22,8 +22,8 @@ pub(super) struct PeerRecord {
     /// The server's last disk, and the highest revision of its stored state that it has reported
     /// for that disk. A lower revision later shows that the disk was restored from a snapshot.
     pub(super) seen: Option<(DiskId, u64)>,
-    /// Whether it refuses to vote, as it has said in its present session. Older releases say nothing.
-    pub(super) abstains: Option<bool>,
+    /// True if it has said in its present session that it refuses to vote.
+    pub(super) abstains: bool,
     /// The host from which its last status came.
     host: Option<PeerHost>,
     /// The parts that have arrived of its latest long message.
@@ -70,7 +70,7 @@ impl VoterAgreement {
     pub(crate) fn forget_status(&mut self, name: &str) {
         if let Some(peer) = self.peers.get_mut(name) {
             peer.status = None;
-            peer.abstains = None;
+            peer.abstains = false;
         }
     }
 

@@ -40,7 +40,7 @@ impl VoterAgreement {
         let status = self.status_for(base, replica, to);
         base.cx.send_to_voter(to, &VoterMessage::Status { status, want: false });
         Self::send_min_token(base, to);
-        self.send_willingness(base, replica, to);
+        Self::send_abstention(base, replica, to);
     }
 
     /// Sends this node's status to a server, and asks for that server's status in return.
@@ -48,7 +48,7 @@ impl VoterAgreement {
         let status = self.status_for(base, replica, to);
         base.cx.send_to_voter(to, &VoterMessage::Status { status, want: true });
         Self::send_min_token(base, to);
-        self.send_willingness(base, replica, to);
+        Self::send_abstention(base, replica, to);
     }
 
     /// Returns this node's status for one receiver. It includes what this node has seen of that

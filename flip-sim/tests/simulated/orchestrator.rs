@@ -8,7 +8,12 @@ use flip_core::sim::{Disruption, OrchestratorCase};
 const DEPLOYMENT: Workload = Workload::Deployment { has_recover_after: false };
 
 const fn plan(workload: Workload, replicas: usize) -> OrchestratorPlan {
-    OrchestratorPlan { seed: 1, workload, replicas, has_colliding_ids: false }
+    OrchestratorPlan { seed: 1, workload, replicas, has_colliding_ids: false, lists_voters: false }
+}
+
+/// Draws the case that a seed had in release 0.1.2.
+fn draw_as_released(seed: u64) -> OrchestratorCase {
+    OrchestratorCase::draw(seed, &Disruption::KINDS[Disruption::ALL.len()..])
 }
 
 #[test]
@@ -149,7 +154,7 @@ fn seeds_that_have_failed_keep_all_promises() {
         823_838, 826_472, 839_520, 841_866, 851_897, 864_781, 873_721, 874_184, 885_235, 904_821, 906_448,
         927_041, 945_030,
     ] {
-        let outcome = OrchestratorCase::draw(seed, &[]).run(false);
+        let outcome = draw_as_released(seed).run(false);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
     }
 }
@@ -158,7 +163,7 @@ fn seeds_that_have_failed_keep_all_promises() {
 #[test]
 fn members_whose_ids_collide_keep_all_promises() {
     for seed in [456, 1259, 1800] {
-        let mut case = OrchestratorCase::draw(seed, &[]);
+        let mut case = draw_as_released(seed);
         case.plan.has_colliding_ids = true;
         let outcome = case.run(false);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);

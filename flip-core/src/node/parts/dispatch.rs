@@ -184,11 +184,13 @@ impl NodeParts {
     /// Sends digests of everything that servers exchange. The digest of the catalog comes first: if
     /// it differs, the others will differ too.
     pub(super) fn send_digest(&mut self, to: usize) {
+        // The status goes first, so that a member of another founding does not act on the digest.
+        self.send_voter_status(to);
+
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         if let Some(digest) = self.replica.digest_message() {
             cx.send(to, &digest);
         }
         gossip.send_digest(cx, members, to);
-        self.send_voter_status(to);
     }
 }

@@ -43,7 +43,14 @@ impl Dns {
         }
     }
 
-    fn addresses(&self, now: Time) -> BTreeSet<SocketAddr> {
+    /// Goes on listing an address, as for a pod on a dead node that nobody has deleted.
+    pub(in crate::sim) fn cancel_removal(&mut self, addr: SocketAddr) {
+        if let Some(record) = self.records.iter_mut().rfind(|record| record.addr == addr) {
+            record.until = None;
+        }
+    }
+
+    pub(in crate::sim) fn addresses(&self, now: Time) -> BTreeSet<SocketAddr> {
         let is_listed = |record: &&DnsRecord| {
             self.empty_until <= now && record.from <= now && record.until.is_none_or(|until| now < until)
         };

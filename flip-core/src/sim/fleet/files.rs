@@ -15,6 +15,8 @@ use crate::embedded::MemberSettings;
 pub(in crate::sim) const SYSTEM: &str = "job";
 /// Its items.
 pub const ITEMS: [&str; 4] = ["w", "x", "y", "z"];
+/// The singleton of the programs.
+pub(in crate::sim) const LEADER: &str = "leader";
 /// How many colliding ids share a short id.
 const GROUP_SIZE: usize = 3;
 

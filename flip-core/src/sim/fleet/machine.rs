@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::disk::{Disk, WRITE_TIME};
+use super::force::Force;
 use super::program::Program;
 use super::startup::{Startup, read_file};
 use crate::base::time::Time;
@@ -64,6 +65,7 @@ pub struct Machine {
     pub(in crate::sim) failing_checks: BTreeSet<usize>,
     /// The last error that its node has logged about the cluster.
     pub(in crate::sim) last_alert: Option<Alert>,
+    pub(super) last_force: Option<Force>,
 }
 
 impl Machine {
@@ -93,6 +95,7 @@ impl Machine {
             held: BTreeSet::new(),
             failing_checks: BTreeSet::new(),
             last_alert: None,
+            last_force: None,
         }
     }
 
@@ -119,6 +122,11 @@ impl Machine {
     /// Returns whether the node runs, and a program has declared its systems.
     pub(in crate::sim) fn is_ready(&self) -> bool {
         self.node.is_some() && self.program.as_ref().is_none_or(Program::has_declared_all)
+    }
+
+    /// Returns whether a message has its address.
+    pub(in crate::sim) fn is_named_in(&self, message: &str) -> bool {
+        message.contains(&self.addr.to_string())
     }
 
     pub(in crate::sim) const fn is_disk_full(&self) -> bool {
@@ -159,8 +167,13 @@ impl Machine {
     /// Returns all items of its node's config, each with the fencing token that the node has for it.
     pub(in crate::sim) fn tokens(&self) -> BTreeMap<String, Option<u64>> {
         let Some(node) = &self.node else { return BTreeMap::new() };
-        let items = node.config().systems.iter().flat_map(|system| &system.items);
-        items.map(|item| (item.name.clone(), node.fencing_token(item.id))).collect()
+        let mut tokens = BTreeMap::new();
+        // The versions of a system have items of the same name.
+        for item in node.config().systems.iter().flat_map(|system| &system.items) {
+            let token: &mut Option<u64> = tokens.entry(item.name.clone()).or_default();
+            *token = node.fencing_token(item.id).max(*token);
+        }
+        tokens
     }
 
     /// Returns the hints of `flip status`.

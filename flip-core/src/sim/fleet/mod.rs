@@ -15,6 +15,7 @@
 mod disk;
 mod dns;
 pub(super) mod files;
+mod force;
 mod machine;
 mod network;
 mod node;
@@ -34,7 +35,11 @@ pub(super) use self::dns::SERVICE_NAME;
 pub(super) use self::machine::Machine;
 use self::network::{Connection, NetworkFaults};
 #[cfg(feature = "sweeps")]
-pub(super) use self::{disk::WRITE_TIME, node::describe, program::Program};
+pub(super) use self::{
+    disk::WRITE_TIME,
+    node::describe,
+    program::{Program, Role},
+};
 use super::clock::SimClock;
 use super::queue::WorldQueue;
 use crate::base::event::{Event, Reason};
@@ -156,6 +161,9 @@ enum RunEvent {
     PortClosed(SocketAddr),
     RetryLeaseWrite(Duration),
     Declare,
+    ReportMissingHandlers,
+    /// The operator repeats a force without the seeds.
+    Vouch,
 }
 
 impl Fleet {
@@ -257,6 +265,8 @@ impl Fleet {
             RunEvent::PortClosed(addr) => self.feed(at, NodeInput::Unreachable { addr }),
             RunEvent::RetryLeaseWrite(lease) => self.retry_lease_write(at, lease),
             RunEvent::Declare => self.declare(at),
+            RunEvent::ReportMissingHandlers => self.report_missing_handlers(at),
+            RunEvent::Vouch => self.repeat_force(at),
         }
     }
 

@@ -18,13 +18,15 @@ const SHORT_DATAGRAM_LEN: usize = 120;
 /// How long Linux asks by ARP for a host that is switched off.
 const ARP_TIMEOUT: Duration = Duration::from_secs(3);
 /// A partition also covers so many machines that do not exist yet.
-const FUTURE_MACHINES: usize = 16;
+const FUTURE_MACHINES: usize = 48;
 
 /// The faults that the network has now.
 #[derive(Default)]
 pub struct NetworkFaults {
     /// Pairs of machines of which the second does not hear the first.
     pub cuts: BTreeSet<(usize, usize)>,
+    /// True if the cuts are a firewall that answers with ICMP "port unreachable".
+    pub(in crate::sim) rejects: bool,
     pub(in crate::sim) loss_percent: u32,
     /// A machine that gets no datagram with a voter set, and no stream.
     pub(in crate::sim) deaf_to_long: Option<usize>,
@@ -91,6 +93,11 @@ impl Fleet {
 
     pub(super) fn send_datagram(&mut self, from: usize, to: SocketAddr, data: Vec<u8>) {
         let Some(to) = self.machine_at(to) else { return };
+        if self.network.rejects && self.network.cuts.contains(&(from, to)) {
+            let delay = self.latency();
+            return self.schedule_in_run(from, delay, RunEvent::PortClosed(self.machines[to].addr));
+        }
+
         let NetworkFaults { cuts, loss_percent, deaf_to_long, sends_only_short, .. } = &self.network;
         let is_too_long =
             data.len() > SHORT_DATAGRAM_LEN && (*sends_only_short == Some(from) || *deaf_to_long == Some(to));
@@ -123,6 +130,11 @@ impl Fleet {
 
         let NetworkFaults { cuts, deaf_to_long, .. } = &self.network;
         let is_cut = cuts.contains(&(from, to)) || cuts.contains(&(to, from));
+        if is_cut && self.network.rejects {
+            let error = ExchangeError::Unreachable("a firewall has rejected the connection".into());
+            let delay = self.latency();
+            return self.finish(connection, delay, Err(error));
+        }
         if is_cut || deaf_to_long.is_some_and(|deaf| deaf == from || deaf == to) {
             let error = ExchangeError::Unreachable("connection timed out".into());
             return self.finish(connection, STREAM_TIMEOUT, Err(error));

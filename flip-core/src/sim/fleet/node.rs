@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use rand::RngExt;
 
+use super::force::Force;
 use super::network::ConnectionPurpose;
-use super::program::DECLARATION_REQUEST;
+use super::program::{DECLARATION_REQUEST, Role};
 use super::{Exit, Fleet, Observation, ObservedHook, RunEvent};
 use crate::base::event::Event;
 use crate::base::voter_set::Voter;
@@ -24,6 +25,9 @@ impl Fleet {
     pub fn feed(&mut self, at: usize, input: NodeInput<'_>) {
         let machine = &mut self.machines[at];
         let Some(node) = &mut machine.node else { return };
+        if let Some(force) = Force::of(&input) {
+            machine.last_force = Some(force);
+        }
         node.handle_input(input, machine.clock.local(self.now));
 
         if self.network.isolates_chooser && machine.voter_set().is_some_and(|set| !set.is_settled()) {
@@ -50,6 +54,9 @@ impl Fleet {
             NodeOutput::Effect(effect) => self.apply_effect(at, effect),
             NodeOutput::Response { request: DECLARATION_REQUEST, result } => self.on_declared(at, result),
             NodeOutput::Response { request, result } => {
+                if result.as_ref().is_err_and(|failure| self.vouch_if_seeds_are_down(at, request, failure)) {
+                    return;
+                }
                 self.note(Some(at), || format!("answers request {request}: {result:?}"));
                 self.observe(at, Observation::Response { request, result });
             }
@@ -67,6 +74,9 @@ impl Fleet {
             Effect::Config(config) => {
                 self.machines[at].config = Some(config);
                 self.machines[at].invalidate_owners();
+                if self.machines[at].program.as_ref().is_some_and(|program| program.role != Role::Worker) {
+                    self.schedule_in_run(at, Duration::ZERO, RunEvent::ReportMissingHandlers);
+                }
             }
             Effect::Event(event) => self.on_event(at, event),
             Effect::Hook(call) => self.run_hook(at, &call),
@@ -124,8 +134,10 @@ impl Fleet {
         let item = entry.name.clone();
         let token = node.fencing_token(entry.id);
 
-        if call.action == HookAction::Alive && machine.program.is_some() && token.is_none() {
-            let result = Err("a handler needs a fencing token".into());
+        let cannot_run =
+            machine.program.as_ref().is_some_and(|it| it.role != Role::Worker || token.is_none());
+        if call.action == HookAction::Alive && cannot_run {
+            let result = Err("there is no handler, or no fencing token for it".into());
             return self.schedule_in_run(
                 at,
                 HOOK_TIME,

@@ -2,12 +2,15 @@
 //! items. This is the counterpart of the agent in flip-cluster.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::files::{ITEMS, LEADER, SYSTEM};
 use super::{Exit, Fleet, Machine, RunEvent};
+use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::embedded::{Declaration, DeclarationKind, EditScope, MemberOptions, item_owner};
-use crate::interface::{CommandFailure, FailureKind, NodeInput};
+use crate::interface::{CommandFailure, FailureKind, HostState, NodeInput};
 use crate::io::Command;
 use crate::node::Node;
 
@@ -15,6 +18,7 @@ use crate::node::Node;
 pub(super) const DECLARATION_REQUEST: u64 = 1 << 32;
 
 pub(in crate::sim) struct Program {
+    pub(in crate::sim) role: Role,
     systems: Vec<ProgramSystem>,
     /// How many of the systems this process has declared.
     declared: usize,
@@ -31,32 +35,52 @@ pub(in crate::sim) struct Program {
     published_revision: Option<u64>,
 }
 
+/// What a program does in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::sim) enum Role {
+    Worker,
+    Observer,
+    /// An observer with `votes(false)`.
+    Abstainer,
+}
+
 struct ProgramSystem {
     name: String,
     kind: DeclarationKind,
     items: Vec<String>,
+    replaces: Option<String>,
 }
 
 impl Program {
-    pub(in crate::sim) fn new(
-        singleton: &str,
-        spread: &str,
-        items: &[&str],
-        recover_after: Option<Duration>,
-    ) -> Self {
-        let items = items.iter().map(ToString::to_string).collect();
-        let systems = vec![
+    /// Returns a program whose singleton has this `version`. Each one replaces the one before.
+    pub(in crate::sim) fn new(role: Role, version: usize, recover_after: Option<Duration>) -> Self {
+        let singleton =
+            |version: usize| if version == 0 { LEADER.to_owned() } else { format!("{LEADER}{version}") };
+        let mut systems = vec![
             ProgramSystem {
-                name: singleton.into(),
+                name: singleton(version),
                 kind: DeclarationKind::Singleton,
-                items: vec![singleton.into()],
+                items: vec![LEADER.into()],
+                replaces: version.checked_sub(1).map(singleton),
             },
-            ProgramSystem { name: spread.into(), kind: DeclarationKind::Spread, items },
+            ProgramSystem {
+                name: SYSTEM.into(),
+                kind: DeclarationKind::Spread,
+                items: ITEMS.map(String::from).into(),
+                replaces: None,
+            },
         ];
+        systems.retain(|_| role == Role::Worker);
+
         Self {
+            role,
             systems,
             declared: 0,
-            options: MemberOptions { recover_after, ..MemberOptions::default() },
+            options: MemberOptions {
+                recover_after,
+                abstains: role == Role::Abstainer,
+                ..MemberOptions::default()
+            },
             scope: EditScope::Missing,
             scope_to_repeat: EditScope::Missing,
             deadline: None,
@@ -69,6 +93,10 @@ impl Program {
         self.declared = 0;
         self.scope = EditScope::Missing;
         self.deadline = None;
+    }
+
+    pub(in crate::sim) const fn system_count(&self) -> usize {
+        self.systems.len()
     }
 
     pub(super) const fn has_declared_all(&self) -> bool {
@@ -119,11 +147,30 @@ impl Machine {
 }
 
 impl Fleet {
+    /// Tells the node of an observer that it has no handler. Its entry may list the systems of an earlier
+    /// process with its id.
+    pub(super) fn report_missing_handlers(&mut self, at: usize) {
+        let Machine { program: Some(program), config: Some(config), .. } = &self.machines[at] else { return };
+        if program.role == Role::Worker {
+            return;
+        }
+
+        let config = Arc::clone(config);
+        self.feed(at, NodeInput::Host(HostState::OnlyObserves(true)));
+        for &system in &config.my().systems {
+            for item in 0..config.systems[system].items.len() {
+                let trouble = Some("no handler".to_owned());
+                self.feed(at, NodeInput::Usable { item: ItemRef { system, item }, trouble });
+            }
+        }
+    }
+
     /// Asks for the edits that the next system of a program needs.
     pub(super) fn declare(&mut self, at: usize) {
         let Machine { program: Some(program), node: Some(node), .. } = &mut self.machines[at] else { return };
-        while let Some(ProgramSystem { name, kind, items }) = program.systems.get(program.declared) {
-            let declaration = Declaration { name, kind: *kind, items, replaces: None };
+        while let Some(ProgramSystem { name, kind, items, replaces }) = program.systems.get(program.declared)
+        {
+            let declaration = Declaration { name, kind: *kind, items, replaces: replaces.as_deref() };
             let edits = declaration.edits(node.config(), program.scope).expect("all programs are the same");
             if edits.is_empty() {
                 program.finish_declaration();

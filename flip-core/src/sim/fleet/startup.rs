@@ -218,6 +218,7 @@ impl Fleet {
 
         self.store_start(at, generation);
         self.feed(at, NodeInput::Timeout);
+        self.report_missing_handlers(at);
         self.declare(at);
         Ok(())
     }

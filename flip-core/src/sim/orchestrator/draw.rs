@@ -85,10 +85,51 @@ pub enum Disruption {
     ReusedAddresses,
     /// The next step does not wait until the cluster has come to rest.
     NoRest,
+    /// An item is removed.
+    RemoveItem,
+    /// Items are added and removed while replicas are away or cut off.
+    BusyOperator,
+    /// A copy of a replica's disk is started behind a cut.
+    CopiedVoter,
+    /// A daemon restarts behind a cut, with a file that has more or other `voters`.
+    EditedVoters,
+    /// Each cut is a firewall that rejects.
+    Reject,
+    /// Lost pods stay in DNS until the operator deletes them.
+    DeadPodsInDns,
+    /// Replicas are added that only observe. Some refuse to vote.
+    Observers,
+    /// A rolling update whose singleton `replaces` the one before.
+    NewVersion,
+    /// There are more than 16 replicas.
+    ManyReplicas,
+    /// Pods are cut off while the others get a rolling update, and the operator reads their log.
+    UpdateBehindCut,
 }
 
 impl Disruption {
     /// All kinds.
+    pub const KINDS: &'static [Self] = &{
+        let later = [
+            Self::RemoveItem,
+            Self::BusyOperator,
+            Self::CopiedVoter,
+            Self::EditedVoters,
+            Self::Reject,
+            Self::DeadPodsInDns,
+            Self::Observers,
+            Self::NewVersion,
+            Self::ManyReplicas,
+            Self::UpdateBehindCut,
+        ];
+        let mut kinds = [Self::AddItem; 34];
+        let (first, rest) = kinds.split_at_mut(Self::ALL.len());
+        first.copy_from_slice(&Self::ALL);
+        rest.copy_from_slice(&later);
+        kinds
+    };
+
+    /// The first of the [`KINDS`](Self::KINDS): those that release 0.1.2 has.
     pub const ALL: [Self; 24] = [
         Self::AddItem,
         Self::Update,
@@ -118,14 +159,29 @@ impl Disruption {
 
     /// Returns whether it lasts to the end of a case, so that it happens once and before the others.
     const fn is_lasting(self) -> bool {
-        matches!(self, Self::FullDisk | Self::LateDns | Self::StaleDns | Self::ReusedAddresses | Self::NoRest)
+        matches!(
+            self,
+            Self::FullDisk
+                | Self::LateDns
+                | Self::StaleDns
+                | Self::ReusedAddresses
+                | Self::NoRest
+                | Self::BusyOperator
+                | Self::Reject
+                | Self::DeadPodsInDns
+                | Self::Observers
+                | Self::ManyReplicas
+        )
     }
 
     const fn applies_to(self, workload: Workload) -> bool {
         match self {
-            Self::ScaleToOne => !matches!(workload, Workload::Daemons),
-            Self::ForcedOut => matches!(workload, Workload::Daemons),
-            Self::ReplacementBehindCut => workload.is_deployment(),
+            Self::ScaleToOne | Self::Observers | Self::NewVersion => !matches!(workload, Workload::Daemons),
+            Self::ForcedOut | Self::EditedVoters => matches!(workload, Workload::Daemons),
+            Self::ReplacementBehindCut | Self::DeadPodsInDns | Self::UpdateBehindCut => {
+                workload.is_deployment()
+            }
+            Self::CopiedVoter => matches!(workload, Workload::StatefulSet),
             Self::Maintenance | Self::Snapshot | Self::FullDisk => workload.has_disks(),
             Self::LateDns | Self::StaleDns | Self::EmptyDns | Self::ReusedAddresses => workload.has_pods(),
             _ => true,
@@ -162,6 +218,8 @@ pub enum BehindCut {
     Replace {
         are_deleted: bool,
     },
+    /// They wait, and all others get a rolling update.
+    Update,
 }
 
 /// One thing that happens. Times are in milliseconds.
@@ -221,6 +279,31 @@ pub enum Step {
         ms: u64,
     },
     ReuseAddresses,
+    RemoveItem {
+        at: usize,
+    },
+    KeepEditing,
+    Copy {
+        at: usize,
+        ms: u64,
+    },
+    EditVoters {
+        at: usize,
+        swaps: bool,
+        ms: u64,
+    },
+    Reject,
+    KeepDeadPods,
+    AddObservers {
+        count: usize,
+        abstain: bool,
+    },
+    /// The replicas that start from now on have the next version of the singleton.
+    Upgrade {
+        surge: bool,
+        pause_ms: u64,
+    },
+    GrowLarge,
 }
 
 impl OrchestratorCase {
@@ -240,13 +323,21 @@ impl OrchestratorCase {
 
         // With all kinds at once, the faults that are easy to reach would hide the others.
         let is_possible = |kind: &Disruption| kind.applies_to(workload) && !left_out.contains(kind);
-        let possible: Vec<_> = Disruption::ALL.into_iter().filter(is_possible).collect();
+        let possible: Vec<_> = Disruption::KINDS.iter().copied().filter(is_possible).collect();
         let count = rng.random_range(1..=5);
         let kinds = possible.sample(&mut rng, count).copied();
-        let (conditions, events): (Vec<_>, Vec<_>) = kinds.partition(|kind| kind.is_lasting());
+        let (mut conditions, events): (Vec<_>, Vec<_>) = kinds.partition(|kind| kind.is_lasting());
+        // Only edits show what a merge loses, so they come with many other kinds.
+        let is_busy = seed / 8 % 3 == 1 && possible.contains(&Disruption::BusyOperator);
+        if is_busy && !conditions.contains(&Disruption::BusyOperator) {
+            conditions.push(Disruption::BusyOperator);
+        }
+
+        let lists_voters = events.contains(&Disruption::EditedVoters);
+        let replicas = if lists_voters { replicas.max(5) } else { replicas };
 
         // Many clusters of daemons begin as one server, which the others join.
-        let grows = workload == Workload::Daemons && replicas > 1 && rng.random_ratio(1, 3);
+        let grows = workload == Workload::Daemons && replicas > 1 && !lists_voters && rng.random_ratio(1, 3);
         let mut steps = Vec::new();
         if grows {
             let growth =
@@ -268,7 +359,7 @@ impl OrchestratorCase {
 
         let has_colliding_ids = seed / 8 % 6 == 2;
         let replicas = if grows { 1 } else { replicas };
-        Self { plan: OrchestratorPlan { seed, workload, replicas, has_colliding_ids }, steps }
+        Self { plan: OrchestratorPlan { seed, workload, replicas, has_colliding_ids, lists_voters }, steps }
     }
 }
 
@@ -314,7 +405,22 @@ fn draw_step(kind: Disruption, rng: &mut StdRng) -> Option<Step> {
         Disruption::StaleDns => Step::StaleDns { ms: rng.random_range(500..40_000) },
         Disruption::EmptyDns => Step::EmptyDns { ms: rng.random_range(5_000..60_000) },
         Disruption::ReusedAddresses => Step::ReuseAddresses,
-        Disruption::NoRest => return None,
+        Disruption::RemoveItem => Step::RemoveItem { at: any },
+        Disruption::BusyOperator => Step::KeepEditing,
+        Disruption::CopiedVoter => Step::Copy { at: any, ms: away_ms },
+        Disruption::EditedVoters => Step::EditVoters { at: any, swaps: rng.random(), ms: away_ms },
+        Disruption::Reject => Step::Reject,
+        Disruption::DeadPodsInDns => Step::KeepDeadPods,
+        Disruption::Observers => {
+            Step::AddObservers { count: rng.random_range(1..=4), abstain: rng.random_ratio(1, 3) }
+        }
+        Disruption::NewVersion => Step::Upgrade { surge: rng.random(), pause_ms: pause(rng) },
+        Disruption::UpdateBehindCut => {
+            Step::Cut { group: pick(rng, &[one, several]), ms: away_ms, behind: BehindCut::Update }
+        }
+        // Such a case takes as long as ten others.
+        Disruption::ManyReplicas if rng.random_ratio(1, 4) => Step::GrowLarge,
+        Disruption::ManyReplicas | Disruption::NoRest => return None,
     })
 }
 

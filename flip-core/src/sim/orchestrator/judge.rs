@@ -1,24 +1,22 @@
 //! Checks what users were promised. `flip-sim/README.md` has the table of these promises.
 //!
-//! An assumption excuses a second holder or a lower token only while a cut lasts between two clusters. It
-//! excuses nothing that remains after the heal, unless one of the two has ended before they could meet.
+//! An assumption excuses a second holder or a lower token only while a cut lasts between two clusters, and
+//! only if it covers the cause of the later one (`excuses`). It excuses nothing that remains after the heal,
+//! unless one of the two has ended before they could meet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Orchestrator;
 use super::draw::Workload;
-use super::replicas::LEADER;
 use crate::base::limits::{AUTO_VOTER_TARGET, MAX_AUTO_VOTERS};
 use crate::base::time::Time;
-use crate::catalog::{Catalog, CatalogKey};
-use crate::embedded::item_names;
-use crate::interface::{Alert, RecoveryCause, StopReason};
+use crate::interface::StopReason;
 use crate::io::HookAction;
 use crate::node::Node;
 use crate::sim::Violation;
-use crate::sim::fleet::files::{ITEMS, SYSTEM};
-use crate::sim::fleet::{Exit, Machine, ObservedHook, describe};
+use crate::sim::fleet::files::{ITEMS, LEADER};
+use crate::sim::fleet::{Exit, Machine, ObservedHook, Program, Role, describe};
 
 /// How long after a heal two clusters may take to become one.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,6 +30,8 @@ const HINT_INTERVAL_S: u32 = 30;
 #[derive(Default)]
 pub(super) struct PromiseJudge {
     cut: Cut,
+    /// True if a copy of a voter has started during the cut.
+    pub(super) has_copy: bool,
     /// True if there was a crash, a cut or a stop of all replicas since the last rest.
     pub(super) may_lose_quorum: bool,
     /// By item, the highest fencing token that a holder has had.
@@ -40,10 +40,6 @@ pub(super) struct PromiseJudge {
     token_foundings: BTreeMap<String, Option<u64>>,
     /// By machine and item, the founding under which it took the item last.
     foundings: BTreeMap<(usize, String), Option<u64>>,
-    last_request: u64,
-    /// The items that were asked for without an answer so far, by request.
-    requested_items: BTreeMap<u64, String>,
-    acknowledged_items: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -56,27 +52,6 @@ enum Cut {
 }
 
 impl PromiseJudge {
-    pub(super) const fn new_request(&mut self) -> u64 {
-        self.last_request += 1;
-        self.last_request
-    }
-
-    /// Returns a request, and the name of the item that it adds.
-    pub(super) fn new_item(&mut self) -> (u64, String) {
-        let request = self.new_request();
-        let item = format!("item{request}");
-        self.requested_items.insert(request, item.clone());
-        (request, item)
-    }
-
-    pub(super) fn on_response(&mut self, request: u64, is_acknowledged: bool) {
-        self.acknowledged_items.extend(self.requested_items.remove(&request).filter(|_| is_acknowledged));
-    }
-
-    pub(super) fn is_answered(&self, request: u64) -> bool {
-        !self.requested_items.contains_key(&request)
-    }
-
     pub(super) const fn begin_cut(&mut self) {
         self.cut = Cut::Lasts;
     }
@@ -90,27 +65,39 @@ fn founding(machine: &Machine) -> Option<u64> {
     machine.voter_set().map(|set| set.founding.id)
 }
 
+/// A daemon counts as a worker.
+pub(super) fn role(machine: &Machine) -> Role {
+    machine.program.as_ref().map_or(Role::Worker, |program| program.role)
+}
+
 impl Orchestrator {
-    fn broken(&mut self, promise: &'static str, what: String) {
+    pub(super) fn broken(&mut self, promise: &'static str, what: String) {
         if self.outcome.violations.iter().all(|known| known.promise != promise) {
             self.fleet.note(None, || format!("BROKEN {promise}: {what}"));
             self.outcome.violations.push(Violation { promise, at: self.fleet.now, what });
         }
     }
 
-    fn name(&self, at: usize) -> &str {
+    pub(super) fn name(&self, at: usize) -> &str {
         &self.fleet.machines[at].name
     }
 
-    /// Returns whether a cut hides another cluster from this machine, or did so until just now.
-    fn is_split_by_cut(&self, at: usize, hook: &ObservedHook) -> bool {
-        let own = founding(&self.fleet.machines[at]);
-        let has_rival = self.fleet.machines.iter().filter_map(founding).any(|it| Some(it) != own);
-        // A holder of the cluster that has yielded may still run its `down` hook.
-        let is_from_rival =
-            |other: &usize| self.judge.foundings.get(&(*other, hook.item.clone())) != Some(&own);
+    /// Returns the assumption that excuses a second holder or a low token: a cut hides another cluster or a
+    /// copy of a voter from this machine, or did so until just now.
+    fn excuse_of_cut(&self, at: usize, hook: &ObservedHook) -> Option<&'static str> {
+        if self.judge.cut == Cut::None {
+            return None;
+        }
+        if self.judge.has_copy {
+            return Some("X8 (a copy of a voter behind a cut, until it heals)");
+        }
 
-        self.judge.cut != Cut::None && (has_rival || hook.other_holders.iter().any(is_from_rival))
+        // A holder of the cluster that has yielded may still run its `down` hook.
+        let holders = hook.other_holders.iter().chain([&at]);
+        let of_holders =
+            holders.filter_map(|holder| *self.judge.foundings.get(&(*holder, hook.item.clone()))?);
+        let ids: Vec<_> = self.fleet.machines.iter().filter_map(founding).chain(of_holders).collect();
+        self.foundings.excuse_of_latest(&ids)
     }
 
     pub(super) fn check_hook(&mut self, at: usize, hook: &ObservedHook) {
@@ -128,8 +115,10 @@ impl Orchestrator {
         self.judge.foundings.insert((at, item.clone()), founding(&self.fleet.machines[at]));
         let other = hook.other_holders.first();
         let is_token_low = *token <= highest;
-        if (other.is_some() || is_token_low) && self.is_split_by_cut(at, hook) {
-            self.outcome.excuses.insert("A7 (a second cluster behind a cut, until it heals)");
+        if (other.is_some() || is_token_low)
+            && let Some(excuse) = self.excuse_of_cut(at, hook)
+        {
+            self.outcome.excuses.insert(excuse);
             return;
         }
 
@@ -154,21 +143,9 @@ impl Orchestrator {
         }
 
         self.judge.cut = Cut::None;
+        self.judge.has_copy = false;
         if let Some(what) = self.item_with_two_holders() {
             self.broken("one holder", format!("{} s after the heal, {what}", MERGE_TIMEOUT.as_secs()));
-        }
-    }
-
-    pub(super) fn check_alert(&mut self, at: usize, alert: &Alert) {
-        let Alert::Recovered { cause, .. } = alert else { return };
-        self.outcome.excuses.insert(match cause {
-            RecoveryCause::Forced => "most voters were gone, and the log asked for `force_quorum`",
-            RecoveryCause::Unlisted => "most voters were gone, until `recover_after`",
-            RecoveryCause::PortClosed => "the last voter to stop stayed away, until its port showed that",
-        });
-
-        if !self.judge.may_lose_quorum {
-            self.broken("quorum", format!("{} has lost its quorum by orderly stops alone", self.name(at)));
         }
     }
 
@@ -205,28 +182,6 @@ impl Orchestrator {
         }
     }
 
-    /// Stops expecting the edits of which the last copy is gone.
-    pub(super) fn excuse_lost_edits(&mut self) {
-        if self.judge.acknowledged_items.is_empty() {
-            return;
-        }
-
-        let machines = &self.fleet.machines;
-        let in_memory =
-            machines.iter().filter_map(|machine| machine.node.as_ref().and_then(Node::catalog).cloned());
-        let catalogs: Vec<Catalog> =
-            in_memory.chain(machines.iter().filter_map(|it| it.disk.catalog())).collect();
-        let before = self.judge.acknowledged_items.len();
-        self.judge.acknowledged_items.retain(|item| {
-            let key = CatalogKey::Item(SYSTEM.into(), item.clone());
-            catalogs.iter().any(|catalog| catalog.value(&key).is_some())
-        });
-
-        if self.judge.acknowledged_items.len() < before {
-            self.outcome.excuses.insert("A7 (an edit was lost with its last copy)");
-        }
-    }
-
     /// Waits until the cluster is at rest, and reports the promises that it does not keep in time.
     pub fn rest(&mut self) {
         if self.has_failed {
@@ -234,6 +189,7 @@ impl Orchestrator {
         }
 
         let mut calm_seconds = 0;
+        let mut timeout = REST_TIMEOUT_S;
         for second in 1.. {
             self.run_for(Duration::from_secs(1));
             let unkept = self.unkept_promises();
@@ -246,7 +202,7 @@ impl Orchestrator {
             }
 
             calm_seconds = 0;
-            if second >= REST_TIMEOUT_S {
+            if second >= timeout {
                 self.note_why_unserved();
                 unkept.into_iter().for_each(|(promise, what)| self.broken(promise, what));
                 break;
@@ -258,14 +214,16 @@ impl Orchestrator {
                 self.readmit_forced_out();
                 self.dismiss_readmitted();
                 self.follow_hint();
+                // The waits of DNS and `recover_after` begin only now.
+                if self.delete_named_pods() {
+                    timeout = second + REST_TIMEOUT_S;
+                }
             }
         }
 
         self.has_failed = !self.outcome.violations.is_empty();
         self.judge.may_lose_quorum = false;
-        if self.available_items().count() < self.judge.acknowledged_items.len() {
-            self.outcome.excuses.insert("all copies of an edit were on stopped or forced-out machines");
-        }
+        self.excuse_absent_edits();
         for at in self.replicas.iter().copied() {
             let machine = &self.fleet.machines[at];
             self.snapshots.push((at, machine.disk.clone()));
@@ -283,6 +241,7 @@ impl Orchestrator {
             ("highest token", self.low_token()),
             ("voters", self.missing_voter()),
             ("fault tolerance", self.missing_seat()),
+            ("seats", self.needless_seat()),
             ("edits", self.missing_edit()),
             ("one config", self.other_server_order()),
             ("candidates", self.idle_member()),
@@ -292,29 +251,13 @@ impl Orchestrator {
     }
 
     /// Returns the replicas that must know everything. One with a full disk can store no news.
-    fn members(&self) -> impl Iterator<Item = &Machine> {
+    pub(super) fn members(&self) -> impl Iterator<Item = &Machine> {
         self.replicas.iter().map(|at| &self.fleet.machines[*at]).filter(|machine| !machine.is_disk_full())
     }
 
     fn items(&self) -> impl Iterator<Item = &str> {
         let leader = (self.workload != Workload::Daemons).then_some(LEADER);
-        leader.into_iter().chain(ITEMS).chain(self.available_items())
-    }
-
-    /// Returns the acknowledged items, but for those whose copies are all on machines that are stopped, or
-    /// that an operator has removed by force.
-    fn available_items(&self) -> impl Iterator<Item = &str> {
-        let machines = &self.fleet.machines;
-        self.judge.acknowledged_items.iter().map(String::as_str).filter(move |item| {
-            let key = CatalogKey::Item(SYSTEM.into(), (*item).into());
-            let has_it = |catalog: &Catalog| catalog.value(&key).is_some();
-            let is_away = |at: &usize| machines[*at].is_gone || self.forced_out.contains(at);
-
-            let present = (0..machines.len()).filter(|at| !self.forced_out.contains(at));
-            let mut running = present.filter_map(|at| machines[at].node.as_ref()?.catalog());
-            let mut away = (0..machines.len()).filter(is_away).filter_map(|at| machines[at].disk.catalog());
-            running.any(has_it) || !away.any(|catalog| has_it(&catalog))
-        })
+        leader.into_iter().chain(ITEMS).chain(self.added_items())
     }
 
     fn second_cluster(&self) -> Option<String> {
@@ -387,7 +330,7 @@ impl Orchestrator {
                     // Failures leave three seats, in case the voter returns (V13).
                     None => {
                         set.voters.len() <= AUTO_VOTER_TARGET
-                            && self.members().all(|it| set.involves(&it.name))
+                            && self.members().all(|it| set.involves(&it.name) || role(it) == Role::Abstainer)
                     }
                 };
                 if !is_there {
@@ -400,20 +343,23 @@ impl Orchestrator {
 
     /// A daemon's config decides how many vote. In the library, the number of members does.
     fn missing_seat(&self) -> Option<String> {
-        let members = self.members().count();
+        let workers = self.members().filter(|machine| role(machine) == Role::Worker).count();
+        let willing = self.members().filter(|machine| role(machine) != Role::Abstainer).count();
         let wanted =
-            if members >= MAX_AUTO_VOTERS { MAX_AUTO_VOTERS } else { members.min(AUTO_VOTER_TARGET) };
+            if workers >= MAX_AUTO_VOTERS { MAX_AUTO_VOTERS } else { willing.min(AUTO_VOTER_TARGET) };
+
         let seats = self.members().filter_map(|machine| Some(machine.voter_set()?.voters.len())).min()?;
         (self.workload != Workload::Daemons && seats < wanted)
-            .then(|| format!("only {seats} of {members} members vote"))
+            .then(|| format!("only {seats} of {willing} members vote"))
     }
 
-    fn missing_edit(&self) -> Option<String> {
-        self.members().find_map(|machine| {
-            let present = item_names(machine.node.as_ref()?.config(), SYSTEM);
-            let missing = self.available_items().find(|item| !present.contains(item))?;
-            Some(format!("{} lacks {missing}", machine.name))
-        })
+    fn needless_seat(&self) -> Option<String> {
+        let set = self.members().find_map(Machine::voter_set)?;
+        let has_spare_worker = self.members().any(|it| role(it) == Role::Worker && !set.involves(&it.name));
+        let is_needed = set.voters.len() <= AUTO_VOTER_TARGET && !has_spare_worker;
+
+        let seated = self.members().find(|it| role(it) != Role::Worker && set.involves(&it.name))?;
+        (!is_needed).then(|| format!("{} only observes, and votes in {}", seated.name, describe(&set.voters)))
     }
 
     /// Short ids and placement depend on the order of the servers.
@@ -429,7 +375,8 @@ impl Orchestrator {
     fn idle_member(&self) -> Option<String> {
         let is_idle = |machine: &&Machine| {
             let config = machine.node.as_ref().map(Node::config);
-            config.is_some_and(|config| config.my().systems.len() < config.systems.len())
+            let declared = machine.program.as_ref().map(Program::system_count);
+            config.is_some_and(|config| config.my().systems.len() < declared.unwrap_or(config.systems.len()))
         };
         self.members().find(is_idle).map(|machine| format!("{} takes no part in a system", machine.name))
     }

@@ -7,8 +7,12 @@
 //! No assumption keeps a fault from being drawn here, and nobody helps unless a hint of flip asks for it.
 //! The [judge] checks what users were promised.
 
+mod cuts;
 mod draw;
+mod edits;
+mod excuses;
 mod judge;
+mod operator;
 mod replicas;
 mod steps;
 
@@ -17,6 +21,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 pub use self::draw::{BehindCut, Disruption, Group, Step, Stop, Workload};
+use self::edits::EditJudge;
+use self::excuses::Foundings;
 use self::judge::PromiseJudge;
 use super::Violation;
 use super::fleet::{Disk, Fleet, Observation};
@@ -38,6 +44,8 @@ pub struct OrchestratorPlan {
     pub replicas: usize,
     /// True if the replicas share short ids, as some 15 of 1,000 members do.
     pub has_colliding_ids: bool,
+    /// True if the file of the daemons names the first three as `voters`.
+    pub lists_voters: bool,
 }
 
 /// The result of an [`OrchestratorCase`].
@@ -96,6 +104,14 @@ pub struct Orchestrator {
     /// How many replicas the workload began with. That decides its config.
     first_replicas: usize,
     has_colliding_ids: bool,
+    lists_voters: bool,
+    conditions: Conditions,
+    /// The version of the programs that start now.
+    version: usize,
+    /// The pods that DNS lists although they are lost.
+    dead_pods: Vec<usize>,
+    /// A replica and its copy, until one of them is deleted.
+    twins: Option<[usize; 2]>,
     /// The machines that should be members now.
     replicas: Vec<usize>,
     /// The machines that were told to stop, and have not yet.
@@ -111,9 +127,19 @@ pub struct Orchestrator {
     /// A machine and a copy of its disk, for each machine at each rest.
     snapshots: Vec<(usize, Disk)>,
     judge: PromiseJudge,
+    edits: EditJudge,
+    foundings: Foundings,
     /// True once a rest has found a broken promise, which ends the case.
     has_failed: bool,
     pub outcome: OrchestratorOutcome,
+}
+
+/// What lasts from its step to the end of a case.
+#[derive(Default)]
+struct Conditions {
+    keeps_editing: bool,
+    rejects: bool,
+    keeps_dead_pods: bool,
 }
 
 impl Orchestrator {
@@ -123,6 +149,11 @@ impl Orchestrator {
             workload: plan.workload,
             first_replicas: plan.replicas,
             has_colliding_ids: plan.has_colliding_ids,
+            lists_voters: plan.lists_voters,
+            conditions: Conditions::default(),
+            version: 0,
+            dead_pods: Vec::new(),
+            twins: None,
             replicas: Vec::new(),
             terminating: BTreeSet::new(),
             lost: BTreeSet::new(),
@@ -131,6 +162,8 @@ impl Orchestrator {
             free_addresses: None,
             snapshots: Vec::new(),
             judge: PromiseJudge::default(),
+            edits: EditJudge::default(),
+            foundings: Foundings::default(),
             has_failed: false,
             outcome: OrchestratorOutcome::default(),
         }
@@ -159,15 +192,15 @@ impl Orchestrator {
         while let Some((at, observation)) = self.fleet.next_observation() {
             match observation {
                 Observation::Hook(hook) => self.check_hook(at, &hook),
-                Observation::Response { request, result } => self.judge.on_response(request, result.is_ok()),
+                Observation::Response { request, result } => self.edits.on_response(request, result.is_ok()),
                 Observation::Exited(exit) => self.on_exit(at, &exit),
                 Observation::Alert(alert) => self.check_alert(at, &alert),
+                Observation::VoterSet(set) => self.check_founding(at, &set.founding),
                 // Users see none of these.
                 Observation::StartedAsRemoved
                 | Observation::LateJoinRequest(_)
                 | Observation::Event(_)
                 | Observation::Released(_)
-                | Observation::VoterSet(_)
                 | Observation::VoterStateWritten => {}
             }
         }

@@ -9,16 +9,16 @@ use serde_json::Map;
 
 use super::Orchestrator;
 use super::draw::{Group, Stop, Workload};
+use super::judge::role;
+use crate::base::limits::AUTO_VOTER_TARGET;
 use crate::config::DEFAULT_PORT;
 use crate::embedded::{MemberSettings, MemberTiming};
 use crate::interface::{NodeInput, StopReason};
 use crate::sim::fleet::files::{
-    ITEMS, SYSTEM, address_of, colliding_name_of, colliding_pod_addresses, founder_file, joiner_file, name_of,
+    address_of, colliding_name_of, colliding_pod_addresses, founder_file, joiner_file, name_of,
 };
-use crate::sim::fleet::{Exit, Program, SERVICE_NAME};
+use crate::sim::fleet::{Exit, Program, Role, SERVICE_NAME};
 
-/// The singleton of the programs.
-pub(super) const LEADER: &str = "leader";
 const ZONES: u8 = 3;
 /// As the manual has it.
 const RECOVER_AFTER: Duration = Duration::from_secs(30);
@@ -34,7 +34,7 @@ impl Orchestrator {
     pub fn deploy(&mut self) {
         self.fleet.note(None, || format!("== {:?} with {} replicas", self.workload, self.first_replicas));
         for _ in 0..self.first_replicas {
-            self.add_replica();
+            self.add_replica(Role::Worker);
             let pause = Duration::from_millis(self.fleet.rng.random_range(0..1000));
             self.run_for(pause);
         }
@@ -42,7 +42,7 @@ impl Orchestrator {
     }
 
     /// Starts one more replica. Returns its machine.
-    pub(super) fn add_replica(&mut self) -> usize {
+    pub(super) fn add_replica(&mut self, role: Role) -> usize {
         let at = match self.workload {
             Workload::Deployment { .. } => self.new_pod(),
             Workload::StatefulSet | Workload::ListedSeeds { .. } => {
@@ -51,25 +51,30 @@ impl Orchestrator {
             }
             Workload::Daemons => self.add_daemon_machine(),
         };
-        self.start_replica(at);
+        self.start_replica(at, role);
         at
     }
 
     /// Brings back a replica that has stopped. A Deployment makes a new pod instead. Returns the machine.
-    pub(super) fn recreate(&mut self, at: usize) -> usize {
+    pub(super) fn recreate(&mut self, at: usize, role: Role) -> usize {
         if self.workload.is_deployment() {
-            return self.add_replica();
+            return self.add_replica(role);
         }
-        self.start_replica(at);
+        self.start_replica(at, role);
         at
     }
 
-    fn start_replica(&mut self, at: usize) {
+    /// Returns machines with their roles, before a new pod can take the place of one of them.
+    pub(super) fn with_roles(&self, machines: Vec<usize>) -> Vec<(usize, Role)> {
+        machines.into_iter().map(|at| (at, role(&self.fleet.machines[at]))).collect()
+    }
+
+    fn start_replica(&mut self, at: usize, role: Role) {
         if self.workload == Workload::StatefulSet {
             self.fleet.machines[at].addr = self.pod_address();
         }
         if self.workload != Workload::Daemons {
-            self.fleet.machines[at].file = self.library_file(at);
+            self.install_program(at, role);
         }
 
         self.replicas.push(at);
@@ -79,9 +84,14 @@ impl Orchestrator {
 
     fn add_daemon_machine(&mut self) -> usize {
         let at = self.fleet.machines.len();
+        let mut keys = Map::new();
+        if self.lists_voters {
+            keys.insert("voters".into(), (0..AUTO_VOTER_TARGET).map(name_of).collect());
+        }
+
         let mut file = match self.replicas.first() {
             Some(via) if at >= self.first_replicas => joiner_file(at, *via),
-            _ => founder_file(at, self.first_replicas, &Map::new(), 1),
+            _ => founder_file(at, self.first_replicas, &keys, 1),
         };
         for machine in 0..self.first_replicas.max(at + 1) {
             let (usual, own) = (name_of(machine), self.name_of(machine));
@@ -94,14 +104,35 @@ impl Orchestrator {
         if self.has_colliding_ids { colliding_name_of(machine) } else { name_of(machine) }
     }
 
-    fn add_library_machine(&mut self, name: String, addr: SocketAddr) -> usize {
-        let has_recover_after = self.workload == Workload::Deployment { has_recover_after: true };
+    pub(super) fn add_library_machine(&mut self, name: String, addr: SocketAddr) -> usize {
         let at = self.fleet.add_machine(name, addr, String::new());
-        let machine = &mut self.fleet.machines[at];
-        machine.program =
-            Some(Program::new(LEADER, SYSTEM, &ITEMS, has_recover_after.then_some(RECOVER_AFTER)));
-        machine.has_state_dir = self.workload.has_disks();
+        self.fleet.machines[at].has_state_dir = self.workload.has_disks();
         at
+    }
+
+    pub(super) fn install_program(&mut self, at: usize, role: Role) {
+        let has_recover_after = self.workload == Workload::Deployment { has_recover_after: true };
+        let program = Program::new(role, self.version, has_recover_after.then_some(RECOVER_AFTER));
+        self.fleet.machines[at].program = Some(program);
+        self.fleet.machines[at].file = self.library_file(at);
+    }
+
+    /// Leaves a lost pod in DNS, with its address, until the operator deletes it.
+    pub(super) fn keep_in_dns(&mut self, at: usize) {
+        let addr = self.fleet.machines[at].addr;
+        self.fleet.dns.cancel_removal(addr);
+        self.dead_pods.push(at);
+        if let Some(free) = &mut self.free_addresses {
+            free.retain(|other| *other != addr);
+        }
+    }
+
+    /// Returns the addresses that the seeds of the library have now.
+    pub(super) fn seed_addresses(&self) -> Vec<SocketAddr> {
+        if self.workload.has_pods() {
+            return Vec::from_iter(self.fleet.dns.addresses(self.fleet.now));
+        }
+        (0..self.first_replicas.min(MemberSettings::DEFAULT_EXPECT)).map(address_of).collect()
     }
 
     /// Returns the machine for a pod of a Deployment. Its id follows from its address.
@@ -112,7 +143,7 @@ impl Orchestrator {
     }
 
     /// Returns an address that no pod has. Each zone has a subnet.
-    fn pod_address(&mut self) -> SocketAddr {
+    pub(super) fn pod_address(&mut self) -> SocketAddr {
         if let Some(addr) = self.free_addresses.as_mut().and_then(Vec::pop) {
             return addr;
         }
@@ -132,7 +163,7 @@ impl Orchestrator {
         let expect = self.first_replicas.min(MemberSettings::DEFAULT_EXPECT);
         let seeds = match self.workload.has_pods() {
             true => vec![SERVICE_NAME.to_owned()],
-            false => (0..expect).map(|seed| address_of(seed).to_string()).collect(),
+            false => self.seed_addresses().iter().map(SocketAddr::to_string).collect(),
         };
 
         let machine = &self.fleet.machines[at];
@@ -150,7 +181,8 @@ impl Orchestrator {
     /// Stops these machines at once, and waits until they are off.
     pub(super) fn stop(&mut self, machines: &[usize], stop: Stop) {
         self.replicas.retain(|at| !machines.contains(at));
-        self.judge.may_lose_quorum |= stop == Stop::Kill || self.replicas.is_empty();
+        let has_heir = self.replicas.iter().any(|at| role(&self.fleet.machines[*at]) != Role::Abstainer);
+        self.judge.may_lose_quorum |= stop == Stop::Kill || !has_heir;
         self.excuse_unknown_tokens(machines);
         for at in machines.iter().copied() {
             self.fleet.machines[at].is_gone = true;
@@ -187,6 +219,12 @@ impl Orchestrator {
     pub(super) fn on_exit(&mut self, at: usize, exit: &Exit) {
         if self.terminating.remove(&at) {
             return self.switch_off(at);
+        }
+
+        // One of the two has to stop, and the operator then deletes it.
+        let is_twin = self.twins.is_some_and(|twins| twins.contains(&at));
+        if is_twin && matches!(exit, Exit::Stopped(StopReason::Duplicate(_)) | Exit::StartFailed(_)) {
+            return;
         }
 
         match exit {

@@ -6,20 +6,17 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::Orchestrator;
-use super::draw::{BehindCut, Group, Step, Stop, Workload};
+use super::draw::{Group, Step, Stop, Workload};
+use super::judge::role;
+use crate::base::limits::MAX_SMALL_CONFIG_SERVERS;
 use crate::base::quorum::majority;
-use crate::base::voter_set::{Voter, VoterSet};
-use crate::catalog::Edit;
-use crate::interface::{Alert, NodeInput};
+use crate::base::voter_set::Voter;
+use crate::interface::NodeInput;
 use crate::io::Command;
-use crate::report::hint::{HintStep, StepPrecondition};
-use crate::sim::fleet::files::SYSTEM;
-use crate::sim::fleet::{Disk, Machine, WRITE_TIME};
+use crate::sim::fleet::{Disk, Role};
 
-/// No replica is added to so many.
-const MAX_REPLICAS: usize = 10;
-/// How long somebody waits for the answer to an edit.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// No replica is added to so many, unless the cluster is to be large.
+pub(super) const MAX_REPLICAS: usize = 10;
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -31,13 +28,18 @@ impl Orchestrator {
         match step {
             Step::Rest => self.rest(),
             Step::AddItem { at } => self.add_item(self.select(Group::One(at))[0]),
-            Step::RollingUpdate { stop, surge, pause_ms } => self.update(stop, surge, ms(pause_ms)),
-            Step::ScaleOut { by } => self.scale_out(by),
+            Step::RollingUpdate { stop, surge, pause_ms } => {
+                self.update(self.replicas.clone(), stop, surge, ms(pause_ms))
+            }
+            Step::ScaleOut { by } => {
+                self.add_replicas(by.min(MAX_REPLICAS.saturating_sub(self.replicas.len())), Role::Worker)
+            }
             Step::ScaleToOne => self.scale_to_one(),
             Step::Absence { group, stop, away_ms, spread_ms } => {
                 let group = self.select(group);
                 self.stop(&group, stop);
                 self.run_for(ms(away_ms));
+                self.edit_meanwhile(&self.replicas.clone());
                 self.bring_back(group, ms(spread_ms));
             }
             Step::Maintenance { away_ms } => self.maintain(ms(away_ms)),
@@ -50,30 +52,50 @@ impl Orchestrator {
             Step::StaleDns { ms: delay } => self.fleet.dns.remove_delay = ms(delay),
             Step::EmptyDns { ms: span } => self.fleet.dns.empty_until = self.fleet.now + ms(span),
             Step::ReuseAddresses => drop(self.free_addresses.get_or_insert_default()),
+            Step::RemoveItem { at } => {
+                self.add_item(self.select(Group::One(at + 1))[0]);
+                self.remove_item(self.select(Group::One(at))[0]);
+            }
+            Step::KeepEditing => {
+                self.conditions.keeps_editing = true;
+                (0..3).for_each(|at| self.add_item(self.select(Group::One(at))[0]));
+            }
+            Step::Copy { at, ms: span } => self.copy_behind_cut(self.select(Group::One(at))[0], ms(span)),
+            Step::EditVoters { at, swaps, ms: span } => {
+                self.edit_voters_behind_cut(self.select(Group::One(at))[0], swaps, ms(span));
+            }
+            Step::Reject => self.conditions.rejects = true,
+            Step::KeepDeadPods => self.conditions.keeps_dead_pods = true,
+            Step::AddObservers { count, abstain } => {
+                self.add_replicas(count, if abstain { Role::Abstainer } else { Role::Observer });
+            }
+            Step::Upgrade { surge, pause_ms } => {
+                self.version += 1;
+                self.update(self.replicas.clone(), Stop::Leave, surge, ms(pause_ms));
+            }
+            Step::GrowLarge => {
+                self.add_replicas(
+                    (MAX_SMALL_CONFIG_SERVERS + 2).saturating_sub(self.replicas.len()),
+                    Role::Worker,
+                );
+            }
         }
     }
 
-    fn add_item(&mut self, at: usize) {
-        let (request, item) = self.judge.new_item();
-        let edit = Edit::SetItem { system: SYSTEM.into(), value: item.into(), new: true };
-        self.command(at, request, Command::from_edits(vec![edit], false));
-        self.run_until(ANSWER_TIMEOUT, |orchestrator| orchestrator.judge.is_answered(request));
-    }
-
-    fn command(&mut self, at: usize, request: u64, command: Command) {
+    pub(super) fn command(&mut self, at: usize, request: u64, command: Command) {
         self.fleet.note(Some(at), || format!("$ {command}"));
         self.fleet.feed(at, NodeInput::Command { request, command });
     }
 
     /// Replaces one replica after the other. The rollout stops at one that does not become ready.
-    fn update(&mut self, stop: Stop, surge: bool, pause: Duration) {
+    pub(super) fn update(&mut self, replicas: Vec<usize>, stop: Stop, surge: bool, pause: Duration) {
         // A pod that keeps its name cannot run twice.
         let surge = surge && self.workload.is_deployment();
-        for old in self.replicas.clone() {
+        for (old, role) in self.with_roles(replicas) {
             if !surge {
                 self.stop(&[old], stop);
             }
-            let new = self.recreate(old);
+            let new = self.recreate(old, role);
             if !self.await_ready(&[new]) {
                 return;
             }
@@ -84,16 +106,16 @@ impl Orchestrator {
         }
     }
 
-    fn scale_out(&mut self, by: usize) {
-        let room = MAX_REPLICAS.saturating_sub(self.replicas.len());
-        let added: Vec<_> = (0..by.min(room)).map(|_| self.add_replica()).collect();
+    fn add_replicas(&mut self, count: usize, role: Role) {
+        let added: Vec<_> = (0..count).map(|_| self.add_replica(role)).collect();
         self.await_ready(&added);
     }
 
     fn scale_to_one(&mut self) {
-        let leavers = self.select(Group::All).split_off(1);
+        let mut leavers = self.select(Group::All);
+        let first_worker = leavers.iter().position(|at| role(&self.fleet.machines[*at]) == Role::Worker);
+        let survivor = leavers.remove(first_worker.expect("every step brings the workers back"));
         // A server that cannot store the catalog cannot take over the seats.
-        let survivor = self.select(Group::All)[0];
         self.judge.may_lose_quorum |= self.fleet.machines[survivor].is_disk_full();
         if self.workload == Workload::StatefulSet {
             leavers.iter().rev().for_each(|at| self.stop(&[*at], Stop::Leave));
@@ -103,6 +125,7 @@ impl Orchestrator {
 
         if self.fleet.machines[survivor].node.is_some() {
             self.rest();
+            self.edit_meanwhile(&[survivor]);
         } else {
             self.outcome
                 .excuses
@@ -115,12 +138,12 @@ impl Orchestrator {
     fn bring_back(&mut self, mut machines: Vec<usize>, spread: Duration) {
         machines.shuffle(&mut self.fleet.rng);
         let mut started = Vec::new();
-        for at in machines {
+        for (at, role) in self.with_roles(machines) {
             if self.forced_out.contains(&at) {
                 self.fleet.machines[at].is_gone = false;
                 self.fleet.start(at);
             } else {
-                started.push(self.recreate(at));
+                started.push(self.recreate(at, role));
             }
             let pause = spread.mul_f64(self.fleet.rng.random());
             self.run_for(pause);
@@ -135,7 +158,12 @@ impl Orchestrator {
         }
 
         let mut machines = self.replicas.clone();
-        machines.iter().for_each(|at| self.stop(&[*at], Stop::Leave));
+        for at in machines.iter().copied() {
+            if self.replicas.len() == 1 && self.workload != Workload::Daemons {
+                self.edit_meanwhile(&[at]);
+            }
+            self.stop(&[at], Stop::Leave);
+        }
         self.run_for(away);
 
         let last = machines.split_off(machines.len() - 1);
@@ -153,6 +181,7 @@ impl Orchestrator {
         }
         self.bring_back(machines, Duration::ZERO);
         self.rest();
+        self.edit_meanwhile(&self.replicas.clone());
         self.bring_back(last, Duration::ZERO);
     }
 
@@ -186,51 +215,15 @@ impl Orchestrator {
             self.fleet.machines[*at].disk = Disk::EMPTY;
         }
         self.excuse_lost_edits();
+        if self.conditions.keeps_dead_pods {
+            lost.iter().for_each(|at| self.keep_in_dns(*at));
+        }
 
         if self.workload == Workload::Daemons {
             self.lost.extend(lost);
         } else {
             self.run_for(replaced_after);
             self.bring_back(lost, Duration::ZERO);
-        }
-    }
-
-    fn cut_off(&mut self, mut group: Vec<usize>, span: Duration, behind: BehindCut) {
-        self.fleet.partition(|at| group.contains(&at), false);
-        self.judge.begin_cut();
-        self.judge.may_lose_quorum = true;
-        let reaction = span.mul_f64(self.fleet.rng.random_range(0.0..0.3));
-        self.run_for(reaction);
-
-        match behind {
-            BehindCut::Wait => {}
-            BehindCut::Restart => {
-                self.stop(&group, Stop::Kill);
-                group = group.into_iter().map(|at| self.recreate(at)).collect();
-                self.fleet.partition(|at| group.contains(&at), false);
-            }
-            BehindCut::Replace { .. } => {
-                for at in &group {
-                    self.fleet.dns.remove(self.fleet.machines[*at].addr, self.fleet.now);
-                    self.add_replica();
-                }
-            }
-        }
-        self.run_for(span.saturating_sub(reaction));
-
-        self.fleet.note(None, || "the cut is over".into());
-        self.fleet.heal_network();
-        self.judge.end_cut(self.fleet.now);
-        match behind {
-            BehindCut::Wait | BehindCut::Restart => {}
-            BehindCut::Replace { are_deleted } if are_deleted || self.replicas.len() > MAX_REPLICAS => {
-                self.stop(&group, Stop::Leave);
-            }
-            BehindCut::Replace { .. } => {
-                for at in group {
-                    self.fleet.dns.add(self.fleet.machines[at].addr, self.fleet.now);
-                }
-            }
         }
     }
 
@@ -244,6 +237,7 @@ impl Orchestrator {
         self.fleet.machines[at].disk = disk;
         self.excuse_lost_edits();
         self.run_for(away);
+        self.edit_meanwhile(&self.replicas.clone());
         self.bring_back(vec![at], Duration::ZERO);
     }
 
@@ -266,6 +260,7 @@ impl Orchestrator {
         self.stop(&lost, Stop::Kill);
         self.lost.extend(&lost);
         self.rest();
+        self.edit_meanwhile(&[survivor]);
         self.lost.retain(|at| !lost.contains(at));
 
         // A survivor with a full disk could not store the removal.
@@ -275,111 +270,5 @@ impl Orchestrator {
         let members = informed.members();
         self.forced_out.extend(lost.iter().filter(|at| !members.contains(&machines[**at].name)));
         self.bring_back(lost, Duration::ZERO);
-    }
-
-    /// Does what flip asks for about servers that are gone, if they are.
-    pub(super) fn follow_hint(&mut self) {
-        match self.workload {
-            Workload::Daemons => self.type_hinted_command(),
-            // It needs nobody.
-            Workload::Deployment { has_recover_after: true } => {}
-            Workload::Deployment { .. } | Workload::StatefulSet | Workload::ListedSeeds { .. } => {
-                self.force_quorum()
-            }
-        }
-    }
-
-    /// Calls `force_quorum` on the first member whose log names it, if the voters that it names are gone.
-    fn force_quorum(&mut self) {
-        let machines = &self.fleet.machines;
-        let asking = self.replicas.iter().filter(|at| self.waits_for_gone_voters(&machines[**at]));
-        let Some(&at) = asking.min_by_key(|at| machines[**at].is_disk_full()) else { return };
-
-        self.fleet.note(Some(at), || "$ force_quorum".into());
-        self.fleet.machines[at].last_alert = None;
-        let request = self.judge.new_request();
-        self.fleet.feed(at, NodeInput::ForceQuorum { request });
-    }
-
-    fn waits_for_gone_voters(&self, member: &Machine) -> bool {
-        let Some(Alert::NoQuorum { missing, .. }) = &member.last_alert else { return false };
-        let runs = |voter: &Voter| {
-            let mut running = self.fleet.machines.iter().filter(|machine| machine.node.is_some());
-            running.any(|machine| machine.name == voter.name && machine.disk_id() == voter.disk)
-        };
-
-        let mut voters = member.voter_set().into_iter().flat_map(VoterSet::all_voters);
-        !voters.any(|voter| missing.contains(&voter.name) && runs(voter))
-    }
-
-    /// Makes room on the full disks about which flip complains, because they lack edits or fail a start.
-    pub(super) fn free_disks(&mut self) {
-        for at in self.replicas.iter().copied() {
-            let machine = &mut self.fleet.machines[at];
-            if machine.is_disk_full() && (machine.has_catalog_write_error() || machine.node.is_none()) {
-                machine.write_time = Some(WRITE_TIME);
-                self.fleet.note(Some(at), || "its disk is freed".into());
-                self.outcome
-                    .excuses
-                    .insert("a member with a full disk was needed, and the disk was freed after 60 s");
-            }
-        }
-    }
-
-    /// Counts servers as replicas again whose removal was lost with the last disk that had it.
-    pub(super) fn readmit_forced_out(&mut self) {
-        let machines = &self.fleet.machines;
-        let is_member = |at: &mut usize| {
-            let name = &machines[*at].name;
-            machines[*at].node.is_some()
-                && self.replicas.iter().all(|other| machines[*other].members().contains(name))
-        };
-        let returned: Vec<_> = self.forced_out.extract_if(.., is_member).collect();
-
-        if !returned.is_empty() {
-            self.outcome.excuses.insert("A7 (an edit was lost with its last copy)");
-            self.readmitted.extend(&returned);
-            self.replicas.extend(returned);
-        }
-    }
-
-    /// Undoes that for a server whose removal a snapshot has brought back, once it has noticed.
-    pub(super) fn dismiss_readmitted(&mut self) {
-        for at in self.readmitted.clone() {
-            let machines = &self.fleet.machines;
-            let has_noticed =
-                machines[at].node.as_ref().is_some_and(|node| node.parts.base.members.is_removed());
-            let mut others = self.replicas.iter().filter(|other| **other != at);
-            let is_unlisted = others.all(|other| !machines[*other].members().contains(&machines[at].name));
-
-            if has_noticed && is_unlisted {
-                self.dismiss(at);
-            }
-        }
-    }
-
-    pub(super) fn dismiss(&mut self, at: usize) {
-        self.readmitted.remove(&at);
-        self.replicas.retain(|replica| *replica != at);
-        self.forced_out.push(at);
-    }
-
-    fn type_hinted_command(&mut self) {
-        // A server that was removed by force has stopped for good, even if a snapshot still names it.
-        let stopped = self.forced_out.iter().filter(|at| self.fleet.machines[**at].node.is_none());
-        let gone: Vec<_> = self.lost.iter().chain(stopped).map(|at| &self.fleet.machines[*at].name).collect();
-        let is_gone = |id: &String| gone.contains(&id);
-
-        for at in self.replicas.iter().copied() {
-            for step in self.fleet.machines[at].hints(self.fleet.now).into_iter().flat_map(|hint| hint.steps)
-            {
-                if let HintStep::Type { premise: StepPrecondition::Gone(ids), command, .. } = step
-                    && ids.iter().all(is_gone)
-                {
-                    let request = self.judge.new_request();
-                    return self.command(at, request, command);
-                }
-            }
-        }
     }
 }

@@ -47,7 +47,6 @@ use flip_core::config::{Config, LogLevel, Severity};
 use flip_core::wire::ring::key_id;
 use flip_runtime::environment::Host;
 use flip_runtime::internal::{StartingServer, StateStore};
-use flip_systems::Handle;
 use flip_systems::flip::files::ConfigBundle;
 use flip_systems::flip::{Error, Flip, NodeExit};
 use flip_systems::internal::{children, clock};

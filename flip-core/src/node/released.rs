@@ -305,7 +305,7 @@ mod tests {
         let mut node = Node::new(Arc::new(config), start, Time::from_millis(1));
         while node.poll_output().is_some() {}
 
-        node.parts.base.cx.emit(Alert::NoQuorum { missing: Vec::new() });
+        node.parts.base.cx.emit(Alert::NoQuorum { missing: Vec::new(), listed: Vec::new() });
         node.parts.base.cx.emit(StateWrite::Generation(2));
         assert!(matches!(node.poll_output(), Some(Output::StoreGeneration(2))));
     }

@@ -1,5 +1,6 @@
 //! Changes of the voter set by agreement, with `drop` items on real daemons on loopback.
 
+use std::net::TcpListener;
 use std::time::Duration;
 
 use flip_core::event::ItemState;
@@ -131,4 +132,25 @@ fn a_voter_without_its_disk_grants_nothing_until_the_others_accept_it() {
     // The edit is in effect even if b acknowledges it too late.
     local.command_about(0, &["server", "remove", "c", "--force"]).output().unwrap();
     local.until_all(2, TIMEOUT, |status| status.healthy() && voters(status) == "ab");
+}
+
+#[test]
+#[ignore = "system"]
+fn a_force_names_the_silent_seeds_and_works_without_them() {
+    // The kernel accepts connections there, and nobody answers.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let seed = silent.local_addr().unwrap().to_string();
+    let mut local = founders_with(&[("join", json!([seed]))]);
+    (1..3).for_each(|n| local.kill(n).unwrap());
+    until(&local, 0, |status| status.hints.concat().contains("flip server remove b c --force"));
+
+    let refused = local.command_about(0, &["server", "remove", "b", "c", "--force"]).output().unwrap();
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && said.contains(&seed) && said.contains("--without-seeds"), "{said}");
+    assert_eq!(voters(&until(&local, 0, |_| true)), "abc");
+
+    ask(&local, 0, &["server", "remove", "b", "c", "--force", "--without-seeds"]);
+    until(&local, 0, |status| {
+        voters(status) == "a" && status.items.iter().all(|item| item.holders.len() == 1)
+    });
 }

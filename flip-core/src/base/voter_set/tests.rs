@@ -77,8 +77,9 @@ fn of_two_foundings_exactly_one_prevails() {
     let unrelated = ClusterFounding::new(5, 150, None);
     // The winner and whether it has a quorum, the loser and whether it has one.
     let table = [
-        (forced, false, first, true),
-        (forced_again, false, first, true),
+        (forced, true, first, true),
+        (forced_again, false, first, false),
+        (first, true, forced, false),
         (unrelated, true, first, false),
         (first, true, unrelated, true),
         (first, false, unrelated, false),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::interface::{Alert, RecoveryCause};
+use crate::interface::{Alert, NodeInput, RecoveryCause};
 use crate::testing::cluster::{MemberOptions, SECOND, TestCluster};
 
 const RECOVER_AFTER: Duration = Duration::from_secs(10);
@@ -52,6 +52,7 @@ fn a_forgotten_member_returns() {
     cluster.run_until(is_united);
     assert_eq!(cluster.voter_set(2).map(|set| set.founding), Some(founding));
     assert!(cluster.effects.overlaps.is_empty(), "{:?}", cluster.effects.overlaps);
+    assert_eq!(cluster.stops, []);
 }
 
 #[test]
@@ -132,4 +133,72 @@ fn recover_after_counts_from_when_dns_drops_the_voters() {
     assert!(cluster.now.since(dropped_at) >= RECOVER_AFTER);
     assert_eq!(recoveries(&cluster), [(0, RecoveryCause::Unlisted)]);
     assert!(highest_token(&cluster) > token);
+}
+
+/// Returns a member whose two other voters are off, and whose DNS name lists four more addresses.
+fn with_silent_seeds() -> TestCluster {
+    let (mut cluster, _) = three_members(None);
+    cluster.list_in_dns(&[0, 1, 2, 3, 4, 5, 6]);
+    (1..3).for_each(|at| cluster.power_off(at));
+    cluster
+}
+
+#[test]
+fn a_force_is_refused_while_most_seeds_are_silent_unless_the_operator_vouches() {
+    let mut cluster = with_silent_seeds();
+    cluster.run(10 * SECOND);
+
+    let why = cluster.force_quorum(0).expect_err("the cluster may run at the silent addresses");
+    assert!(why.contains("force_quorum_without_seeds") && why.matches(":2200").count() == 4, "{why}");
+    assert_eq!(recoveries(&cluster), []);
+
+    cluster.feed(0, NodeInput::VouchForSeeds);
+    cluster.force_quorum(0).expect("the seeds are down");
+    assert_eq!(cluster.voters(0), "a");
+}
+
+#[test]
+fn a_force_right_after_the_loss_returns_only_when_it_has_worked() {
+    let (mut cluster, _) = three_members(None);
+    (1..3).for_each(|at| cluster.power_off(at));
+
+    cluster.force_quorum(0).expect("the voters are gone");
+    assert_eq!(cluster.voters(0), "a");
+}
+
+#[test]
+fn recover_after_ignores_a_silent_minority() {
+    let options = MemberOptions { recover_after: Some(RECOVER_AFTER), ..MemberOptions::by_dns(3) };
+    let mut cluster = TestCluster::members(1, &options);
+    (1..3).for_each(|at| cluster.power_off(at));
+    cluster.list_in_dns(&[0]);
+    cluster.run(RECOVER_AFTER / 2);
+
+    // Of two new pods, only one starts.
+    cluster.list_in_dns(&[0, 3, 4]);
+    cluster.add_member(&options);
+    cluster.run_until(|cluster| cluster.holders() == [0]);
+    assert_eq!(recoveries(&cluster), [(0, RecoveryCause::Unlisted)]);
+}
+
+#[test]
+fn a_cluster_with_a_majority_does_not_yield_to_a_forced_one_without() {
+    let (mut cluster, _) = three_members(None);
+    let founding = cluster.voter_set(1).expect("a set").founding;
+    cluster.cut_off(&[0]);
+    cluster.force_quorum(0).expect("the others are voters");
+
+    // The forced cluster gets a second voter, and loses it.
+    cluster.list_in_dns(&[0]);
+    let second = cluster.add_member(&MemberOptions::by_dns(3));
+    cluster.cut_off(&[0, second]);
+    cluster.run_until(|cluster| cluster.voters(0) == "ad");
+    cluster.power_off(second);
+    cluster.run(10 * SECOND);
+
+    cluster.heal();
+    cluster.list_in_dns(&[0, 1, 2]);
+    cluster.run_until(|cluster| cluster.voter_set(0).is_some_and(|set| set.founding == founding));
+    assert_eq!(cluster.voter_set(1).map(|set| set.founding), Some(founding));
+    assert_eq!(cluster.holders_of("job").len(), 1);
 }

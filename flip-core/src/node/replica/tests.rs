@@ -656,7 +656,7 @@ fn every_page_of_a_large_catalog_can_be_read() {
     let mut question = CatalogExchange::question(&Catalog::default(), None);
     loop {
         let mut body = Vec::new();
-        Message::Exchange(replica.build_page(&question)).encode(&mut body);
+        Message::Exchange(replica.build_page(&question, 0)).encode(&mut body);
         let read = decode_all(&body).expect("it can be read").pop();
         let Some(Message::Exchange(page)) = read else { panic!("{read:?}") };
         (got, pages) = (got + page.entries.len(), pages + 1);

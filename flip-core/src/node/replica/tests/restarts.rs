@@ -52,7 +52,7 @@ fn a_server_that_lost_an_entry_reports_which_one() {
     }
     cluster.run(SECOND * 5);
     let mut damaged = cluster.node(0).catalog().expect("it has one").clone();
-    damaged.purge(&CatalogKey::Item("job".into(), "kept".into()));
+    damaged.purge(&CatalogKey::Item("job".into(), "kept".into()), 0);
     cluster.power_off(0);
     cluster.hosts[0].disk.set_catalog(&damaged);
     cluster.start(0);

@@ -138,12 +138,13 @@
 //! | the program blocks its runtime | nothing moves, because flip has a thread of its own; with `Builder::watchdog`, all items do |
 //! | a voter leaves or dies | another member gets its vote within seconds |
 //! | **most voters die at once** | nobody holds a lease, and the others report `Change::Isolated`; see below |
-//! | two clusters with one name and secret meet | they become one within 10 s, with the items of both; handlers with a lower token start again |
+//! | two clusters with one name and secret meet | they become one within 10 s, with the additions and removals of both; handlers with a lower token start again |
 //! | a member declares another number of shards | it gets `ErrorKind::Conflict`, and serves none; see `SystemBuilder::replaces` |
 //! | a process has another secret | `join` waits, and logs why; see `Builder::also_accept` |
 //!
-//! A cluster has three voters, or five once it has five members. So three members survive one death
-//! at a time, and five survive two. The voters are spread over the zones that `Builder::zone`
+//! A cluster has three voters, or five once five members serve. So three members survive one death at
+//! a time, and five survive two. Members that only observe vote only to make up three, and those with
+//! `Builder::votes(false)` never do. The voters are spread over the zones that `Builder::zone`
 //! names, or else over subnets. Without `state_dir`, a cluster whose members all stop begins anew:
 //! it has forgotten added items, and its tokens grow only if the wall clock has.
 //!
@@ -154,9 +155,9 @@
 //! | way out | two holders, if |
 //! | --- | --- |
 //! | All voters return under their ids, or a majority with its `state_dir`. | never |
-//! | Your program calls `Cluster::force_quorum` on one member. | the missing voters still run on the other side of a partition |
-//! | With `Builder::recover_after`, the seeds' DNS name has not listed them for that long, and every address that it does list agrees. | they still run on the other side of a partition, and DNS has dropped them, as it does for pods that are not ready |
-//! | All members have left in order, and two return before the last one, whose host reports a closed port for 15 s. | that one then starts while it is cut off from them |
+//! | Your program calls `Cluster::force_quorum` on one member. It fails while most other seeds are silent, and names them. If they are down, call `force_quorum_without_seeds`. | the missing voters still run on the other side of a partition |
+//! | With `Builder::recover_after`, the seeds' DNS name has not listed them for that long, and the addresses that it does list agree. While it lists dead pods that may have votes, the log asks you to delete them. | they still run on the other side of a partition, and DNS has dropped them, as it does for pods that are not ready |
+//! | All members have left in order, and two return before the last one, whose host resets connections to its port for 15 s. | that one then starts while it is cut off from them |
 //!
 //! If the host of that last member is off, the others cannot tell that from a partition, and wait
 //! for it or for `force_quorum`.

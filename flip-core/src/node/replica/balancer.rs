@@ -67,8 +67,9 @@ impl ReplicaManager {
 
         // Plan only from a config that shows the whole catalog, and from a reliable picture of
         // which servers are up. Until then, try again after the next delay.
-        let has_reliable_view =
-            base.members.has_quorum && replica.catalog.is_complete() && !base.members.is_in_startup_grace(cx);
+        // After a bootstrap, the first lease may begin within the startup grace.
+        let knows_members = !base.members.is_in_startup_grace(cx) || base.members.view.all_up();
+        let has_reliable_view = base.members.has_quorum && replica.catalog.is_complete() && knows_members;
         if !replica.is_applied() || !has_reliable_view || items.table.is_placement_pending {
             return self.schedule_balancing(base);
         }

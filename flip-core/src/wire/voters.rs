@@ -58,6 +58,9 @@ pub(crate) enum VoterMessage {
     MinToken(u64),
     /// Follows each status of a member that refuses to vote (V12).
     Abstention,
+    /// The sender has given up this set in a split brain within its founding (V18). The set that it
+    /// follows now would look like an ordinary successor.
+    Yielded(VoterSet),
 }
 
 /// A voter's answer to a proposed fencing token (rule V11).

@@ -113,7 +113,10 @@ impl Membership {
         let voters = of_older().filter(|(server, _)| cx.config.voters.contains(server));
         let is_too_early = self.is_in_startup_grace(cx) && voters.count() < cx.config.quorum;
 
-        if !is_too_early && !self.is_accepted_since(cx.now - DUPLICATE_ID_WINDOW) {
+        // The winner of a contest may be cut off while the last reports of the loser still count.
+        let recently = cx.now - DUPLICATE_ID_WINDOW;
+        let since = self.duplicates.contest.as_ref().map_or(recently, |contest| contest.since.min(recently));
+        if !is_too_early && !self.is_accepted_since(since) {
             self.yield_to(cx, other);
         }
     }

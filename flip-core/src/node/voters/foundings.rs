@@ -21,7 +21,7 @@ use crate::interface::Alert;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::rules::voters::split_brain::Side;
-use crate::wire::voters::VoterSource;
+use crate::wire::voters::{VoterMessage, VoterSource};
 
 /// How long this node believes another member's report that a set has a majority.
 const REPORTED_MAJORITY_TTL: Duration = Duration::from_secs(3);
@@ -88,6 +88,9 @@ impl VoterAgreement {
         if is_same_founding {
             if is_split_brain && is_library {
                 replica.note_yielded(None);
+                for server in base.members.up_others(&base.cx) {
+                    base.cx.send_to_voter(server, &VoterMessage::Yielded(own.clone()));
+                }
             }
         } else if is_split_brain || is_library {
             replica.note_yielded(Some(own.founding.id));
@@ -99,6 +102,13 @@ impl VoterAgreement {
             // This node goes back to a number that it has passed already. So it has voted in
             // sets that the others never had, and must not count as the same voter.
             self.replace_disk(base);
+        }
+    }
+
+    /// Handles a member's word that the side with this set has lost a split brain.
+    pub(super) fn on_yielded(&self, replica: &mut ReplicaManager, lost: &VoterSet) {
+        if self.set().is_some_and(|own| own.id() == lost.id() && own.voters == lost.voters) {
+            replica.note_yielded(None);
         }
     }
 

@@ -286,6 +286,7 @@ impl VoterAgreement {
             VoterMessage::TokenVote(vote) => base.leases.on_token_vote(&mut base.cx, from, &vote),
             // Another cluster has merged with this one, and may have used the tokens below this.
             VoterMessage::MinToken(token) => self.on_min_token(base, replica, token),
+            VoterMessage::Yielded(set) => self.on_yielded(replica, &set),
             VoterMessage::Abstention => self.on_abstention(base, replica, from),
             VoterMessage::Renew(set, disk, renewal) => {
                 if self.may_grant(base, replica, from, set, disk) {

@@ -19,6 +19,7 @@ pub(super) const DECLARATION_REQUEST: u64 = 1 << 32;
 
 pub(in crate::sim) struct Program {
     pub(in crate::sim) role: Role,
+    pub(in crate::sim) version: usize,
     systems: Vec<ProgramSystem>,
     /// How many of the systems this process has declared.
     declared: usize,
@@ -74,6 +75,7 @@ impl Program {
 
         Self {
             role,
+            version,
             systems,
             declared: 0,
             options: MemberOptions {

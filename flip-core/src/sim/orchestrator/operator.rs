@@ -5,7 +5,7 @@ use super::draw::Workload;
 use crate::base::voter_set::{Voter, VoterSet};
 use crate::interface::{Alert, NodeInput};
 use crate::report::hint::{HintStep, StepPrecondition};
-use crate::sim::fleet::{Machine, WRITE_TIME};
+use crate::sim::fleet::WRITE_TIME;
 
 impl Orchestrator {
     /// Does what flip asks for about servers that are gone, if they are.
@@ -23,7 +23,7 @@ impl Orchestrator {
     /// Calls `force_quorum` on the first member whose log names it, if the voters that it names are gone.
     fn force_quorum(&mut self) {
         let machines = &self.fleet.machines;
-        let asking = self.replicas.iter().filter(|at| self.waits_for_gone_voters(&machines[**at]));
+        let asking = self.replicas.iter().filter(|at| self.waits_for_gone_voters(**at));
         let Some(&at) = asking.min_by_key(|at| machines[**at].is_disk_full()) else { return };
 
         self.fleet.note(Some(at), || "$ force_quorum".into());
@@ -32,11 +32,17 @@ impl Orchestrator {
         self.fleet.feed(at, NodeInput::ForceQuorum { request });
     }
 
-    fn waits_for_gone_voters(&self, member: &Machine) -> bool {
+    fn waits_for_gone_voters(&self, at: usize) -> bool {
+        let member = &self.fleet.machines[at];
         let Some(Alert::NoQuorum { missing, .. }) = &member.last_alert else { return false };
+        // A new process under a voter's id is no longer that voter, but only if the member has heard it can the
+        // operator tell.
         let runs = |voter: &Voter| {
-            let mut running = self.fleet.machines.iter().filter(|machine| machine.node.is_some());
-            running.any(|machine| machine.name == voter.name && machine.disk_id() == voter.disk)
+            self.fleet.running().into_iter().any(|other| {
+                let machine = &self.fleet.machines[other];
+                let is_hidden = self.fleet.network.cuts.contains(&(at, other));
+                machine.name == voter.name && (machine.disk_id() == voter.disk || is_hidden)
+            })
         };
 
         let mut voters = member.voter_set().into_iter().flat_map(VoterSet::all_voters);

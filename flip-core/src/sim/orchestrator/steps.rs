@@ -70,7 +70,8 @@ impl Orchestrator {
                 self.add_replicas(count, if abstain { Role::Abstainer } else { Role::Observer });
             }
             Step::Upgrade { surge, pause_ms } => {
-                self.version += 1;
+                // A version can only replace one that has been rolled out.
+                self.version += usize::from(self.is_version_rolled_out());
                 self.update(self.replicas.clone(), Stop::Leave, surge, ms(pause_ms));
             }
             Step::GrowLarge => {
@@ -104,6 +105,13 @@ impl Orchestrator {
             }
             self.run_for(pause);
         }
+    }
+
+    fn is_version_rolled_out(&self) -> bool {
+        self.replicas.iter().map(|at| &self.fleet.machines[*at]).all(|machine| {
+            machine.is_ready()
+                && machine.program.as_ref().is_some_and(|program| program.version == self.version)
+        })
     }
 
     fn add_replicas(&mut self, count: usize, role: Role) {

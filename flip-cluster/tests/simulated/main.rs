@@ -7,6 +7,7 @@ mod health;
 mod members;
 mod one_cluster;
 mod scale;
+mod seats;
 mod secrets;
 mod shards;
 #[path = "../support/mod.rs"]

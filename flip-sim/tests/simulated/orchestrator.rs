@@ -79,6 +79,41 @@ fn a_deployment_that_loses_most_voters_recovers_by_dns_or_by_force() {
 }
 
 #[test]
+fn dead_pods_in_dns_block_a_recovery_until_those_that_the_log_names_are_deleted() {
+    let loss = Step::Loss { group: Group::Seeds, replaced_after_ms: 1000 };
+    let timeline = run(Workload::Deployment { has_recover_after: true }, 5, &[Step::KeepDeadPods, loss]);
+
+    let [deleted, recovered] = ["is deleted", "absent from DNS"].map(|line| timeline.find(line));
+    assert!(deleted.is_some() && deleted < recovered, "{timeline}");
+}
+
+#[test]
+fn of_a_voter_and_its_copy_one_stops_after_the_heal() {
+    let timeline = run(Workload::StatefulSet, 3, &[Step::Copy { at: 0, ms: 20_000 }]);
+
+    let (_, after_heal) = timeline.split_once("the cut is over").expect("the cut ends");
+    assert_eq!(after_heal.matches("Duplicate").count(), 1, "{timeline}");
+}
+
+#[test]
+fn a_start_with_more_or_other_voters_forces_nothing() {
+    for swaps in [false, true] {
+        let steps = vec![(Step::Rest, 0), (Step::EditVoters { at: 2, swaps, ms: 30_000 }, 0)];
+        let plan = OrchestratorPlan { lists_voters: true, ..plan(Workload::Daemons, 5) };
+        let outcome = OrchestratorCase { plan, steps }.run(true);
+
+        let timeline = outcome.timeline.join("\n");
+        assert!(outcome.violations.is_empty() && timeline.contains("the cut is over"), "{timeline}");
+    }
+}
+
+#[test]
+fn edits_on_both_sides_of_a_recovery_outlast_the_merge() {
+    let steps = [Step::KeepEditing, Step::Maintenance { away_ms: 1000 }];
+    run(Workload::StatefulSet, 3, &steps);
+}
+
+#[test]
 fn a_dead_address_in_dns_does_not_block_a_first_start() {
     let stop_all = Step::Absence { group: Group::All, stop: Stop::Kill, away_ms: 0, spread_ms: 0 };
     let steps = [Step::StaleDns { ms: 3_600_000 }, stop_all, Step::ScaleOut { by: 1 }];
@@ -155,6 +190,15 @@ fn seeds_that_have_failed_keep_all_promises() {
         927_041, 945_030,
     ] {
         let outcome = draw_as_released(seed).run(false);
+        assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
+    }
+}
+
+/// Each has found a fault in the return of a server, its seat, or the contest with its copy.
+#[test]
+fn seeds_with_all_kinds_that_have_failed_keep_all_promises() {
+    for seed in [2_000_264, 2_000_354, 2_000_450, 2_003_114, 2_004_546] {
+        let outcome = OrchestratorCase::draw(seed, &[]).run(false);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
     }
 }

@@ -54,7 +54,8 @@ const FOLDERS: [Folder; 10] = [
         package: "flip-core",
         path: &["rules"],
         layers: &[
-            "ballot facts federation host join lan lease loss member_fact supervise swim timer view voters",
+            "ballot facts federation host lan lease loss member_fact supervise swim timer view voters",
+            "join",
         ],
     },
     Folder {

@@ -1,0 +1,48 @@
+//! The members that serve and stay are the voters.
+
+use tokio::time::sleep;
+
+use crate::support::{Judge, join_all, member, network, secs, until};
+
+#[tokio::test(start_paused = true)]
+async fn observers_give_their_votes_to_workers_and_take_no_items_with_them() {
+    let (net, judge) = (network(1), Judge::default());
+    let gateways = join_all((1..=4).map(|n| member(&net, n))).await;
+    for gateway in &gateways {
+        gateway.system("carts").shards(12).observe().await.unwrap();
+    }
+    let workers = join_all((5..=7).map(|n| member(&net, n))).await;
+    let _systems = judge.shards_on_all(&workers, 12).await;
+    judge.until_even(12, 3).await;
+    sleep(secs(20)).await;
+
+    let starts = judge.starts();
+    drop(gateways);
+    sleep(secs(20)).await;
+    assert_eq!((judge.served(), judge.starts()), (12, starts));
+    assert_eq!(workers[0].health().voters_up, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_that_refuse_to_vote_give_up_the_votes_of_the_bootstrap() {
+    let (net, judge) = (network(1), Judge::default());
+    let mut clusters = join_all((1..=5).map(|n| member(&net, n).votes(n == 1))).await;
+    let _system = judge.shards(&clusters[0], 4).await;
+    until(secs(30), "one voter", || clusters[0].health().voters == 1).await;
+    sleep(secs(10)).await;
+
+    clusters.truncate(1);
+    sleep(secs(20)).await;
+    assert_eq!(judge.served(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_without_a_state_dir_takes_its_seat_with_it() {
+    let (net, judge) = (network(1), Judge::default());
+    let mut clusters = join_all((1..=3).map(|n| member(&net, n))).await;
+    let _systems = judge.shards_on_all(&clusters, 6).await;
+    judge.until_even(6, 3).await;
+
+    clusters.pop().unwrap().leave().await.unwrap();
+    until(secs(1), "two voters", || clusters[0].health().voters == 2).await;
+}

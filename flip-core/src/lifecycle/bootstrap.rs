@@ -32,6 +32,9 @@ use crate::config::JoinConfig;
 use crate::rules::join::{Bootstrap, BootstrapStep, Joiner};
 use crate::rules::voters::gate::DEAD_SEED_TIMEOUT;
 
+/// DNS counts as late if it has not listed this server for so long.
+const MAX_DNS_DELAY: Duration = Duration::from_secs(2);
+
 pub(super) struct BootstrapRounds {
     /// The rules, which decide each next step.
     bootstrap: Bootstrap<'static>,
@@ -44,6 +47,7 @@ pub(super) struct BootstrapRounds {
     lacks_founders_since: Option<Time>,
     /// The time of the first input, before which the driver has bound this server's port.
     bound_at: Option<Time>,
+    is_dns_late: bool,
     state: State,
 }
 
@@ -78,6 +82,7 @@ impl BootstrapRounds {
             silent_since: BTreeMap::new(),
             lacks_founders_since: None,
             bound_at: None,
+            is_dns_late: false,
             state: State::Pausing(cx.now),
         }
     }
@@ -90,8 +95,11 @@ impl BootstrapRounds {
     /// Returns since when this server has had its port, if `catalog` is that of a cluster which it
     /// has voted for and is a founder of. Only the first founder starts by itself: the others learn
     /// of the choice by joining it.
+    ///
+    /// DNS that was late for this server may be late for the members of an existing cluster too. The
+    /// node then needs its whole quarantine to find them, so this returns none.
     pub(super) fn founder_since(&self, catalog: &Catalog) -> Option<Time> {
-        self.bound_at.filter(|_| self.bootstrap.is_founder_of(catalog))
+        self.bound_at.filter(|_| !self.is_dns_late && self.bootstrap.is_founder_of(catalog))
     }
 
     /// Returns when the listening ends, if it still lasts.
@@ -181,6 +189,10 @@ impl BootstrapRounds {
         cx: &mut Context,
         result: Result<Vec<SocketAddr>, String>,
     ) -> Option<JoinResult> {
+        let own_addr = self.bootstrap.file().config.my().addr;
+        let is_listed = result.as_ref().is_ok_and(|seeds| seeds.contains(&own_addr));
+        self.is_dns_late |= !is_listed && self.bound_at.is_some_and(|at| cx.now.since(at) >= MAX_DNS_DELAY);
+
         match result {
             Ok(seeds) => self.query_seeds(cx, &seeds),
             Err(why) => self.carry_out(cx, BootstrapStep::Wait(why)),

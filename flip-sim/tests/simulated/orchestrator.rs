@@ -197,7 +197,7 @@ fn seeds_that_have_failed_keep_all_promises() {
 /// Each has found a fault in the return of a server, its seat, or the contest with its copy.
 #[test]
 fn seeds_with_all_kinds_that_have_failed_keep_all_promises() {
-    for seed in [2_000_264, 2_000_354, 2_000_450, 2_003_114, 2_004_546] {
+    for seed in [2_000_264, 2_000_354, 2_000_450, 2_003_114, 2_004_546, 2_006_338] {
         let outcome = OrchestratorCase::draw(seed, &[]).run(false);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
     }

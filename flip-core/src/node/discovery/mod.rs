@@ -158,6 +158,7 @@ impl Discovery {
 
         let mut polled = self.gate.advance_recovery(parts);
         let mut greeted = self.addresses_to_greet(parts);
+        greeted.extend(prover_to_greet(parts));
         greeted.retain(|addr| !polled.contains(addr));
         self.poll_all(parts, &mut polled);
 
@@ -207,10 +208,6 @@ impl Discovery {
             addresses.push(cx.addr_of(voter));
         }
 
-        if parts.replica.may_rejoin(cx) {
-            addresses.extend(members.prover_of_removal(cx).map(|server| cx.addr_of(server)));
-        }
-
         // A node that has yielded needs the winning cluster's catalog. All voters may lack that
         // catalog too, so some other peer is asked as well.
         if parts.replica.has_yielded()
@@ -219,6 +216,13 @@ impl Discovery {
             addresses.push(cx.addr_of(peer));
         }
         addresses
+    }
+
+    /// Greets the member that has just shown this server's removal, without waiting for a round.
+    pub(crate) fn greet_prover(&mut self, parts: &mut ClusterParts<'_>) {
+        if let Some(prover) = prover_to_greet(parts).filter(|_| may_merge(parts)) {
+            self.greet(parts, prover);
+        }
     }
 
     fn greet(&mut self, parts: &mut ClusterParts<'_>, to: SocketAddr) {
@@ -380,6 +384,13 @@ impl Discovery {
         }
         true
     }
+}
+
+/// Returns the member that has shown this server's removal, if its reply may begin a rejoin.
+fn prover_to_greet(parts: &ClusterParts<'_>) -> Option<SocketAddr> {
+    let LowerLayers { cx, members, .. } = &*parts.base;
+    let prover = members.prover_of_removal(cx).filter(|_| parts.replica.may_rejoin(cx))?;
+    Some(cx.addr_of(prover))
 }
 
 /// Returns whether this node looks for other clusters. It does not while it leaves, or while it

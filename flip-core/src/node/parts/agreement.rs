@@ -35,6 +35,9 @@ impl NodeParts {
         let Some(step) = base.members.take_winner_step(base.cx.now) else { return };
         base.leases.voter_set_changed(&base.cx.config, base.cx.now);
 
+        // The copy may have written its own address into the catalog.
+        base.members.removal.address_changed = true;
+
         if step == WinnerStep::End
             && let Some(voters) = voters
             && let Some(set) = voters.set().cloned()

@@ -10,6 +10,7 @@
 use crate::base::limits;
 use crate::interface::NodeOutput;
 use crate::node::channel::admission::OpenedPacket;
+use crate::node::discovery::Discovery;
 use crate::node::items::base::LowerLayers;
 use crate::node::parts::NodeParts;
 use crate::wire::join::JOIN_MAGIC;
@@ -87,6 +88,7 @@ impl NodeParts {
         let LowerLayers { cx, members, .. } = &mut self.base;
         if let Some((by, page)) = members.on_removal_response(cx, frame) {
             self.replica.on_removal_page(&mut self.base, by, &page);
+            self.with_discovery(Discovery::greet_prover);
         }
         self.replica.on_errand_response(&mut self.base, frame);
     }

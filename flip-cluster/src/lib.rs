@@ -46,7 +46,7 @@
 //! ```
 //!
 //! `join` waits until two of the three seeds run. flip logs through `tracing`, so a subscriber shows why it
-//! waits. A new cluster grants its first leases some seconds later. On a laptop, `Cluster::local`
+//! waits. A new cluster grants its first leases about 2 s later. On a laptop, `Cluster::local`
 //! starts a cluster of one process, which leads at once.
 //!
 //! ## A leader

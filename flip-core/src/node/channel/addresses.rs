@@ -54,8 +54,8 @@ struct ObservedAddress {
 impl PeerAddresses {
     /// Switches to another config, in which `to` gives each server's new position. A server that
     /// `is_heard` evidently listens at its current address, so that address stays in use even if
-    /// the new config has another one. All other servers are looked for at their configured
-    /// address.
+    /// the new config has another one. A silent server is looked for where it was found, unless the
+    /// config has got a new address for it, or gives that address to another server.
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
@@ -65,7 +65,7 @@ impl PeerAddresses {
     ) {
         let previous = std::mem::take(&mut self.observed);
         for server in 0..old.servers.len() {
-            if server == old.me || !is_heard(server) {
+            if server == old.me {
                 continue;
             }
             let Some(new_index) = to.server(server) else { continue };
@@ -74,6 +74,11 @@ impl PeerAddresses {
             let new_configured = new.servers[new_index].addr;
             let addr = previous.get(&server).map_or(old_configured, |observed| observed.addr);
             if addr == new_configured || addr.ip().is_unspecified() {
+                continue;
+            }
+            // A server with a full disk cannot write its address into the config.
+            let is_last_word = old_configured == new_configured && new.servers.with_addr(addr).is_none();
+            if !is_heard(server) && !is_last_word {
                 continue;
             }
 

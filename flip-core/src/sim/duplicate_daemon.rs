@@ -48,8 +48,8 @@ pub(super) struct SimDuplicateDaemon {
     node: Option<Box<Node>>,
     /// True once somebody has reported that there are two, and where.
     reported: bool,
-    /// True once a server that had lost contact with the first one has taken it for that one. It does
-    /// not yield then, whatever other servers tell it.
+    /// True once a server that had lost contact with the first one has taken it for that one. The
+    /// order of their addresses then decides which of the two yields.
     accepted: bool,
     /// True if the first one had seen a quorum. If not, it counts as the newer one.
     was_first_known: bool,
@@ -365,14 +365,17 @@ impl SimWorld {
     }
 
     /// A4: the daemon of a host is refused only for one that is older. That is so if it was restarted
-    /// while a second one ran, or has been cut off since its start.
+    /// while a second one ran, or has been cut off since its start. If some server has accepted the second
+    /// one, the lower address stays (X8).
     pub(super) fn refuse_first(&mut self, index: usize, other: SocketAddr) {
         self.note(Some(index), || format!("is refused: {other} has its id"));
         let started = self.checker.runs_since(index).unwrap_or(self.now);
         let ran_then = |second: &SimDuplicateDaemon| {
             (second.since <= started || !second.was_first_known) && second.was_heard(started)
         };
-        if !self.seconds_of(index).any(|second| second.addr == other && ran_then(second)) {
+        let has_won = |second: &SimDuplicateDaemon| second.accepted && second.addr < self.hosts[index].addr;
+        if !self.seconds_of(index).any(|second| second.addr == other && (ran_then(second) || has_won(second)))
+        {
             self.broken("A4", format!("n{index}, which was there first, is refused"));
         }
         self.ended(index);

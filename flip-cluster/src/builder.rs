@@ -190,8 +190,8 @@ impl Builder {
     /// Use it for members that may all fail at once, such as those on spot instances. The cluster
     /// then loses its quorum if all other members stop without a [state dir](Self::state_dir).
     ///
-    /// By default, up to five members that [run](Cluster::run) a system vote. Members that only
-    /// observe vote while there are fewer than three of those.
+    /// By default, up to five members that [run](crate::SystemBuilder::run) a system vote. Members
+    /// that only observe vote while there are fewer than three of those.
     pub const fn votes(mut self, votes: bool) -> Self {
         self.0.abstains = !votes;
         self

@@ -2,7 +2,6 @@
 
 use super::Orchestrator;
 use super::draw::Workload;
-use crate::base::voter_set::{Voter, VoterSet};
 use crate::interface::{Alert, NodeInput};
 use crate::report::hint::{HintStep, StepPrecondition};
 use crate::sim::fleet::WRITE_TIME;
@@ -37,16 +36,12 @@ impl Orchestrator {
         let Some(Alert::NoQuorum { missing, .. }) = &member.last_alert else { return false };
         // A new process under a voter's id is no longer that voter, but only if the member has heard it can the
         // operator tell.
-        let runs = |voter: &Voter| {
-            self.fleet.running().into_iter().any(|other| {
-                let machine = &self.fleet.machines[other];
-                let is_hidden = self.fleet.network.cuts.contains(&(at, other));
-                machine.name == voter.name && (machine.disk_id() == voter.disk || is_hidden)
-            })
-        };
-
-        let mut voters = member.voter_set().into_iter().flat_map(VoterSet::all_voters);
-        !voters.any(|voter| missing.contains(&voter.name) && runs(voter))
+        let disk_of = |name: &str| member.voter_set()?.all_voters().find(|voter| voter.name == name)?.disk;
+        !self.fleet.running().into_iter().any(|other| {
+            let machine = &self.fleet.machines[other];
+            let is_hidden = self.fleet.network.cuts.contains(&(at, other));
+            missing.contains(&machine.name) && (is_hidden || machine.disk_id() == disk_of(&machine.name))
+        })
     }
 
     /// Deletes the dead pods whose addresses some log names. Returns true if there are any.

@@ -179,6 +179,10 @@ impl Orchestrator {
             self.outcome.excuses.insert("daemons stopped before new ones had seats, and all had to return");
             return self.bring_back([machines, last].concat(), Duration::ZERO);
         }
+        // Observers alone can serve nothing, so there is no rest to wait for.
+        if machines.iter().all(|at| role(&self.fleet.machines[*at]) != Role::Worker) {
+            return self.bring_back([machines, last].concat(), Duration::ZERO);
+        }
         // A first start waits for all expected seeds. With fewer, there could be two clusters.
         if self.fleet.machines.iter().all(|machine| machine.disk.voter_state().is_none()) {
             self.outcome.excuses.insert("all replicas stopped before the bootstrap, and all had to return");

@@ -72,7 +72,7 @@ pub(crate) struct TestCluster {
     pub(crate) responses: BTreeMap<u64, Result<String, String>>,
 
     last_request: u64,
-    /// What the hosts have begun, in the order in which it ends.
+    /// The work that the hosts have begun, in the order in which it ends.
     pending: VecDeque<(Time, usize, Pending)>,
     /// The reply to the stream that is being handled.
     reply: Option<Vec<u8>>,

@@ -27,7 +27,7 @@ use crate::wire::message::DuplicateNotice;
 /// by a member that has just started.
 const CONTEST_PERIOD: Duration = Duration::from_secs(2);
 
-/// What the members have reported of another process with this server's id.
+/// The members' reports of another process with this server's id.
 #[derive(Default)]
 pub(super) struct Duplicates {
     /// By the member that has sent it.

@@ -51,13 +51,13 @@ pub(super) struct Readmission {
     last_refusal: Option<String>,
 }
 
-/// Whose catalog this server has.
+/// The cluster to which this server's catalog belongs.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Standing {
-    /// That of its cluster, though it may be behind.
+    /// Its own cluster, though the catalog may be behind.
     #[default]
     Member,
-    /// That of a cluster that has yielded, with the id of its founding if that has ended. Such a
+    /// A cluster that has yielded, with the id of its founding if that has ended. Such a
     /// catalog is exchanged with nobody.
     Yielded { founding: Option<u64> },
 }

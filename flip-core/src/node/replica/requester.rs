@@ -1,6 +1,6 @@
 //! The origin of a request to change the catalog.
 
-/// Who has asked for a change of the catalog, and gets the answer.
+/// The origin of a change of the catalog, which gets the answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
     /// A command of the driver, with its id.

@@ -36,7 +36,7 @@ pub(in crate::sim) struct Program {
     published_revision: Option<u64>,
 }
 
-/// What a program does in its cluster.
+/// The part that a program plays in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::sim) enum Role {
     Worker,

@@ -134,7 +134,7 @@ pub struct Orchestrator {
     pub outcome: OrchestratorOutcome,
 }
 
-/// What lasts from its step to the end of a case.
+/// The conditions that last from their step to the end of a case.
 #[derive(Default)]
 struct Conditions {
     keeps_editing: bool,

@@ -46,7 +46,7 @@ pub(crate) struct Host {
     pub(super) addrs: Vec<SocketAddr>,
     /// Hosts reach each other if this is equal.
     pub(super) partition: usize,
-    /// What waits for a frozen process.
+    /// The inputs that wait for a frozen process.
     pub(super) backlog: Option<Vec<Pending>>,
 }
 

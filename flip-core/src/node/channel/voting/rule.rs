@@ -5,7 +5,7 @@ use super::ActiveVoters;
 use crate::config::Config;
 use crate::node::channel::ctx::Ctx;
 
-/// Who grants leases, and what follows from the way in which that changes.
+/// The rule that names the voters, and its consequences for a change of them.
 pub(crate) trait VoterRule {
     /// Returns the servers that are asked for leases.
     fn granters(&self, config: &Config) -> Vec<usize>;

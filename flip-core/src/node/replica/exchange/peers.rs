@@ -1,4 +1,4 @@
-//! What the digests of other servers have shown about their catalogs.
+//! The state of the other servers' catalogs, as their digests have shown it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

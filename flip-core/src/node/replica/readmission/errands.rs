@@ -32,7 +32,7 @@ pub(super) enum Errand {
     Fetch(ShortId),
 }
 
-/// What an answer has brought.
+/// The result of an answer.
 pub(super) enum Outcome {
     UnderWay,
     Refused { by: SocketAddr, why: String },

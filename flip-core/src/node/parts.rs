@@ -74,7 +74,7 @@ impl NodeParts {
                 self.on_catalog_command(request, &command, MergeScope::Everything);
             }
             NodeInput::ForceQuorum { request } => self.on_force_quorum(request),
-            NodeInput::VouchForSeeds => self.discovery.vouch_for_seeds(now),
+            NodeInput::VouchForSeeds => self.discovery.vouch_for_seeds(),
             NodeInput::Config(config) => {
                 // `switch_config` ends with `settle`, so the last stages are not repeated below.
                 let config = replica.with_resolved_hosts(config);

@@ -41,8 +41,10 @@ pub(super) struct Gate {
     /// None while the voters can agree.
     pub(super) outage: Option<Outage>,
     forces: Vec<Force>,
-    /// Until when a force needs no vote: the operator has vouched for the seeds, or they have just
-    /// voted on the command.
+    /// True if the operator vouches for the seeds in the request that follows.
+    is_next_vouched: bool,
+    /// Until when the latest request needs no vote: the operator has vouched for the seeds, or they
+    /// have just voted on it.
     vouched_until: Time,
     /// When the seeds that have not agreed are asked again.
     next_poll: Time,
@@ -76,12 +78,19 @@ enum ForceVote {
 }
 
 impl Gate {
-    pub(super) fn vouch_for_seeds(&mut self, now: Time) {
-        self.vouched_until = now + FORCE_TIMEOUT;
+    pub(super) const fn vouch_for_seeds(&mut self) {
+        self.is_next_vouched = true;
     }
 
     pub(super) fn on_force_quorum(&mut self, request: u64, now: Time) {
+        self.begin_request(now);
         self.begin_force(ForceStep::Call { request }, now);
+    }
+
+    /// Ends what was vouched for or voted on before: that applies to one request only.
+    fn begin_request(&mut self, now: Time) {
+        let is_vouched = std::mem::take(&mut self.is_next_vouched);
+        self.vouched_until = if is_vouched { now + FORCE_TIMEOUT } else { Time::ZERO };
     }
 
     /// Takes a command if it may force a quorum. Returns false for any other.
@@ -92,6 +101,10 @@ impl Gate {
         command: &Command,
         scope: MergeScope,
     ) -> bool {
+        if command.split_force().1 {
+            self.begin_request(parts.base.cx.now);
+        }
+
         let is_taken = may_change_voters_by_force(command) && !parts.voters.can_agree(parts.base);
         if is_taken {
             let command = Box::new(command.clone());
@@ -188,7 +201,7 @@ impl Gate {
                 answer(parts, *request, Err(failure))
             }
             ForceVote::Carried => {
-                self.vouch_for_seeds(parts.base.cx.now);
+                self.vouched_until = parts.base.cx.now + FORCE_TIMEOUT;
                 parts.replica.on_command(parts.base, Requester::Command(*request), command, *scope);
                 true
             }

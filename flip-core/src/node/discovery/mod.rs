@@ -285,8 +285,8 @@ impl Discovery {
         }
     }
 
-    pub(crate) fn vouch_for_seeds(&mut self, now: Time) {
-        self.gate.vouch_for_seeds(now);
+    pub(crate) const fn vouch_for_seeds(&mut self) {
+        self.gate.vouch_for_seeds();
     }
 
     pub(crate) fn on_force_quorum(&mut self, request: u64, now: Time) {

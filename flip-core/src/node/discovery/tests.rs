@@ -158,6 +158,19 @@ fn a_force_is_refused_while_most_seeds_are_silent_unless_the_operator_vouches() 
 }
 
 #[test]
+fn the_word_for_the_seeds_applies_to_one_force_only() {
+    let (mut cluster, _) = three_members(None);
+    cluster.list_in_dns(&[0, 1, 2, 3, 4, 5, 6]);
+    cluster.feed(0, NodeInput::VouchForSeeds);
+    cluster.force_quorum(0).expect("the voters are up");
+
+    (1..3).for_each(|at| cluster.power_off(at));
+
+    cluster.force_quorum(0).expect_err("the cluster may run at the silent addresses");
+    assert_eq!(recoveries(&cluster), []);
+}
+
+#[test]
 fn a_force_right_after_the_loss_returns_only_when_it_has_worked() {
     let (mut cluster, _) = three_members(None);
     (1..3).for_each(|at| cluster.power_off(at));

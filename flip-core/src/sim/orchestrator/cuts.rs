@@ -81,6 +81,7 @@ impl Orchestrator {
 
         self.twins = Some([original, copy]);
         self.judge.has_copy = true;
+        self.judge.has_had_copy = true;
         self.fleet.note(Some(copy), || "is a copy".into());
         self.fleet.start(copy);
         self.run_for(span);

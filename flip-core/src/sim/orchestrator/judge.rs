@@ -11,6 +11,7 @@ use super::Orchestrator;
 use super::draw::Workload;
 use crate::base::limits::{AUTO_VOTER_TARGET, MAX_AUTO_VOTERS};
 use crate::base::time::Time;
+use crate::base::voter_set::{SetId, Voter, VoterSet};
 use crate::interface::StopReason;
 use crate::io::HookAction;
 use crate::node::Node;
@@ -32,6 +33,10 @@ pub(super) struct PromiseJudge {
     cut: Cut,
     /// True if a copy of a voter has started during the cut.
     pub(super) has_copy: bool,
+    /// True once a copy of a voter has run. It may have helped to choose a second set of a number.
+    pub(super) has_had_copy: bool,
+    /// The voters of each set that a machine has used.
+    sets: BTreeMap<SetId, Vec<Voter>>,
     /// True if there was a crash, a cut or a stop of all replicas since the last rest.
     pub(super) may_lose_quorum: bool,
     /// By item, the highest fencing token that a holder has had.
@@ -133,6 +138,16 @@ impl Orchestrator {
                 "highest token",
                 format!("{} takes {item} with {token:?}, after {highest:?}", self.name(at)),
             );
+        }
+    }
+
+    /// Checks that each number of a founding stands for one set (V2).
+    pub(super) fn check_voter_set(&mut self, set: &VoterSet) {
+        let known = self.judge.sets.entry(set.id()).or_insert_with(|| set.voters.clone());
+        if *known != set.voters && !self.judge.has_had_copy {
+            let what =
+                format!("set {} is both {} and {}", set.number, describe(known), describe(&set.voters));
+            self.broken("agreement", what);
         }
     }
 

@@ -195,7 +195,10 @@ impl Orchestrator {
                 Observation::Response { request, result } => self.edits.on_response(request, result.is_ok()),
                 Observation::Exited(exit) => self.on_exit(at, &exit),
                 Observation::Alert(alert) => self.check_alert(at, &alert),
-                Observation::VoterSet(set) => self.check_founding(at, &set.founding),
+                Observation::VoterSet(set) => {
+                    self.check_founding(at, &set.founding);
+                    self.check_voter_set(&set);
+                }
                 // Users see none of these.
                 Observation::StartedAsRemoved
                 | Observation::LateJoinRequest(_)

@@ -1,13 +1,11 @@
 //! The event loop that drives a node, in the daemon and in the library alike.
 //!
-//! The [`Node`] of flip-core is a state machine without I/O. The [`Driver`] waits for sockets,
-//! timers and finished tasks, passes each to the node as an input, and carries out the resulting
-//! outputs. It handles one input with all its outputs before it takes the next. One pass through
-//! the loop is a *turn*; `Driver::drive` is that loop.
+//! The [`Driver`] waits for sockets, timers and finished tasks, passes each to the [`Node`] as an
+//! input, and carries out the resulting outputs. It handles one input with all its outputs before
+//! it takes the next. One pass through the loop is a *turn*; `Driver::drive` is that loop.
 //!
-//! The driver itself serves the network and the *state dir*, the directory with the files that
-//! survive a restart. Outputs of other kinds, such as hooks and events, are *effects*. They go to
-//! the caller's `EffectHandler`, which is named `app` here.
+//! The driver itself serves the network and the state dir. Outputs of other kinds, such as hooks
+//! and events, are *effects*. They go to the caller's `EffectHandler`, which is named `app` here.
 //!
 //! Short messages are UDP datagrams. Long ones are *frames* on a TCP *stream*, with one request and
 //! one response per connection.

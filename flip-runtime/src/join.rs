@@ -1,6 +1,6 @@
-//! The client side of joining: asks the members of a cluster to admit this server, and fetches
-//! the *catalog*, the cluster's replicated config. Those functions are in `procedures.rs`.
-//! [`ask_program`] uses the same protocol for a request to the program that runs another node.
+//! The client side of joining: asks the members of a cluster to admit this server, and fetches the
+//! catalog. Those functions are in `procedures.rs`. [`ask_program`] uses the same protocol for a
+//! request to the program that runs another node.
 //!
 //! This file has the helpers that they share.
 

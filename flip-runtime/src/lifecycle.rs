@@ -1,10 +1,9 @@
 //! Takes a server from its start to a node that can run. flip-core's [`Lifecycle`] decides, and
 //! this file does the I/O. The daemon and the library take the same steps:
 //!
-//! 1. `StartingServer::load` reads what the state dir knows of the cluster, above all
-//!    the *catalog*, the cluster's replicated config.
+//! 1. `StartingServer::load` reads what the state dir knows of the cluster, above all the catalog.
 //! 2. `enter` gets the server into its cluster. A known server resumes. Any other server joins
-//!    through its *seeds*, the addresses in its file, or *bootstraps* a new cluster with them.
+//!    through the seeds in its file, or bootstraps a new cluster with them.
 //! 3. The caller gets the config to start with from `Server::startup`.
 //! 4. `restore` reads the rest of the state, and returns the setup for a node and its `Driver`.
 
@@ -159,9 +158,8 @@ impl StartingServer {
         dir.store_catalog(catalog).map_err(EnterError::Io)
     }
 
-    /// Loads the rest of the state, and stores the new generation (the number of this run of the
-    /// server). `startup` and `local` are those of [`Server::startup`]. This starts a thread, so a
-    /// daemon drops its privileges first.
+    /// Loads the rest of the state, and stores the new generation. `startup` and `local` are those
+    /// of [`Server::startup`]. This starts a thread, so a daemon drops its privileges first.
     ///
     /// # Errors
     /// If a file cannot be read, or the kernel has no thread or no random bytes.

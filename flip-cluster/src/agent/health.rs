@@ -1,7 +1,7 @@
 //! Publishes the `Health` of this member, at the end of each turn of the event loop.
 //!
 //! A member's *share* of a system is the number of items that it has at least when they are spread
-//! evenly. It becomes ready once it has served its share of each system. It is *isolated* if it
+//! evenly. It becomes ready once it has served its share of each system. It is isolated if it
 //! reaches no majority of the voters although it has had the time to.
 
 use std::sync::Arc;

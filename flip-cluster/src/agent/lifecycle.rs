@@ -34,8 +34,7 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
     };
 
     // Datagrams that came while the member was joining are dropped, because they are not for the
-    // node. Members send them to each seed (an address at which they expect a member) that is not
-    // up, only to show that their cluster exists.
+    // node. Members send them to each seed that is not up, only to show that their cluster exists.
     while endpoint.sockets.try_recv(&mut [0; RECV_BUFFER_SIZE]).is_some() {}
 
     settings.warn_if_ignored(&setup.config);

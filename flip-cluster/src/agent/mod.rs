@@ -1,8 +1,7 @@
-//! The agent connects a program to its *node*, the state machine of flip-core that decides which
-//! member holds which item.
+//! The agent connects a program to its node.
 //!
 //! The agent runs on flip's own thread, where the event loop of flip-runtime calls it as its
-//! `EffectHandler`. One pass through that loop is a *turn*. The agent has three jobs:
+//! `EffectHandler`. The agent has three jobs:
 //!
 //! - It carries out the program's requests, which come from an `AgentHandle`.
 //! - It runs the program's *handler* for each item that the node acquires, as a task on the
@@ -10,10 +9,9 @@
 //! - It publishes *snapshots* of the members and the owners of items, which the program reads
 //!   without waiting (`snapshot.rs`).
 //!
-//! A *system* is a named set of items, which the program *declares* with a handler, or only
-//! observes. In the cluster's config it looks like a system of `flip run`: its items need a lease,
-//! and have no hooks of their own. A *fact* is something that a member publishes about itself, such
-//! as a tag or the items that it holds.
+//! The program *declares* a system with a handler, or only observes it. In the cluster's config,
+//! the system looks like a system of `flip run`: its items need a lease, and have no hooks of their
+//! own.
 
 mod handle;
 mod handlers;

@@ -46,8 +46,8 @@ impl SystemOwners {
 /// The items that a server has reported as active.
 #[derive(Default)]
 struct ServerReport {
-    /// The server's generation (the number of its run) and the sequence number of its report. None
-    /// unless the server is a member that is up.
+    /// The server's generation and the sequence number of its report. None unless the server is a
+    /// member that is up.
     version: Option<(u64, u32)>,
     /// Each item with the time at which it became active there, sorted.
     items: Vec<(ItemId, Time)>,

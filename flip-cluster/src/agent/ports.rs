@@ -1,5 +1,4 @@
-//! Binds the ports of a member, and finds the address at which the others reach it. A *seed* is the
-//! address of another member, through which this one joins the cluster.
+//! Binds the ports of a member, and finds the address at which the others reach it.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -1,9 +1,8 @@
 //! Checks the settings of a builder, and turns them into a config.
 //!
 //! A member runs the same node as the daemon. So its settings are written as the text of a config
-//! file, and loaded by the daemon's parser, with the secret in the place of a key file. A *seed* is
-//! an address or DNS name at which the member looks for its cluster. If there is no cluster yet,
-//! `expect` seeds *bootstrap* a new one.
+//! file, and loaded by the daemon's parser, with the secret in the place of a key file. If there is
+//! no cluster yet, `expect` seeds bootstrap a new one.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

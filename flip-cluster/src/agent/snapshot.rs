@@ -1,9 +1,9 @@
 //! Publishes the members and the owners of items, for readers that never wait for the node.
 //!
 //! A *snapshot* is an immutable value that the agent swaps in at the end of a turn of the event
-//! loop. There is one snapshot of the members, and one of the owners for each *system* (a named set
-//! of items). Both kinds are made from *facts*, which each member publishes about itself: the items
-//! that it holds, and its tags, which the node calls *script facts*.
+//! loop. There is one snapshot of the members, and one of the owners for each system. Both kinds
+//! are made from each member's facts: the items that it holds, and its tags, which the node calls
+//! *script facts*.
 //!
 //! The node has a *revision* number for the facts, so comparing that shows whether a new snapshot
 //! is needed. For any other change, such as a new config or a member that goes down, the agent
@@ -30,8 +30,8 @@ const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
 pub(super) struct SnapshotState {
     /// The node's revision of all facts; none if the owners are outdated for another reason.
     owners_revision: Option<u64>,
-    /// A hash of which members are up (the node's *view*), and the revision of the script facts
-    /// alone; none if the members are outdated for another reason.
+    /// The hash of the node's view, and the revision of the script facts alone; none if the members
+    /// are outdated for another reason.
     members_revision: Option<(u64, u64)>,
     members: MembersByPosition,
     owners: OwnerTable,

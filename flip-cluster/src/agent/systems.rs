@@ -1,9 +1,9 @@
 //! The systems that this process has declared, and what their handles can read of them.
 //!
-//! A *system* is a named set of items. The agent, which runs this process's member of the cluster,
-//! keeps a `DeclaredSystem` for each, and shares its `SystemView` with the program's `System`
-//! values. A *handler* is the program's function that serves one item while this member owns it.
-//! The handler gets a `Lease`, and a *grant* is the state behind that.
+//! The agent, which runs this process's member of the cluster, keeps a `DeclaredSystem` for each
+//! system, and shares its `SystemView` with the program's `System` values. A *handler* is the
+//! program's function that serves one item while this member owns it. The handler gets a `Lease`,
+//! and a *grant* is the state behind that.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};

@@ -1,6 +1,6 @@
 //! Tells the node which items this process cannot serve, so that the node leaves them to other
-//! members. A *system* is a named set of items, and the program serves one by *declaring* it with a
-//! handler. The cluster's config may list this member for a system that it cannot serve:
+//! members. The program serves a system by *declaring* it with a handler. The cluster's config may
+//! list this member for a system that it cannot serve:
 //!
 //! - The member served the system in an earlier run, and has not declared it again yet.
 //! - It has declared the system with another number of shards than the cluster has.

@@ -1,8 +1,7 @@
 //! The clocks of a node: the time that drives it, the detection of a suspend, and generations.
 //!
-//! A *generation* numbers the runs of one server (SWIM's incarnation number), and must grow with
-//! each start. Without a stored one, it comes from the wall clock. Rules such as R4 are listed in
-//! `docs/internals/guarantees.md`.
+//! Without a stored generation, the new one comes from the wall clock. Rules such as R4 are listed
+//! in `docs/internals/guarantees.md`.
 
 #[cfg_attr(not(target_os = "linux"), path = "portable_alarm.rs")]
 pub(crate) mod alarm;

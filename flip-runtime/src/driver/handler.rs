@@ -1,6 +1,6 @@
-//! The work that the event loop, the `Driver`, leaves to the user of a node. The driver serves the
-//! network and the state dir itself. Any other output of the node, such as a hook to run or an
-//! event to log, is an *effect*. A *turn* is one pass through the loop.
+//! The work that the `Driver` leaves to the user of a node. The driver serves the network and the
+//! state dir itself. Any other output of the node, such as a hook to run or an event to log, is an
+//! *effect*.
 
 use std::time::Duration;
 

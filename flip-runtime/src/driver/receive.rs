@@ -1,6 +1,6 @@
 //! Passes the traffic that has arrived to the node: UDP datagrams, and *frames*, the longer
-//! messages that come over TCP. The event loop calls this once in each pass (*turn*). A turn takes
-//! only a limited amount, so that a flood does not delay the node's timers.
+//! messages that come over TCP. The event loop calls this once in each turn. A turn takes only a
+//! limited amount, so that a flood does not delay the node's timers.
 
 use std::time::Duration;
 

@@ -1,10 +1,8 @@
-//! Gets the *catalog*, a cluster's replicated config, from the cluster's members. These functions
-//! are for callers that start no node, or start it by themselves; the others use `lifecycle.rs`.
+//! Gets the catalog from the cluster's members. These functions are for callers that start no node,
+//! or start it by themselves; the others use `lifecycle.rs`.
 //!
 //! The `join` functions also ask the cluster to admit this server, whose `entry` they send. The
-//! `catalog` functions only fetch. A *seed* is an address or host name at which a server looks for
-//! its cluster. To *bootstrap* is to start a new cluster, by a vote of the seeds on its first
-//! voters.
+//! `catalog` functions only fetch.
 //!
 //! flip-core's `JoinProcedure` makes all decisions, and `run_procedure` does its I/O.
 

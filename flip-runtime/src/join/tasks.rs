@@ -2,8 +2,8 @@
 //!
 //! A state machine of flip-core asks for DNS lookups and for *exchanges*, which are one request and
 //! one response over TCP. `JoinTasks` runs them, and returns each result as the next input of that
-//! state machine. While a new cluster is bootstrapped, it also accepts the requests of the
-//! other *seeds*, the servers that vote on the first voters.
+//! state machine. While a new cluster is bootstrapped, it also accepts the requests of the other
+//! seeds, which vote on the initial voters.
 
 use std::future::pending;
 use std::io::{self, ErrorKind};

@@ -5,9 +5,8 @@
 //!
 //! - Lines that come for all items at once are written a few per second, and the rest only at debug
 //!   level.
-//! - Lines that repeat, about stalls, refused datagrams and *drift* (another program adds or
-//!   removes an address), are written once a minute. Their field `left_out` counts the suppressed
-//!   ones.
+//! - Lines that repeat, about stalls, refused datagrams and drift, are written once a minute. Their
+//!   field `left_out` counts the suppressed ones.
 
 mod limit;
 

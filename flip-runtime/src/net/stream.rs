@@ -199,8 +199,8 @@ pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: FrameSende
 /// # Errors
 /// When there is no answer within [`EXCHANGE_TIMEOUT`], with a hint about the MTU if the connection
 /// was established. A peer that refuses the frame closes the connection:
-/// [`io::ErrorKind::UnexpectedEof`]. [`io::ErrorKind::ConnectionRefused`] means that the peer's host
-/// has reset the connection, and not that a firewall has answered by ICMP.
+/// [`io::ErrorKind::UnexpectedEof`]. [`io::ErrorKind::ConnectionRefused`] means that the peer's
+/// host has reset the connection, and not that a firewall has answered by ICMP.
 pub async fn exchange(from: Option<IpAddr>, to: SocketAddr, data: &[u8]) -> io::Result<Vec<u8>> {
     connect_and_exchange(from, to, data).await.map_err(|FailedExchange { error, connected_at }| {
         let is_stuck = error.kind() == io::ErrorKind::TimedOut && connected_at.is_some();

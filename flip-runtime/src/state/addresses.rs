@@ -2,7 +2,7 @@
 //!
 //! At the next start, the host or the config file may have other addresses. The old ones are then
 //! needed to notice that, and to find the peers. A cluster that was never edited has no stored
-//! catalog (replicated config) that would record them.
+//! catalog that would record them.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

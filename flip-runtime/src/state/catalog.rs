@@ -1,5 +1,5 @@
-//! Reads and replaces the file with the *catalog*, the cluster's replicated config, before a node
-//! runs. The writes of a running node go through `writer.rs`.
+//! Reads and replaces the file with the catalog, before a node runs. The writes of a running node
+//! go through `writer.rs`.
 //!
 //! A damaged catalog, or one of a later release, is renamed; the other servers still have its
 //! content.

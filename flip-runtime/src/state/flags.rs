@@ -1,6 +1,5 @@
-//! Stores the cluster's *flags*: which servers an operator has drained of items, and which items
-//! are unclean, because their `down` hook has failed on some server. The servers tell each other
-//! the flags, so the file matters only if all daemons restart at once.
+//! Stores the cluster's flags. The servers tell each other the flags, so the file matters only if
+//! all daemons restart at once.
 
 use std::io;
 use std::path::Path;

@@ -1,8 +1,7 @@
 //! Stores the longest lease duration that this server may have granted, in milliseconds.
 //!
-//! A *lease* is a grant to hold an item until a time. A voter forgets its grants when it restarts,
-//! so it grants nothing until they have all expired. This file tells it how long that takes, even
-//! if the config has a shorter `lease` by then.
+//! A voter forgets its grants when it restarts, so it grants nothing until they have all expired.
+//! This file tells it how long that takes, even if the config has a shorter `lease` by then.
 
 use std::io;
 use std::time::Duration;

@@ -3,10 +3,10 @@
 //! Loading has two steps: `load_membership` reads what is needed to get into the cluster, and
 //! `load_node_state` reads the rest. The event loop then passes each write to the `StateStore`.
 //!
-//! Three things must be stored before the node's next output is carried out: the *generation* (the
-//! number of this run), the duration of the longest lease that the node may have promised, and the
-//! keys. So they are written at once, and repeated if that fails (`write_retry.rs`). All other
-//! writes go to a background thread (`writer.rs`).
+//! Three things must be stored before the node's next output is carried out: the generation, the
+//! duration of the longest lease that the node may have promised, and the keys. So they are written
+//! at once, and repeated if that fails (`write_retry.rs`). All other writes go to a background
+//! thread (`writer.rs`).
 
 use std::io;
 use std::sync::{Arc, Mutex};

@@ -3,9 +3,9 @@
 //! After a downgrade and another upgrade, this file is outdated: an older release neither reads nor
 //! updates it, and may change the voters without it.
 //!
-//! The *generation files*, two copies of a number that grows with each start, reveal that case,
-//! because every release rewrites them when it starts. This release appends a *mark* to the number,
-//! and an older one does not. So the file `voters` counts only if the mark is there.
+//! The two generation files reveal that case, because every release rewrites them when it starts.
+//! This release appends a *mark* to the generation, and an older one does not. So the file `voters`
+//! counts only if the mark is there.
 
 use std::io;
 

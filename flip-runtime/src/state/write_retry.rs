@@ -1,6 +1,6 @@
-//! Writes three small files of the *state dir*, the directory that survives a restart, and retries
-//! the writes that fail. So a full disk neither stops the daemon nor keeps it from starting.
-//! `StateStore` calls this from the event loop.
+//! Writes three small files of the state dir, and retries the writes that fail. So a full disk
+//! neither stops the daemon nor keeps it from starting. `StateStore` calls this from the event
+//! loop.
 //!
 //! A failed write is kept in memory, and repeated every 30 s until it succeeds or a newer value
 //! replaces it. Meanwhile `flip status` shows a *hint* that says what a restart would put at risk:
@@ -10,8 +10,6 @@
 //! | generation | It numbers the runs of this server, and the next number must be larger. |
 //! | keys | The cluster's keys may have been rotated, and differ from the config's. |
 //! | lease duration | The next run has forgotten this one's leases, and must wait until they end. |
-//!
-//! A *lease* is this server's promise that only one server may hold an item for a certain time.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -140,8 +138,7 @@ impl PendingStateWrites {
         [generation, lease, keys].into_iter().flatten()
     }
 
-    /// Describes the consequence of a missing lease duration. A "drop" item is one that needs a
-    /// lease, because its config has `"isolated": "drop"`.
+    /// Describes the consequence of a missing lease duration.
     fn lease_risk(&self, lease: Duration) -> String {
         if self.must_refuse_leases {
             return "this server grants no leases for \"drop\" items".to_owned();

@@ -3,10 +3,10 @@
 //!
 //! It writes four files:
 //!
-//! - the *catalog*, the cluster's replicated config, which is replaced as a whole or appended to;
-//! - this server's state as a *voter*, one of the servers whose majority grants leases;
+//! - the catalog, which is replaced as a whole or appended to;
+//! - this server's state as a voter;
 //! - a copy of the config file that was last merged into the catalog;
-//! - the *flags*: the servers that an operator has drained, and the items that failed to stop.
+//! - the flags.
 //!
 //! A write is reported as done once it is on the disk: the file is synced, and so is the folder if
 //! the file was replaced.

@@ -1,8 +1,7 @@
 //! The ping check: sends one ICMP echo request, and waits for the reply. The caller sets the time
 //! limit.
 //!
-//! It reuses `Witness`, the socket with which a node pings an outside address to test its own
-//! network.
+//! It reuses `Witness`, the socket with which a node pings its witness.
 
 use std::io;
 use std::net::IpAddr;

@@ -5,8 +5,7 @@
 //!    method of the `Program`. The daemon passes its state dir instead (`restored`).
 //! 3. `Builder::start` binds the ports, opens the systems, and returns a node that is ready to run.
 //!
-//! The *catalog* is the cluster's replicated config: its first config file and all later edits. A
-//! node without a catalog keeps the config that it starts with.
+//! A node without a catalog keeps the config that it starts with.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,8 +119,8 @@ impl Builder {
         self
     }
 
-    /// Sets the generation (incarnation number) of this run, which must be larger than those of all
-    /// earlier runs; the default is [`generation`](crate::clock::generation).
+    /// Sets the generation of this run, which must be larger than those of all earlier runs; the
+    /// default is [`generation`](crate::clock::generation).
     #[must_use]
     pub const fn generation(mut self, generation: u64) -> Self {
         self.state.generation = Some(generation);

@@ -1,7 +1,7 @@
 //! The ways to begin building a node from a config: a file, a text, or a parsed `Config`.
 //!
-//! Each returns a `Builder`. The `Registry` has the *handlers*: the implementations of the names
-//! that a config gives under `alive` and `down`, which bring items up and take them down.
+//! Each returns a `Builder`. The `Registry` has the handlers that a config names under `alive` and
+//! `down`.
 
 use std::path::Path;
 use std::sync::Arc;

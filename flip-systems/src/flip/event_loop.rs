@@ -1,5 +1,4 @@
-//! Connects a node, the state machine of one server, to its systems, checks and commands, and to
-//! the embedding program.
+//! Connects a node to its systems, checks and commands, and to the embedding program.
 //!
 //! The loop itself is the [`Driver`] of flip-runtime, which serves the sockets and timers. It calls
 //! the `EventLoop` of this file for everything else:
@@ -7,11 +6,10 @@
 //! - `wait` and `handle_wakeup` turn the results of tasks, the reports of systems and the requests
 //!   of handles into inputs of the node.
 //! - `handle_effect` and `store` carry out what the node asks for.
-//! - `end_turn` runs after each pass through the loop, before it waits again.
+//! - `end_turn` runs after each turn, before the loop waits again.
 //!
-//! A *system* brings items of one kind up and down. The node names items and servers by their
-//! *position* in the current config. Systems use numbers that survive a change of the config, which
-//! `locate` and `position_of` translate.
+//! The node names items and servers by their *position* in the current config. Systems use numbers
+//! that survive a change of the config, which `locate` and `position_of` translate.
 
 mod bus;
 mod events;
@@ -84,14 +82,13 @@ pub(super) enum Wakeup {
     /// An item's `notify` program has begun or finished preparing this server for the item.
     Preparing(PreparationUpdate),
     Request(LoopRequest),
-    /// The *witness*, an outside address that proves that this server's network works, has answered
-    /// the ping with this nonce.
+    /// The witness has answered the ping with this nonce.
     WitnessReply(std::io::Result<u16>),
     /// The address from which the node sends has appeared on the host, or has vanished.
     OwnAddress {
         present: bool,
     },
-    /// A system has output on the *bus*, which connects the systems of different servers.
+    /// A system has output on the bus.
     Bus(BusOutput),
 }
 
@@ -197,7 +194,6 @@ impl EventLoop {
         // Items that are here before any hook has run were left by an earlier run.
         setup.host.leftovers =
             observed.into_iter().filter(|(_, is_here)| *is_here).map(|(item, _)| item).collect();
-        // A fence is a rule in the kernel that blocks an address when its lease expires.
         setup.host.is_fenced = self.systems.is_fenced();
 
         let node = Node::restore(setup, clock::now());

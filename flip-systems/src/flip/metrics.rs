@@ -4,8 +4,7 @@
 //! Labels are bounded by the config (servers, systems) and by fixed sets of values; items have no
 //! labels. `docs/metrics.md` is generated from the help texts.
 //!
-//! The event loop owns one `Metrics`. A *case* is the open question whether a server has failed,
-//! a *ballot* is one server's vote that it has, and a *verdict* is a quorum of such ballots.
+//! The event loop owns one `Metrics`.
 
 mod failover;
 mod scrape;

@@ -1,11 +1,9 @@
 //! A node in your own program: [`Flip`] drives it on the existing runtime, and [`Handle`] queries
 //! and controls it.
 //!
-//! A *node* is the state machine of one server, from `flip-core`. It decides which items, such as
-//! addresses, belong on this server. This module connects it to the world:
+//! The node decides which items belong on this server. This module connects it to the world:
 //!
-//! 1. A `Builder` takes the config, binds the ports, and opens the *systems*, which bring items up
-//!    and take them down.
+//! 1. A `Builder` takes the config, binds the ports, and opens the systems.
 //! 2. `Flip::run` runs the event loop. It gives the node one input at a time: a datagram, a TCP
 //!    request, a timer, the request of a handle, or a report of a system.
 //! 3. The loop carries out what the node asks for. Each hook, health check and TCP exchange is a

@@ -1,9 +1,8 @@
 //! The interface by which a node calls the program that embeds it.
 //!
 //! Most methods store a part of the node's state, which the program hands to the `Builder` at its
-//! next start. A *generation* numbers the runs of one server, and must grow with each start.
-//! The *catalog* is the cluster's replicated config. A *lease* is a majority's grant to hold an
-//! item until a time, and a server that restarts must outwait the leases that it has granted.
+//! next start. The generation must grow with each start, and a server that restarts must outwait
+//! the leases that it has granted.
 //!
 //! | purpose | methods |
 //! | --- | --- |
@@ -74,8 +73,7 @@ pub trait Program: Send {
     /// nothing must not change the keys of a running cluster without changing its config as well.
     fn store_keys(&mut self, keys: &StoredKeys) {}
 
-    /// Stores which servers are drained (kept empty by an operator) and which items are unclean (a
-    /// failed release may have left them on a server): the next start must get this
+    /// Stores which servers are drained and which items are unclean: the next start must get this
     /// ([`Builder::marks`]). If no program stores it, it is lost when all nodes are restarted at
     /// once.
     fn store_marks(&mut self, marks: &StoredFlags) {}

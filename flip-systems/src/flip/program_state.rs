@@ -1,9 +1,8 @@
 //! Turns the state of an earlier run, which a [`Program`](super::Program) has stored by itself,
 //! into the setup of a node. `Builder::start` uses this unless the node has a state dir.
 //!
-//! The *catalog* is the cluster's replicated config, and the *voter state* is what a server has
-//! stored about the set of servers that count for the quorum. These two parts decide which protocol
-//! the node follows:
+//! The *voter state* is what a server has stored about the voter set. Together with the catalog, it
+//! decides which protocol the node follows:
 //!
 //! | catalog | voter state | protocol |
 //! | --- | --- | --- |
@@ -25,7 +24,7 @@ use crate::linux::clock;
 /// The values that the setters of the [`Builder`](super::Builder) have collected.
 #[derive(Default)]
 pub(super) struct ProgramState {
-    /// The incarnation number of this run, which is larger than those of all earlier runs.
+    /// Larger than the generations of all earlier runs.
     pub(super) generation: Option<u64>,
     pub(super) keys: Option<StoredKeys>,
     pub(super) flags: Option<StoredFlags>,

@@ -3,8 +3,8 @@
 //! [`ManagedItem`] and [`ItemAddress`] combine the config of an item and of one address with their
 //! last known state in the kernel. [`AssignedItems`] collects them while the config is read.
 //!
-//! An *item* is a group of addresses that moves between servers as a unit. Fields that say "last
-//! reported" store what the core was told last, so that only changes are reported.
+//! Fields that say "last reported" store what the core was told last, so that only changes are
+//! reported.
 
 use std::net::IpAddr;
 use std::ops::Range;

@@ -1,16 +1,15 @@
 //! The ip system: puts floating addresses on interfaces, and announces them to the neighbours.
 //!
-//! The *core* (`flip-core`) decides which server holds an *item*, a group of addresses that moves
-//! as a unit. It then calls the *hooks* in the module `system` to bring the item up or take it
-//! down. The hooks call `IpManager`, which this file defines and the submodules extend:
+//! The core decides which server holds an item. It then calls the hooks in the module `system` to
+//! bring the item up or take it down. The hooks call `IpManager`, which this file defines and the
+//! submodules extend:
 //!
 //! - `address` adds, refreshes and removes addresses. Each has a lifetime in the kernel, so it
 //!   disappears even if this process is dead.
 //! - `arp` announces them, and detects other hosts that use them.
-//! - `fence` blocks an address as soon as its *lease* has expired. A lease is a time-limited grant
-//!   for an item that must never be on two servers.
+//! - `fence` blocks an address as soon as its lease has expired.
 //! - `tcp` resets or drains the connections of an address that moves.
-//! - `monitor` and `notifications` find *drift*: changes that flip did not make.
+//! - `monitor` and `notifications` find drift.
 //!
 //! Every address that flip adds carries a *mark* (IFA_PROTO [`PROTOCOL`]), by which the daemon
 //! recognises it after a restart. Servers of one config that share an IP address are assumed to be

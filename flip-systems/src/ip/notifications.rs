@@ -1,7 +1,6 @@
 //! Handles rtnetlink notifications about links, addresses, routes and rules: updates the cached
 //! state, and reports to the core when an item was lost or a link changed. The module `monitor`
-//! receives them. An *item* is a group of floating addresses with their routes and rules, and the
-//! *core* is the state machine that decides which server holds it.
+//! receives them.
 //!
 //! A datagram is handled in two passes. `apply_notification` looks at each message and notes in
 //! `PendingWork` what may have changed. `handle_notifications` then does that work once. An address
@@ -166,8 +165,8 @@ impl IpManager {
             }
         }
 
-        // The *fence* is an nftables table that blocks addresses once a lease has expired. An item
-        // that is gone has to leave it, or its expired lease would block the other items too.
+        // An item that is gone has to leave the fence, or its expired lease would block the other
+        // items too.
         state.unfence_absent_items();
         state.sync_prefix_routes(0..state.addresses.len());
 

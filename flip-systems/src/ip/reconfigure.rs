@@ -76,8 +76,8 @@ impl IpManager {
         if let Some(connections) = self.connections.get() {
             connections.set_policy(policy);
         } else {
-            // Only the manager for the addresses of scripts has no bus (the channel to other
-            // servers). That manager resets no connections.
+            // Only the manager for the addresses of scripts has no bus. That manager resets no
+            // connections.
             let Some(bus) = self.bus.clone() else { return };
             let opened = ConnectionResetter::open(policy, bus);
             // The previous run may have lost addresses without killing their connections.

@@ -6,9 +6,8 @@
 //! and the reloads from the kernel. Other modules add further methods.
 //!
 //! A *leftover* is an address that a previous run of this daemon left in the kernel. A *sibling* is
-//! another flip daemon on the same host. The *fence* is the nftables table that blocks an address
-//! once its lease has expired; only items that must never be on two servers (`is_exclusive`) have a
-//! lease.
+//! another flip daemon on the same host. Only items that must never be on two servers
+//! (`is_exclusive`) have a lease.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,21 +1,19 @@
 //! The interface of the ip system to the rest of flip: its handler and its hooks.
 //!
-//! A *system* is a group of items in the config, and an item here is one or more floating
-//! addresses. The handler [`Ip`] opens one `IpSystem` for each system of addresses, and all of them
-//! share one [`IpManager`], which does the work. The node calls these hooks:
+//! The handler [`Ip`] opens one `IpSystem` for each system of addresses, and all of them share one
+//! [`IpManager`], which does the work. The node calls these hooks:
 //!
 //! - `alive` adds an item's addresses, and `down` removes them.
 //! - `refresh` extends their lifetime in the kernel.
 //! - `announce` restarts their ARP or NDP announcements, and `hush` stops the announcements.
 //! - `look` probes whether another host still answers for them.
 //! - `observe` returns the items that are on this host.
-//! - `heard` delivers a message from the ip system of another server. The channel for such messages
-//!   is the *bus*.
+//! - `heard` delivers a bus message from the ip system of another server.
 //! - `configure` applies a new config, and `forget` drops an item that is no longer served.
 //!
 //! An item with a virtual MAC address has a macvlan link of its own while it is here. In a planned
-//! move, TCP connections may be *drained*: the former holder serves them until they close, and the
-//! new holder *forwards* their packets to it.
+//! move, TCP connections may be drained, and the new holder then *forwards* their packets to the
+//! former one.
 //!
 //! The node names an item by its position in its system, whereas the manager numbers the items of
 //! all systems together. `IpSystem::items` translates from the first to the second.

@@ -1,6 +1,5 @@
-//! nftables over netlink, as far as flip needs it: for the fence, which blocks an address whose
-//! lease has expired, and for connection draining, which forwards old connections to the former
-//! holder of an address.
+//! nftables over netlink, as far as flip needs it: for the fence, and for forwarding draining
+//! connections.
 //!
 //! An [`NftTransaction`] collects changes to tables, sets, chains and rules, and [`Nftables`] sends
 //! it. A rule is a list of [`NftExpression`]s. The `put_*` functions encode netlink attributes.

@@ -34,8 +34,7 @@ pub(super) enum EntryPoint {
     StrictHook,
     /// `preflight`, whatever the call's hook.
     Preflight,
-    /// `items`, which lists a *pool*: the addresses that a system gets from outside the config. It
-    /// gets the version that its last call returned.
+    /// `items`, which lists a pool. It gets the version that its last call returned.
     Items(Option<String>),
 }
 

@@ -303,8 +303,7 @@ impl Engine {
         // Dropping the set aborts its task.
         let mut task = JoinSet::new();
         if let Some(runtime) = &self.runtime {
-            // The fencing token, the number by which a resource tells the item's present holder
-            // from earlier ones, is task-local. So it has to be handed on to the new task.
+            // The fencing token is task-local, so it has to be handed on to the new task.
             task.spawn_on(with_token(fencing_token(), work), runtime.handle());
         }
 

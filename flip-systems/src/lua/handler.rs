@@ -8,7 +8,7 @@
 //! A *group* is an item with several addresses. Each hook of a group makes one call per address.
 //!
 //! Besides `alive` and `down`, a script may have `observe`, which says whether an item is on this
-//! server, and `preflight`, which says whether this server could take the item over.
+//! server, and `preflight`.
 
 mod alive;
 mod caller;

@@ -1,7 +1,6 @@
 //! The interfaces through which scripts read the cluster, change it and write to the log.
 //!
-//! A running node is the `Host` of its scripts (`flip/script_host.rs`). A *fact* is a named value
-//! that a server publishes about itself, and that the scripts of all servers can read.
+//! A running node is the `Host` of its scripts (`flip/script_host.rs`).
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! Lua scripts as hooks: with them anything can be an item, without a line of Rust.
 //!
-//! An *item* is a resource that one server holds at a time, and a *hook* is a call that brings it
-//! up, takes it down or looks at it. A script is found by a plain name in one directory, and
-//! compiled when it is read. One call of a hook then takes these steps:
+//! A script is found by a plain name in one directory, and compiled when it is read. One call of a
+//! hook then takes these steps:
 //!
 //! 1. The node calls a hook of a `LuaSystem` (`handler.rs`), which hands it to the `Engine`.
 //! 2. One of the engine's threads creates a new Lua state with a memory limit (`sandbox.rs`).

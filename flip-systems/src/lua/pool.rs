@@ -1,10 +1,9 @@
 //! Calls the functions `items` and `preflight` of a pool's script, for the daemon and for
 //! `flip hook run`.
 //!
-//! A *pool* is a list of addresses that a system gets from outside the config, here from a script.
-//! `items` returns that list, and may add a *version* of it. If it does, the next call gets that
-//! version, may wait for a change, and may return nil and a version to say that nothing has
-//! changed.
+//! `items` returns the pool's list of addresses, and may add a *version* of it. If it does, the
+//! next call gets that version, may wait for a change, and may return nil and a version to say that
+//! nothing has changed.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -28,8 +28,8 @@ const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The exit code of `env` and of shells for a program that is not there.
 const EXIT_NOT_FOUND: i32 = 127;
 
-/// The environment variable with the fencing token, the number that identifies a lease. It is
-/// removed from the inherited environment, so a program has it only if its caller passes it.
+/// The environment variable with the fencing token. It is removed from the inherited environment,
+/// so a program has it only if its caller passes it.
 pub(crate) const TOKEN_VARIABLE: &str = "FLIP_TOKEN";
 /// The variables that distinguish runs of the same program.
 const RUN_KEY_VARIABLES: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"];

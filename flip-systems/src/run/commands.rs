@@ -6,14 +6,13 @@
 //!
 //! 1. It forwards the item's [`LeaseStatus`] to each command, after every turn of the event loop.
 //!    `Here` means "run until this deadline", `Leaving` means "stop gracefully", and `Away` means
-//!    "do not run". A lease is the time for which a majority of the voters has granted the item to
-//!    this server. `flip run` kills the command at the deadline unless the lease is renewed.
+//!    "do not run". `flip run` kills the command at the deadline unless the lease is renewed.
 //! 2. It delays the item's `down` hook until the commands have stopped, so that they never run on
 //!    two servers at once.
 //!
-//! An item may also have *prerequisites* (config key `first`): commands that start before the item
-//! comes up and stop after it is down. The `flip run` that executes them is their *runner*. It is
-//! registered like any command, and the module [`prerequisites`] has the rules that differ.
+//! An item may also have prerequisites, which start before the item comes up and stop after it is
+//! down. Their runner is registered like any command, and the module [`prerequisites`] has the
+//! rules that differ.
 //!
 //! The daemon cannot see the processes, so it infers from a command's connection whether the
 //! command is running:
@@ -121,8 +120,7 @@ struct RegisteredCommand {
     lease_duration: Duration,
     /// The last progress report of a runner; `None` for an ordinary command.
     runner_progress: Option<PrerequisiteProgress>,
-    /// The node's fencing token for the item: a number that grows with each new lease, by which
-    /// other services can reject a former holder.
+    /// The node's fencing token for the item.
     token: Option<u64>,
     /// Sends the status and that token to the command's [`CommandHandle`].
     status_sender: watch::Sender<CommandStatus>,

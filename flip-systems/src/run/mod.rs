@@ -6,8 +6,7 @@
 //! 1. `flip run` connects to the daemon's API. The daemon adds the connection to its registry of
 //!    commands (the module `commands`).
 //! 2. The daemon's event loop sends each connection whether the command may run, and until when.
-//!    That deadline is the end of the item's lease: the time for which a majority of the voters has
-//!    granted the item to this server.
+//!    That deadline is the end of the item's lease.
 //! 3. `flip run` starts and stops the command accordingly ([`supervisor`]). It also sets a kernel
 //!    timer, so the command is killed when the lease expires even if neither the daemon nor
 //!    `flip run` gets to act.
@@ -16,7 +15,7 @@
 //!
 //! The module `commands` runs in the daemon. The other modules run in `flip run`: `supervisor`,
 //! `egress_fence` (blocks the command's traffic after the lease), and `first` (runs the item's
-//! *prerequisites*, which the config lists under that key).
+//! prerequisites).
 //!
 //! Any item can have commands. An item of the handler `run_up` exists only for its commands: it has
 //! no address or other resource to bring up. `RunSystem` in this file serves such items.

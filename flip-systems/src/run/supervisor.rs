@@ -1,9 +1,9 @@
 //! Starts, signals and kills the processes of a `flip run` command. The main loop of `flip run`,
 //! which is in `flip-bin`, is the caller.
 //!
-//! A command may run only during a *lease*: the time for which this server may hold the command's
-//! item. After that, another server may start the same command, so no process of it may survive.
-//! Two mechanisms ensure that without help from any program of flip:
+//! A command may run only during the lease of its item. After that, another server may start the
+//! same command, so no process of it may survive. Two mechanisms ensure that without help from any
+//! program of flip:
 //!
 //! 1. The [`KillTimer`] makes the kernel kill `flip run` when the lease expires.
 //! 2. A [`Containment`] makes the processes of the command die with `flip run`.
@@ -64,9 +64,8 @@ pub fn detect_containment() -> io::Result<Containment> {
     Ok(Containment::Namespace)
 }
 
-/// Returns the containment for an item's *prerequisites*: the `start` and `stop` commands under its
-/// config key `first`. These often call `systemctl`, which works only outside of a PID namespace,
-/// so under systemd the unit is used.
+/// Returns the containment for an item's prerequisites. These often call `systemctl`, which works
+/// only outside of a PID namespace, so under systemd the unit is used.
 ///
 /// # Errors
 /// As [`detect_containment`].

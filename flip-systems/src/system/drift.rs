@@ -1,6 +1,5 @@
 //! The reports that systems make without being asked, and the queue that takes them to the event
-//! loop. A *system* is the code that brings items of one kind, such as floating IPs, up and down on
-//! this host, in calls named *hooks*.
+//! loop.
 //!
 //! *Drift* in the narrow sense means that an item has appeared or vanished without a hook, as when
 //! an operator deletes an address. `Drift` also queues the other reports, and the results of

@@ -1,11 +1,10 @@
 //! The interface between a node and the resources that it manages.
 //!
-//! An *item* is a resource that fails over, such as an IP address. A [`System`] brings items of one
-//! kind up and down on this server; these calls are the *hooks*. A [`Handler`] creates the systems
-//! that a config names. Systems report changes that no hook made through [`Drift`].
+//! A [`System`] brings items of one kind up and down on this server; these calls are the *hooks*. A
+//! [`Handler`] creates the systems that a config names. Systems report changes that no hook made
+//! through [`Drift`].
 //!
-//! To *announce* an item is to tell the neighbours on the network where it is now, as with
-//! gratuitous ARP. "Here" means on this server.
+//! "Here" means on this server.
 
 pub mod bus;
 pub(crate) mod delay;

@@ -1,9 +1,8 @@
-//! *Declares* a system, a named set of items, for this process. `System::declare` calls it.
+//! *Declares* a system for this process. `System::declare` calls it.
 //!
-//! The agent, on flip's own thread, gets the program's handler. Then *edits* add what the cluster's
-//! replicated config lacks: the system, its items, and the system's name in this member's own
-//! entry. An edit takes effect here at once, but counts only when a majority of the voters has
-//! stored it.
+//! The agent, on flip's own thread, gets the program's handler. Then *edits* add what the catalog
+//! lacks: the system, its items, and the system's name in this member's own entry. An edit takes
+//! effect here at once, but counts only when a majority of the voters has stored it.
 //!
 //! All members usually declare the same system at the same time. For a large system they take
 //! turns, so that one member writes the items, and the others find them there.

@@ -1,6 +1,6 @@
-//! An immutable copy of the owners of one system's items: for each item, the member that serves it.
-//! The agent (flip's side of a program that embeds it) publishes a new copy after each change, and
-//! the program reads it without waiting, for example to route each request.
+//! An immutable copy of the owners of one system's items. The agent (flip's side of a program that
+//! embeds it) publishes a new copy after each change, and the program reads it without waiting, for
+//! example to route each request.
 //!
 //! Members and items are known by their *position* in the config, so a snapshot is cheap to make:
 //! it copies one number for each item, and shares the names and the members with earlier snapshots.

@@ -1,6 +1,4 @@
-//! Passes the output of the *bus* to the node. A *system* manages items of one kind, such as IP
-//! addresses, on this server. The bus connects the systems of different servers, and the node does
-//! the sending for it.
+//! Passes the output of the bus to the node, which does the sending for it.
 //!
 //! Systems identify servers and items by *numbers* that survive a change of the config, whereas the
 //! node uses *positions* in the current config. So each output is translated here, and is dropped

@@ -44,8 +44,7 @@ impl EventLoop {
     }
 
     /// Replaces the cause "failover" of a takeover by a more precise one, for the later events of
-    /// that move. The node has one if the item's *home*, the server that it belongs to when all is
-    /// well, is up and merely unfit for the item.
+    /// that move. The node has one if the item's home is up and merely unfit for the item.
     fn refine_failover_cause(&mut self, node: &Node, event: &Event) {
         if let Event::Item { item, to: ItemState::Acquiring, reason: Reason::Failover, .. } = event
             && let Some(cause) = node.unfit_home(*item)

@@ -1,9 +1,8 @@
 //! Runs each hook that the node asks for in a task of its own, and passes its result to the node.
 //!
-//! A *hook* is a call of the item's system that brings the item up (`alive`), takes it down
-//! (`down`) or announces it. Two kinds of `flip run` processes add steps to a hook. *Commands* use
-//! the item, so they stop before it goes. *Prerequisites* (config key `first`) provide the service
-//! behind the item, so they start before it comes and stop after it has gone:
+//! Two kinds of `flip run` processes add steps to a hook. *Commands* use the item, so they stop
+//! before it goes. Prerequisites provide the service behind the item, so they start before it comes
+//! and stop after it has gone:
 //!
 //! ```text
 //! alive:  start the prerequisites -> the system's `alive`
@@ -73,8 +72,7 @@ impl EventLoop {
         self.spawn_hook(hook, run_unless_cancelled(steps.run(), cancelled));
     }
 
-    /// Returns the fencing token for a hook: the number of the item's lease, by which other
-    /// services can reject a former holder.
+    /// Returns the fencing token for a hook.
     ///
     /// The hooks of addresses and of `flip run` cannot use a token, and get none. Issuing one would
     /// fix it for this lease, whereas until then a command that has survived a restart of the
@@ -127,8 +125,8 @@ impl EventLoop {
         let HookCompletion { hook, result, delay } = completion;
         self.running_hooks.remove(&hook);
 
-        // The hook may have queued messages for systems on other servers (the *bus*). They are sent
-        // before its result is handled, because the node may stop after that.
+        // The hook may have queued messages on the bus. They are sent before its result is handled,
+        // because the node may stop after that.
         self.flush_bus(driver);
 
         // A hook that asks for another call has not failed.

@@ -62,7 +62,7 @@ impl EventLoop {
     }
 
     /// Registers a process of `flip run` for an item. It either runs a command of the user, or is
-    /// the *runner* of the item's prerequisites, which the config lists under the key `first`.
+    /// the runner of the item's prerequisites.
     pub(in crate::flip) fn register_command(
         &mut self,
         node: &Node,

@@ -3,7 +3,7 @@
 //!
 //! A *native* handler is one that the embedding program has registered in Rust, so its name in a
 //! config is not that of a script. A *join config* describes only this server and where to find the
-//! cluster. The *catalog* is the cluster's replicated config.
+//! cluster.
 
 use std::collections::BTreeSet;
 

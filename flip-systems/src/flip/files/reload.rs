@@ -2,7 +2,7 @@
 //! a server has joined a cluster and learned which scripts that cluster names.
 //!
 //! A *join config* describes only this server and where to find the cluster. Its systems come from
-//! the *catalog*, the cluster's replicated config.
+//! the catalog.
 
 use flip_core::catalog::{self, Catalog, FileLayer, LocalSettings, ResolvedScript};
 use flip_core::config::{self, ConfigProblem, ConfigSource, Severity};

@@ -134,7 +134,7 @@ impl Handle {
         self.request(move |event_loop, _| event_loop.reset_draining(&server)).await
     }
 
-    /// Submits one edit of the *catalog*, the cluster's replicated config.
+    /// Submits one edit of the catalog.
     async fn edit_catalog(&self, edit: Edit) -> Result<String, CommandError> {
         let force = false;
         self.command(Command::from_edits(vec![edit], force)).await

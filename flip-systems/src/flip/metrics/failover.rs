@@ -9,9 +9,8 @@
 //! | `announce` | the item is active | another server confirms that it answers |
 //! | `total` | the last message of the failed server | the item is active |
 //!
-//! A *ballot* is this node's vote that a server is down, and the *verdict* is the quorum's
-//! decision. A node that learned the verdict from others and cast no ballot reports neither of the
-//! first two phases.
+//! A node that learned the verdict from others and cast no ballot reports neither of the first two
+//! phases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +32,7 @@ type SystemAndItem = (String, String);
 
 const PHASES: [&str; 5] = ["detection", "agreement", "hook", "announce", "total"];
 
-/// How a case has ended. A case is the suspicion that a server has failed.
+/// How a case has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CaseOutcome {
     Refuted,

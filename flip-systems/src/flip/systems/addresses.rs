@@ -1,10 +1,6 @@
 //! The methods of `Systems` that only the systems of IP addresses serve. Without such a system, or
 //! without the feature `ip`, they do nothing.
 //!
-//! A *fence* is a rule in the kernel that blocks an address when this server's lease on it expires.
-//! A *draining connection* is a TCP connection that stays with the former holder of an address
-//! after a planned move.
-//!
 //! The systems of addresses share one `IpManager`, which is found through the `bus`, the state that
 //! all systems have in common. The manager knows a server by a *number*, whereas the node knows it
 //! by its *position* in the current config, so this file translates between the two.

@@ -2,9 +2,8 @@
 //! its position in the config; this module finds the [`System`](crate::system::System) that serves
 //! it, runs hooks with their timeouts, and maps the systems' reports back to config positions.
 //!
-//! A *system* brings items of one kind up and down. Positions in the config shift when it is
-//! edited, so systems know items and servers by *numbers* that stay; `table.rs` and the bus
-//! translate. The *bus* carries messages between the systems of different servers.
+//! Positions in the config shift when it is edited, so systems know items and servers by *numbers*
+//! that stay; `table.rs` and the bus translate.
 
 mod addresses;
 mod open;

@@ -1,8 +1,6 @@
 //! Opens the systems of a config: all at the start, and the new ones when the config changes.
 //!
-//! A *system* in the config is a list of items, such as floating IPs. Its *handler* is the code
-//! that brings these items up and down. To *open* the system is to create the object that serves
-//! them.
+//! To *open* a system is to create the object that serves its items.
 //!
 //! Such an object is an *instance*, and serves a fixed list of items. Items that are added later
 //! get a new instance, so that the running items are not disturbed. Each instance has a *number*

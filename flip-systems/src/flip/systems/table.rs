@@ -35,8 +35,7 @@ pub(super) struct SystemTable {
     /// The number of the next instance. Those of the first config have their system's position.
     next_number: usize,
     /// A number for each server id that was ever in the config. Instances address servers by these
-    /// numbers on the *bus*, their channel to other servers. Unlike a position, a number never
-    /// changes.
+    /// numbers on the bus. Unlike a position, a number never changes.
     server_numbers: BTreeMap<String, usize>,
 }
 

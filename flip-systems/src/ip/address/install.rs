@@ -4,10 +4,8 @@
 //! and this file carries them out. An item with several addresses (a *group*) is installed
 //! completely, or rolled back.
 //!
-//! An item that must never be on two servers has a *lease*, a time-limited grant to be its only
-//! holder. The *fence*, an nftables table, blocks its addresses when the lease ends. This process
-//! can be stopped at any moment, so the lease is checked both before and after the system calls
-//! (rule R6 b in `docs/internals/guarantees.md`).
+//! This process can be stopped at any moment, so an item's lease, if it has one, is checked both
+//! before and after the system calls (rule R6 b in `docs/internals/guarantees.md`).
 //!
 //! `item` is an index into `AddressState::items`.
 

@@ -5,9 +5,8 @@
 //! (`check_lifetime` in net/ipv4/devinet.c, `addrconf_verify_rtnl` in net/ipv6/addrconf.c). So a
 //! daemon that is killed, stopped or stuck loses the addresses that it does not refresh.
 //!
-//! The core (`flip-core`) passes the permitted time as a [`Lifetime`]. An item that must never be
-//! on two servers also has a *lease*, a time-limited grant to be its only holder. The *fence*, an
-//! nftables table, blocks the item's addresses when the lease ends.
+//! The core passes the permitted time as a [`Lifetime`]. An item that must never be on two servers
+//! also has a lease, which the fence enforces.
 
 use std::time::Duration;
 

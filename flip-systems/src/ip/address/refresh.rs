@@ -11,9 +11,7 @@
 //! - The kernel's answer must have the known creation time (`cstamp`). Otherwise the request has
 //!   created the address anew.
 //!
-//! If one address fails a check, all addresses of its item are removed. A *lease* is a time-limited
-//! grant to be an item's only holder, and the *fence* is the nftables table that blocks the item's
-//! addresses when the lease ends.
+//! If one address fails a check, all addresses of its item are removed.
 //!
 //! `item` is an index into `AddressState::items`.
 

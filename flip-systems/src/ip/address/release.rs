@@ -49,8 +49,8 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     let mut removed = remove_addresses(&mut netlink, &links, siblings)?;
 
     let marks = address::marks(siblings);
-    // These tables are the fence, which blocks addresses whose lease has expired, so they go after
-    // the addresses. An error is expected on a kernel without nftables.
+    // These tables are the fence, so they go after the addresses. An error is expected on a kernel
+    // without nftables.
     if let Err(error) = crate::ip::fence::delete_tables(marks.clone()) {
         tracing::debug!(%error, "cannot delete the nftables tables");
     }

@@ -4,8 +4,6 @@
 //! kernel's entries that this daemon added are deleted. Entries of the host itself, and of another
 //! flip daemon on this host (a *sibling*), stay.
 //!
-//! The *fence* is the nftables table that blocks an address once this server may no longer hold it.
-//!
 //! `item` is an index into `AddressState::items`.
 
 use std::collections::BTreeMap;

@@ -7,10 +7,8 @@
 //! 1. It sends the announcements that the *pacer*, a schedule with a rate limit, allows.
 //! 2. It chooses the neighbours that also get a unicast announcement of an address.
 //! 3. It probes for hosts that use an item's virtual MAC address or its IP address.
-//! 4. It reports this host's neighbours to the other servers, over the *bus*, which carries
-//!    messages between the systems of different servers.
-//! 5. It runs the *takeover check*: another server tests which MAC address answers for an address
-//!    that was announced here.
+//! 4. It reports this host's neighbours to the other servers, over the bus.
+//! 5. It runs the takeover check for the addresses that were announced here.
 //! 6. It runs the *LAN watch*, which tests whether this server reaches the clients' network.
 //! 7. It resolves addresses for the takeover checks and LAN watches of other servers (`prober`).
 //!

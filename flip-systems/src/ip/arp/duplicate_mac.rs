@@ -6,8 +6,8 @@
 //! address. The caches may be stale, so that IP address is then resolved by ARP or NDP, and counts
 //! as a duplicate only if it replies with the item's MAC address.
 //!
-//! An *item* is a group of addresses that fails over as one. `item` is an index into
-//! `AddressState::items`, and `address_index` one into `AddressState::addresses`.
+//! `item` is an index into `AddressState::items`, and `address_index` one into
+//! `AddressState::addresses`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

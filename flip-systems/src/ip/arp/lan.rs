@@ -1,7 +1,6 @@
 //! Checks whether clients can reach the floating addresses on this server. A link can have a
-//! carrier and still be useless, for example if its VLAN is missing on the switch. An *item* is one
-//! or more such addresses that move between servers together, and a *LAN* is one IP network on one
-//! link.
+//! carrier and still be useless, for example if its VLAN is missing on the switch. A *LAN* is one
+//! IP network on one link.
 //!
 //! This file keeps a [`LanWatch`] for each LAN that the items use. The watch decides when to ask
 //! and draws the conclusions, while this file sends its requests (`watch_lans`) and passes the
@@ -125,9 +124,8 @@ impl IpManager {
         if !work.look_for.is_empty() {
             lans.ask_witnesses(&work.look_for, &state.witnesses(), bus);
         }
-        // `confirm` reuses the *takeover check*, which normally runs after this server has taken
-        // over an address: another server probes the address, and reports which MAC address
-        // answers. A success arrives in `on_takeover_confirmed`.
+        // `confirm` reuses the takeover check: another server probes the address, and reports which
+        // MAC address answers. A success arrives in `on_takeover_confirmed`.
         //
         // That check identifies an address by its index in `state.addresses`. The map from IP
         // addresses to these indexes is kept by the detector of address conflicts, so this file

@@ -1,9 +1,8 @@
 //! The guard: a separate process that deletes addresses when their lease expires, in case the
 //! daemon was killed, is stopped or hangs.
 //!
-//! A *lease* is the time for which this server may hold an address. The *fence* is the nftables
-//! table that blocks the address after that time (the parent module, which starts the guard).
-//! Without nftables, the guard deletes the addresses as soon as the deadline has passed.
+//! The parent module, which has the fence, starts the guard. Without nftables, the guard deletes
+//! the addresses as soon as the deadline has passed.
 //!
 //! With nftables, the fence blocks such addresses anyway, so the guard acts only if the daemon has
 //! also died. The guard then deletes the fence too, because an older release of flip that is

@@ -1,10 +1,9 @@
 //! The fence: no packet reaches an address whose lease has expired, whatever happens to this daemon
 //! or to the kernel's timers (rule R5 in `docs/internals/guarantees.md`).
 //!
-//! A *lease* is a time-limited grant to hold an item that must never be on two servers. Once it has
-//! expired, another server may take the address. `AddressState` calls `Fence::protect` before it
-//! adds such an address and with each renewal, and `Fence::unprotect` after it has removed the
-//! address.
+//! Once a lease has expired, another server may take the address. `AddressState` calls
+//! `Fence::protect` before it adds an address under a lease and with each renewal, and
+//! `Fence::unprotect` after it has removed the address.
 //!
 //! The kernel removes an address only some time after its lifetime has ended; on an idle machine,
 //! much later. So an nftables table drops packets to and from such an address unless a *token*

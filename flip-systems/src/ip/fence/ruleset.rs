@@ -1,5 +1,5 @@
-//! The nftables ruleset of the fence, which blocks an address once this server's lease on it has
-//! expired. The parent module decides when to build the tables and when to renew the token.
+//! The nftables ruleset of the fence. The parent module decides when to build the tables and when
+//! to renew the token.
 //!
 //! There are two tables of the same name, one for IP and one for ARP. Their rules drop each packet
 //! to or from an address in the sets `held4` and `held6`, unless the set `live` has the *token*:

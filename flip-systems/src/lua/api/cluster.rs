@@ -1,8 +1,8 @@
 //! The functions with which scripts read the state of the cluster and publish facts.
 //!
-//! A *fact* is a named value that a server publishes about itself, and that the scripts of all
-//! servers can read. `flip.active(false, reason)` declares this server unfit for items. Each
-//! function asks the node's event loop through the `Host`, and waits for its answer.
+//! A script's fact is a named value that the scripts of all servers can read.
+//! `flip.active(false, reason)` declares this server unfit for items. Each function asks the node's
+//! event loop through the `Host`, and waits for its answer.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! Turns a hook for one item into calls of the system's script, with the current settings.
 //!
 //! A `LuaSystem` shares its `ScriptCaller` with its running hooks and its preflight tasks. An item
-//! with several addresses gets one call for each. `preflight` is the optional function of a script
-//! that tests whether this server could take an item over.
+//! with several addresses gets one call for each.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,7 @@
 //! The content of an etcd pool as both versions of the API list it, and the steps that make the two
 //! agree. No request is made here.
 //!
-//! A *pool* is a folder in etcd with one entry for each address. etcd stores the keys of API
+//! In etcd, a pool is a folder with one entry for each address. etcd stores the keys of API
 //! versions 2 and 3 separately, so an address may be listed in either or in both. The server that
 //! holds an address *marks* it, by writing its name to the key `ADDRESS/marked`.
 

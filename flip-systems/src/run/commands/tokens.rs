@@ -1,6 +1,5 @@
-//! Chooses the fencing token for the commands and hooks that run under a lease. A fencing token is
-//! a number that grows with each new lease of an item, so that other services can reject a former
-//! holder. All commands and hooks of one lease get the same token.
+//! Chooses the fencing token for the commands and hooks that run under a lease. All commands and
+//! hooks of one lease get the same token.
 //!
 //! Normally they get the token that the node has for the lease. There is one exception. A command
 //! may outlive a crash of the daemon, and the token in its environment cannot be changed. If the

@@ -1,8 +1,7 @@
 //! The file that lists the prerequisites that have started and not stopped yet.
 //!
-//! A *prerequisite* is a pair of shell commands, `start` and `stop`, that `flip run` executes
-//! before an item comes up and after it is down. A mounted disk or a started systemd unit outlives
-//! a `flip run` that is killed, so the next one reads this file and runs the remaining stops.
+//! A mounted disk or a started systemd unit outlives a `flip run` that is killed, so the next one
+//! reads this file and runs the remaining stops.
 //!
 //! The log is a stack: `record_starting` pushes a prerequisite, and `record_stopped` pops it.
 

@@ -1,4 +1,4 @@
-//! The timer that enforces the end of a lease: the time for which this server may run a command.
+//! The timer that enforces the end of a command's lease.
 //!
 //! `flip run` moves the timer forward at each renewal of the lease. If the timer fires, the kernel
 //! sends SIGKILL to `flip run`, whose command dies with it. So the deadline holds even if no

@@ -3,8 +3,7 @@
 //!
 //! `unicast_targets` chooses among the entries of this host's ARP and NDP caches, and those that
 //! the other servers have reported. `report_neighbours` sends this host's entries to the other
-//! servers, over the *bus*, the channel for messages between servers. The announcer task calls both
-//! functions.
+//! servers, over the bus. The announcer task calls both functions.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -6,12 +6,10 @@
 //! `defend` sends one announcement outside of the schedule, because another host claims the
 //! address.
 //!
-//! Announcements are not acknowledged. So the first broadcast also starts the *takeover check*, in
-//! which another server tests which MAC address now answers for the address.
+//! Announcements are not acknowledged. So the first broadcast also starts the takeover check.
 //!
-//! An *item* is one or more addresses that move together, and `item` is an index into
-//! `AddressState::items`. An address is *expired* when the lifetime has ended with which it was
-//! added to the kernel. The *bus* carries messages to the other servers.
+//! `item` is an index into `AddressState::items`. An address is *expired* when the lifetime has
+//! ended with which it was added to the kernel.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,9 +2,9 @@
 //! detection and the takeover check need this, because only a host outside of the cluster (a
 //! *foreign* host) is a conflict.
 //!
-//! This file sends the requests, and the module `member_macs` keeps the answers. The other servers
-//! (*members*) are asked for their MAC addresses. Two addresses of other hosts are resolved too: a
-//! host that also answers for both of them is an ARP proxy.
+//! This file sends the requests, and the module `member_macs` keeps the answers. The other members
+//! are asked for their MAC addresses. Two addresses of other hosts are resolved too: a host that
+//! also answers for both of them is an ARP proxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

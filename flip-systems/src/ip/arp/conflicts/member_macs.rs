@@ -1,6 +1,6 @@
-//! Finds out whose a MAC address is: this host's, that of another server of the cluster (a
-//! *member*), an ARP proxy's, or that of a *foreign* host. Only a foreign host causes an address
-//! conflict. Pure logic: time is an argument, and members are identified by their number.
+//! Finds out whose a MAC address is: this host's, another member's, an ARP proxy's, or that of a
+//! *foreign* host. Only a foreign host causes an address conflict. Pure logic: time is an argument,
+//! and members are identified by their number.
 //!
 //! In a planned move the current holder keeps the address until the new holder has it, so the
 //! current holder replies to the probes. It therefore matters who replied, and members send each

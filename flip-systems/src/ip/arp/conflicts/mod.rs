@@ -5,16 +5,15 @@
 //! takes three steps:
 //!
 //! 1. It identifies the sender (the module `identification`), because in a planned move another
-//!    server of the cluster (a *member*) rightly answers.
+//!    member rightly answers.
 //! 2. It updates the address's state machine, `acd` (the module `decision`).
 //! 3. If a foreign host claims an address that is here, it defends the address or gives it up.
 //!
 //! The module `probing` provokes such frames before an address is taken. A foreign host goes
 //! unnoticed if a switch drops its frames, or if it has the MAC address of a member.
 //!
-//! An *item* is a group of addresses that fails over as one, and `item` is an index into
-//! `AddressState::items`. A frame *claims* an address if its sender uses the address, instead of
-//! only probing for it. To *defend* an address is to announce it once more.
+//! `item` is an index into `AddressState::items`. A frame *claims* an address if its sender uses
+//! the address, instead of only probing for it. To *defend* an address is to announce it once more.
 
 mod decision;
 mod identification;

@@ -1,6 +1,6 @@
-//! Reads the settings for address conflicts, in which another host uses an address of an item.
-//! `conflict` says whether to defend or release the address then. `probe` says how long to wait for
-//! answers to the ARP or NDP probes that look for such a host before the address is taken.
+//! Reads the settings for address conflicts. `conflict` says whether to defend or release an
+//! address that another host uses. `probe` says how long to wait for answers to the ARP or NDP
+//! probes that look for such a host before the address is taken.
 
 use std::time::Duration;
 
@@ -20,8 +20,7 @@ pub(crate) struct ConflictSettings {
     pub(crate) probe_wait: Duration,
     /// True if the item must never be on two servers, and so needs a lease (`"isolated": "drop"`).
     /// Its former holder releases it first even in a planned move, so probes are skipped then: they
-    /// would lengthen the outage. `IpManager` also reads this flag to set up the *fence*, the
-    /// packet filter that blocks an address once its lease has expired.
+    /// would lengthen the outage. `IpManager` also reads this flag to set up the fence.
     pub(crate) is_exclusive: bool,
 }
 

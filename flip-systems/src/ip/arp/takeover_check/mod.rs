@@ -12,7 +12,7 @@
 //!
 //! If a server has no result, the next server is asked. After three rounds through all servers,
 //! five seconds apart, the check is given up. The module `protocol` has this schedule, and
-//! `message` has the format. Requests and responses go over the *bus*, the channel between servers.
+//! `message` has the format. Requests and responses go over the bus.
 //!
 //! `item` is an index into `AddressState::items`.
 

@@ -1,10 +1,9 @@
 //! Carries out the actions of the draining protocol, and runs the background tasks that count the
 //! draining connections and restore the forwarding table.
 //!
-//! In connection draining, the *former holder* of an address keeps serving its open TCP connections
-//! after a planned move, and the new holder forwards their packets with an nftables table. The
-//! module `protocol` decides without any I/O, and queues `DrainAction`s. `run_protocol` gives the
-//! protocol an input, and then performs the queued actions.
+//! The new holder forwards the packets of draining connections with an nftables table. The module
+//! `protocol` decides without any I/O, and queues `DrainAction`s. `run_protocol` gives the protocol
+//! an input, and then performs the queued actions.
 //!
 //! A *path probe* is a test segment from the new holder, which shows whether the network lets
 //! forwarded packets through. A *host probe* is an ARP or NDP request, which shows whether the host

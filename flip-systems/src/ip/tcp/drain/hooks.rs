@@ -1,5 +1,5 @@
-//! The steps of connection draining that run while an item moves. After a planned move, the former
-//! holder keeps serving its open TCP connections, and the new holder forwards their packets to it.
+//! The steps of connection draining that run while an item moves. The new holder forwards the
+//! packets of draining connections to the former holder.
 //!
 //! The hooks of the ip system call these steps in the following order:
 //!

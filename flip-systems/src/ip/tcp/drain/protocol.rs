@@ -95,8 +95,7 @@ pub(super) enum DrainAction {
     RestoreRouting,
 }
 
-/// The draining state of one server. Other servers are identified by their number on the bus, which
-/// carries the messages between servers.
+/// The draining state of one server. Other servers are identified by their number on the bus.
 ///
 /// An address is in a state if the collection for that state contains it. As the new holder, a
 /// server is "probing" until `ProbeAck`, "requested" until it has the address, and then

@@ -17,8 +17,7 @@ pub(crate) struct ConnectionPolicy {
     /// Those with `tickle`: the new holder sends ACKs to the clients of the former one, so that
     /// they notice that their connections are gone.
     pub(crate) tickle: BTreeSet<IpAddr>,
-    /// Those with `finish`, and how long their connections may *drain*: stay with the former holder
-    /// after a planned move.
+    /// Those with `finish`, and how long their connections may drain.
     pub(crate) finish: BTreeMap<IpAddr, Duration>,
 }
 

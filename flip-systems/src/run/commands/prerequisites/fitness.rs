@@ -1,11 +1,9 @@
 //! Tells the node when this server is *unfit* for an item because the item's runner is missing. The
 //! node then places the item on another server.
 //!
-//! An item's *prerequisites* are commands that have to start before its address is added, and the
-//! *runner* is the `flip run` process that executes them. The runner counts as missing at once if
-//! it exits while the prerequisites should run (it is *lost*), and otherwise after it has been
-//! absent for `RUNNER_RESTART_TIMEOUT` (it is *overdue*). The event loop calls
-//! `take_problem_changes` in every turn.
+//! The runner counts as missing at once if it exits while the prerequisites should run (it is
+//! *lost*), and otherwise after it has been absent for `RUNNER_RESTART_TIMEOUT` (it is *overdue*).
+//! The event loop calls `take_problem_changes` in every turn.
 
 use flip_core::Time;
 use flip_core::id::{ItemId, ItemRef};

@@ -1,17 +1,17 @@
-//! The steps that an item's hooks take for its *prerequisites*: commands that must run while the
-//! item's address is on this server. The event loop adds these steps to each hook:
+//! The steps that an item's hooks take for its prerequisites, which must run while the item's
+//! address is on this server. The event loop adds these steps to each hook:
 //!
 //! ```text
 //! alive:  start the prerequisites, wait until they are ready -> add the address
 //! down:   remove the address -> stop the prerequisites, wait until they have stopped
 //! ```
 //!
-//! The commands are executed by the *runner*, a `flip run` process that is connected to the daemon.
-//! So a step only changes the `CommandTable`, which it shares with the runner's connection, and
-//! then waits for the runner's reports.
+//! The commands are executed by the runner, which is connected to the daemon. So a step only
+//! changes the `CommandTable`, which it shares with the runner's connection, and then waits for the
+//! runner's reports.
 //!
-//! An item may be held under a *lease*, a permission from the other servers that expires unless it
-//! is renewed. Its address then gets a `Lifetime` that ends no later than the lease.
+//! If an item is held under a lease, its address gets a `Lifetime` that ends no later than the
+//! lease.
 
 use std::time::Duration;
 
@@ -49,8 +49,7 @@ impl CommandRegistry {
             // The commands took time to start, so the lifetime is computed anew from the runner's
             // lease. There are two kinds of lifetime, and the new one must be of the same kind as
             // the hook's. Normally the kernel removes the address after `seconds`. If `seconds` is
-            // zero, a rule of nftables (the *fence*) blocks the address instead when the lease
-            // expires.
+            // zero, the fence blocks the address instead when the lease expires.
             let is_fenced = call_lifetime.seconds == 0;
             let lifetime = if is_fenced {
                 lease::fenced_lifetime(lease_end, clock::now())

@@ -1,12 +1,10 @@
-//! Applies an [`Edit`], an operator's request such as adding an item, to the catalog (the cluster's
-//! replicated config). The edit is checked, and becomes one record for each key that it changes.
-//! The main caller is `node::replica::batch`, which rolls the transaction back if the edit fails.
+//! Applies an [`Edit`], an operator's request such as adding an item, to the catalog. The edit is
+//! checked, and becomes one record for each key that it changes. The main caller is
+//! `node::replica::batch`, which rolls the transaction back if the edit fails.
 //!
-//! Some edits also write or remove entries that no config file has:
+//! Some edits also write or remove entries that no config file has: homes, stays and these two:
 //!
-//! - An item's *home* is the server to which the item belongs when all is well. A *chosen* entry
-//!   marks a home that an operator has picked with `flip move`.
-//! - A *stay* names the server on which an item remains instead of failing back to its home.
+//! - A *chosen* entry marks a home that an operator has picked with `flip move`.
 //! - A *patch log* lists the latest change of each setting of an entry (see `patches`).
 
 use serde::{Deserialize, Serialize};

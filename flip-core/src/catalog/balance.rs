@@ -1,10 +1,9 @@
 //! Plans the rounds that spread the items of programs evenly over the available members. A
-//! *program* is an application that embeds flip as a library. A *system* is a list of items, and
-//! the *catalog* is the replicated config.
+//! *program* is an application that embeds flip as a library.
 //!
-//! An item's *home* is the server to which the item belongs when all is well. A *round* is one
-//! write of new homes to the catalog. One voter calls `next_round` (see `node::replica::balancer`)
-//! and stores the result, until the result is empty. For each system, a round has these steps:
+//! A *round* is one write of new homes to the catalog. One voter calls `next_round` (see
+//! `node::replica::balancer`) and stores the result, until the result is empty. For each system, a
+//! round has these steps:
 //!
 //! 1. If the loads differ by more than one, or an item is away from its home, each item gets its
 //!    present server as its home. So a member keeps the items that it took over from a member that
@@ -273,7 +272,8 @@ pub(crate) mod tests {
     use crate::catalog::{CatalogRecord, ComposedConfig, LocalSettings, open};
     use crate::config::{self, ConfigOverrides, ConfigSource, EMBEDDED, RUN_HANDLERS};
 
-    /// Returns the catalog of the members `m1` to `mN`. A system has a name, a number of items and a failback.
+    /// Returns the catalog of the members `m1` to `mN`. A system has a name, a number of items and
+    /// a failback.
     pub(crate) fn library_catalog(
         members: usize,
         systems: &[(&str, usize, &str)],
@@ -303,7 +303,8 @@ pub(crate) mod tests {
         (Catalog::new(file), local)
     }
 
-    /// A cluster in which each item is assigned to its home, or to the first server if that is unavailable.
+    /// A cluster in which each item is assigned to its home, or to the first server if that is
+    /// unavailable.
     struct Cluster {
         catalog: Catalog,
         local: LocalSettings,

@@ -1,10 +1,8 @@
 //! The cluster-wide settings in a config file with `bootstrap_expect`.
 //!
-//! Such a file lists no servers, only *seeds*: addresses at which the servers find each other and
-//! choose the *founders*, the first members of a new cluster (`rules::join::bootstrap`). These
-//! settings, with the founders as `servers`, become the *file layer* of that cluster: the config
-//! file on which its catalog is based. Later changes of the settings have no effect, and cause a
-//! warning.
+//! Such a file lists no servers, only seeds, at which the servers find each other and choose the
+//! founders (`rules::join::bootstrap`). These settings, with the founders as `servers`, become the
+//! file layer of that cluster. Later changes of the settings have no effect, and cause a warning.
 
 use serde_json::{Map, Value, json};
 

@@ -246,7 +246,8 @@ mod tests {
     use crate::catalog::{FileLayer, LamportStamp};
     use crate::config::ClusterKey;
 
-    /// Returns a catalog of the server `a`, with one edit for each stamp and item of the system `job`.
+    /// Returns a catalog of the server `a`, with one edit for each stamp and item of the system
+    /// `job`.
     fn catalog(system: &serde_json::Value, items: &[(u64, &str)]) -> Catalog {
         let file = json!({"servers": {"a": {"ip": "10.0.0.1"}}});
         let mut catalog = Catalog::new(FileLayer::new(0, &file).expect("a file"));

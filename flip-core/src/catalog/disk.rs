@@ -1,5 +1,5 @@
-//! The format of the catalog's file in the state directory. The catalog is the cluster's replicated
-//! config. This module only encodes and decodes, and the runtime does the I/O.
+//! The format of the catalog's file in the state directory. This module only encodes and decodes,
+//! and the runtime does the I/O.
 //!
 //! ```text
 //! file   = "flip catalog 1\n", frame, frame, ...
@@ -28,7 +28,7 @@ const FRAME_HEADER_LEN: usize = 4 + 16 + 4;
 struct DiskPage {
     /// Version and text of a file layer that replaces the previous one.
     file: Option<(u64, String)>,
-    /// As `Catalog::floor`: the stamp counter up to which the records of removals are purged.
+    /// As `Catalog::floor`.
     floor: u64,
     /// As [`Catalog::is_complete`].
     complete: bool,

@@ -1,7 +1,7 @@
 //! One change of the catalog, as an operator or a program requests it.
 //!
-//! The catalog is the cluster's replicated config. This file has the request and its texts for the
-//! log and the operator. `apply_edit` applies a request to a catalog.
+//! This file has the request and its texts for the log and the operator. `apply_edit` applies a
+//! request to a catalog.
 
 use std::collections::BTreeSet;
 use std::fmt;

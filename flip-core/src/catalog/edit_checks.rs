@@ -1,7 +1,6 @@
-//! The checks of a single edit of the catalog (the cluster's replicated config), for `apply_edit`:
-//! whether the entry exists, whether its value has a valid form and size, and whether an item may
-//! move to a server. Each error is one line for the operator. The config that results from the edit
-//! is checked later, as a whole.
+//! The checks of a single edit of the catalog, for `apply_edit`: whether the entry exists, whether
+//! its value has a valid form and size, and whether an item may move to a server. Each error is one
+//! line for the operator. The config that results from the edit is checked later, as a whole.
 
 use std::sync::Arc;
 
@@ -109,8 +108,7 @@ fn redacted(item: &Value) -> Value {
     }
 }
 
-/// Returns an error unless the server `to` may be the home of an item: the server to which the item
-/// belongs while all are up.
+/// Returns an error unless the server `to` may be the home of an item.
 pub(super) fn check_move_target(catalog: &Catalog, system: &str, item: &str, to: &str) -> EditResult {
     let server = require_value(catalog, &CatalogKey::Server(to.to_owned()))?;
     let settings = catalog.value(&CatalogKey::System(system.to_owned())).map(|text| parse_value(&text));

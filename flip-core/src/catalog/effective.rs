@@ -1,10 +1,8 @@
-//! Flattens the catalog, the cluster's replicated config, into the entries that are in effect. A
-//! catalog has two layers: a config file, and the *records* of edits, which change or remove
-//! entries of the file, or add new ones. `compose` builds the config from the result. All values
-//! are JSON.
+//! Flattens the catalog into the entries that are in effect. A catalog has two layers: a config
+//! file, and the records of edits, which change or remove entries of the file, or add new ones.
+//! `compose` builds the config from the result. All values are JSON.
 //!
-//! An item's *home* is the server to which the item belongs when all is well. A *freeze* stops all
-//! moves of items that no failure requires.
+//! A *freeze* stops all moves of items that no failure requires.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,10 +1,10 @@
-//! The entries of a catalog, the cluster's replicated config. An entry is a key (a server, a
-//! system, an item, …) and a record: the key's value with a Lamport stamp. If two servers write the
-//! same key, the record with the later stamp wins.
+//! The entries of a catalog. An entry is a key (a server, a system, an item, …) and a record: the
+//! key's value with a Lamport stamp. If two servers write the same key, the record with the later
+//! stamp wins.
 //!
 //! Most keys stand for a part of a config file. The variant `CatalogKey::Home` has the rest: five
 //! kinds of runtime state, which `HomeKey` tells apart. The variant is named after the first kind,
-//! an item's *home*: the server to which the item belongs when all is well.
+//! an item's home.
 
 use std::fmt;
 use std::sync::Arc;
@@ -48,8 +48,7 @@ pub(crate) enum HomeKey<'k> {
     Chosen { system: &'k str, item: &'k str },
     /// The freeze of the whole cluster.
     Freeze,
-    /// A *note* with this name: a text that is replicated but is no part of the config, such as a
-    /// promised vote.
+    /// A note with this name, such as a promised vote.
     Note(&'k str),
 }
 

@@ -1,6 +1,6 @@
 //! Writes the running config as a config file, for `flip export`. The input is a [`Listing`], which
-//! has the servers, the *systems* (named groups of items, such as floating addresses) and their
-//! items as separate entries. `to_file` nests them as a config file does:
+//! has the servers, the systems and their items as separate entries. `to_file` nests them as a
+//! config file does:
 //!
 //! ```text
 //! {

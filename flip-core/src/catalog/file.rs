@@ -1,7 +1,7 @@
-//! The cluster-wide part of a config file. This [`FileLayer`] is the base layer of the catalog (the
-//! cluster's replicated config), and is replicated to all servers as canonical JSON. It is split
-//! into *entries*, which edits can override one by one: each server, each system, each item of a
-//! system, and the remaining settings of the cluster.
+//! The cluster-wide part of a config file. This [`FileLayer`] is the base layer of the catalog, and
+//! is replicated to all servers as canonical JSON. It is split into *entries*, which edits can
+//! override one by one: each server, each system, each item of a system, and the remaining settings
+//! of the cluster.
 //!
 //! A *global item* (`"global": true`) belongs to a federation of several clusters. It stays in the
 //! text of the layer, but is no entry of the catalog until the federation assigns it to this

@@ -1,7 +1,7 @@
 //! Marks the automatic removals of servers. With `forget_after`, flip removes a server that has
 //! been away for that long. Such a *forgotten* server joins again by itself when it returns, unlike
 //! a server that an operator has removed. The two removals differ only in the writer in the stamp
-//! of their tombstone, the record that a removal leaves in the catalog.
+//! of their tombstone.
 
 use std::net::SocketAddr;
 

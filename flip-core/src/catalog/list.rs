@@ -1,8 +1,7 @@
 //! The catalog as a list for operators and programs: all entries in effect, with their values and
 //! origins.
 //!
-//! The catalog is the cluster's replicated config: a config file plus runtime edits. The HTTP API
-//! returns this list as JSON. `compare` and `export` work on the list too.
+//! The HTTP API returns this list as JSON. `compare` and `export` work on the list too.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

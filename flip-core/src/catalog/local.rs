@@ -3,8 +3,8 @@
 //! [`FileLayer`], which is replicated to all servers. `open` splits the file at a start, and
 //! `LocalSettings::read` at a reload.
 //!
-//! A server that *joins* has a file that lists no servers, only *seeds*: addresses at which it
-//! looks for members. Its file layer is empty, and it gets the layer from the cluster.
+//! A server that *joins* has a file that lists no servers, only seeds. Its file layer is empty, and
+//! it gets the layer from the cluster.
 
 use std::net::SocketAddr;
 use std::time::Duration;

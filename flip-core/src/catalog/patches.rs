@@ -1,11 +1,10 @@
 //! Merges concurrent changes of different keys of one catalog entry.
 //!
-//! The catalog is the cluster's replicated config. An entry (a server, a system, an item or the
-//! cluster's settings) is one record, and the record with the later *stamp* (a Lamport clock) wins.
-//! If server A changes an item's `prefer` while server B changes its `failback`, one of the two
-//! changes would be lost. So a JSON merge patch also writes the entry's *patch log*, which lists
-//! the latest change of each key since the entry was last replaced. The log is a *note* (a record
-//! that is no part of the config) with the same stamp as the entry.
+//! An entry (a server, a system, an item or the cluster's settings) is one record, and the record
+//! with the later stamp wins. If server A changes an item's `prefer` while server B changes its
+//! `failback`, one of the two changes would be lost. So a JSON merge patch also writes the entry's
+//! *patch log*, which lists the latest change of each key since the entry was last replaced. The
+//! log is a note with the same stamp as the entry.
 //!
 //! 1. The editing server writes the entry and its log (`set_patched`).
 //! 2. A server that receives a second log of the entry adds the changes of the losing log to the
@@ -129,7 +128,7 @@ impl CatalogTransaction {
             }
 
             // A new entry needs a look too, because its log may have come earlier, on another page
-            // of the same transfer. The record of an item's home (its usual server) has no log.
+            // of the same transfer. The record of an item's home has no log.
             if self.merge(catalog, key, record) && !matches!(key, CatalogKey::Home(..)) {
                 candidates.push(MergeCandidate { key: key.clone(), other: None });
             }
@@ -150,8 +149,7 @@ impl CatalogTransaction {
         {
             // The entry is removed, so its log goes too. The server that removed the entry did not
             // know this log, or runs an older release. A bound log expires with its file instead.
-            // And the log's tombstone must lie above the *floor*, up to which tombstones are
-            // purged.
+            // And the log's tombstone must lie above the floor.
             if note.bound.is_none() && tombstone.stamp.count > catalog.floor() {
                 self.remove(catalog, log_key, tombstone.stamp);
             }

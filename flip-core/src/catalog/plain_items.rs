@@ -55,8 +55,8 @@ pub(super) fn load_by_example(
     is_within_limits.then_some(LoadedEntries { config, text_len, warnings })
 }
 
-/// Returns the entries with only the first item of each selected system. The items' homes (their
-/// usual servers) are left out, because `compose` applies those after the load.
+/// Returns the entries with only the first item of each selected system. The items' homes are left
+/// out, because `compose` applies those after the load.
 fn shortened(entries: &EffectiveEntries, is_shortened: &[bool]) -> EffectiveEntries {
     let mut systems = Vec::new();
     for (system, is_shortened) in entries.systems.iter().zip(is_shortened) {
@@ -95,8 +95,8 @@ mod tests {
     use crate::catalog::balance::tests::library_catalog;
     use crate::catalog::compose::load_document;
 
-    /// Returns whether the entries of a cluster can be loaded by example after a change. The result must be
-    /// that of a full load then.
+    /// Returns whether the entries of a cluster can be loaded by example after a change. The result
+    /// must be that of a full load then.
     fn is_loaded_by_example(change: impl FnOnce(&mut EffectiveSystem)) -> bool {
         let (catalog, local) = library_catalog(3, &[("carts", 100, "auto"), ("leader", 1, "never")]);
         let mut entries = catalog.effective();

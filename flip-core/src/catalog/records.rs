@@ -1,4 +1,4 @@
-//! The hash table in which a catalog, the cluster's replicated config, keeps its records.
+//! The hash table in which a catalog keeps its records.
 //!
 //! Keys are hashed into *buckets*, and each bucket has a *sum*: the wrapping sum of the hashes of
 //! its records. Two servers compare their sums, and exchange only the buckets that differ. A sum

@@ -5,9 +5,8 @@
 //! - A change in the file is *hidden*, because the edit of a command stays in effect over it.
 //! - The edit of a command is *undone*, because it expires with the previous file.
 //!
-//! The *catalog* is the cluster's replicated config. Its base is the *file layer*, the cluster-wide
-//! part of a config file. A command overrides single entries of that layer with *records*. A record
-//! that overrides an entry of the file expires when a file with a higher `version` takes effect.
+//! A command overrides single entries of the file layer with records. A record that overrides an
+//! entry of the file expires when a file with a higher `version` takes effect.
 
 use std::sync::Arc;
 

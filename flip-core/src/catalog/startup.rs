@@ -1,9 +1,7 @@
 //! Determines the catalog and config with which a server starts, by merging its own config file
 //! with the catalog that its previous run stored on disk.
 //!
-//! The catalog is the cluster's replicated config: a *file layer* (the cluster-wide part of a
-//! config file, with a `version`) and the runtime edits on top of it. `load_at_start` has these
-//! steps:
+//! `load_at_start` has these steps:
 //!
 //! 1. A file with `"reload": "replace"` becomes the file layer, unless the stored layer has a
 //!    higher version, or the file conflicts with the stored edits. A file with `"reload": "merge"`

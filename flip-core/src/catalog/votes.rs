@@ -1,16 +1,14 @@
-//! Records in the catalog, the cluster's replicated config, which servers are to vote. An edit sets
-//! `votes` on a server, but the catalog stores the list `voters` in the cluster's settings, which
-//! every release understands.
+//! Records in the catalog which servers are to vote. An edit sets `votes` on a server, but the
+//! catalog stores the list `voters` in the cluster's settings, which every release understands.
 //!
 //! Without that list, all servers of a small cluster vote, and flip chooses the voters of a large
-//! one. Three kinds of *notes* (entries that are no part of the config) add to the list:
+//! one. Three kinds of notes add to the list:
 //!
 //! - A *promised vote* becomes a vote once the server runs. A new server does not vote at once,
 //!   because it could cost the others their quorum if it never starts.
 //! - A *spare vote* marks a server that gets a vote when a voter has to be replaced.
 //! - A *desired vote* is an operator's choice for one server, in a cluster whose voters agree on
-//!   their set by Paxos (`rules::voters`). It is valid for one *founding*: the sequence of voter
-//!   sets that began with one bootstrap of the cluster.
+//!   their set by Paxos (`rules::voters`). It is valid for one founding.
 
 use std::sync::Arc;
 

@@ -5,11 +5,10 @@
 //! 2. The part that the input is for changes its state.
 //! 3. The items learn what has changed. Lower parts cannot call them, and queue *pending changes*
 //!    instead.
-//! 4. `settle` counts the quorum, runs the state machines of the items (their *steps*), and sends
-//!    the messages.
+//! 4. `settle` counts the quorum, runs the steps of the items, and sends the messages.
 //!
-//! The driver, which does all I/O, then fetches the results with `NodeParts::next_output`. The
-//! *catalog* is the replicated config, and `replica` manages this node's copy of it.
+//! The driver then fetches the results with `NodeParts::next_output`. `replica` manages this node's
+//! copy of the catalog.
 
 mod agreement;
 mod commands;
@@ -166,8 +165,7 @@ impl NodeParts {
     }
 
     /// Sets the clock, and first of all ends leases that are over. Returns true if a lease may have
-    /// ended or the event loop was late (a *stall*), so that the node has to settle whatever the
-    /// input is.
+    /// ended or there was a stall, so that the node has to settle whatever the input is.
     fn prepare_input(&mut self, now: Time) -> bool {
         self.base.cx.now = now;
         let ended = self.items.check_leases_if_due(&mut self.base);

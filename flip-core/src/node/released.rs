@@ -1,11 +1,9 @@
-//! The released API for making and driving a node (the state machine of one server), as an adapter
-//! around [`Node::restore`] and the types of [`crate::interface`]. flip's own drivers do not use
-//! it.
+//! The released API for making and driving a node, as an adapter around [`Node::restore`] and the
+//! types of [`crate::interface`]. flip's own drivers do not use it.
 //!
 //! "Released" means published in an earlier release of this crate, so these names and signatures
-//! have to stay. A *driver* is the code that does the node's I/O: it passes each `Input` to
-//! `Node::handle`, and carries out each `Output` of `Node::poll_output`. A *generation* is
-//! one run of the daemon.
+//! have to stay. A driver passes each `Input` to `Node::handle`, and carries out each `Output` of
+//! `Node::poll_output`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,15 +74,14 @@ impl Node {
 
 /// State of earlier generations and of the host, for a node that has just been made.
 impl Node {
-    /// Gives the node its *catalog* (its copy of the replicated config), which must be what its
-    /// disk has, and the settings of its own config file. Call it before the first input. A node
-    /// without a catalog refuses edits.
+    /// Gives the node its catalog, which must be what its disk has, and the settings of its own
+    /// config file. Call it before the first input. A node without a catalog refuses edits.
     pub fn set_catalog(&mut self, catalog: Catalog, local: LocalSettings) {
         self.parts.restore_catalog(catalog, local);
     }
 
-    /// Restores the flags of servers and items, such as that a server is drained: the last content
-    /// of `Output::StoreMarks` from an earlier generation. Call it right after [`Node::new`].
+    /// Restores the flags of servers and items: the last content of `Output::StoreMarks` from an
+    /// earlier generation. Call it right after [`Node::new`].
     pub fn set_flags(&mut self, flags: &StoredFlags) {
         self.parts.base.gossip.load_flags(&self.parts.base.cx, flags);
     }
@@ -96,9 +93,8 @@ impl Node {
         self.parts.base.leases.set_longest_lease(&self.parts.base.cx, lease);
     }
 
-    /// Sets whether each "server" is a whole cluster in a *federation*, a group of clusters that
-    /// fail items over between each other. Hints and refusals then name the commands for a
-    /// federation.
+    /// Sets whether each "server" is a whole cluster in a federation. Hints and refusals then name
+    /// the commands for a federation.
     pub const fn set_global(&mut self, global: bool) {
         self.parts.base.cx.is_federation = global;
     }

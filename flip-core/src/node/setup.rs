@@ -1,10 +1,7 @@
 //! Makes a node from everything that it starts with.
 //!
-//! The *driver*, which does the node's I/O, reads the stored state, looks at the host, and passes
-//! both to `Node::restore` as a `NodeSetup`. A *generation* is one run of the daemon, and the
-//! *catalog* is the replicated config. An *item* is a resource that fails over, and a *lease* is
-//! the time-limited right to hold one, which the *voters* among the servers grant. Rules such as R9
-//! are in `docs/internals/guarantees.md`.
+//! The driver reads the stored state, looks at the host, and passes both to `Node::restore` as a
+//! `NodeSetup`. Rules such as R9 are in `docs/internals/guarantees.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,8 +45,8 @@ pub struct NodeSetup {
     pub generation: u64,
     /// The milliseconds since 1970 at the start.
     pub wall_clock_ms: u64,
-    /// If this process has just bootstrapped the cluster with the other seeds: since when it has had
-    /// its port.
+    /// If this process has just bootstrapped the cluster with the other seeds: since when it has
+    /// had its port.
     pub founder_since: Option<Time>,
     /// How the cluster changes while it runs.
     pub protocol: Protocol,
@@ -151,9 +148,9 @@ impl Node {
 
         match protocol {
             Protocol::Agreement { catalog, local, voter_state } => {
-                // After its start, a voter normally grants nothing until the leases of its earlier
-                // run have expired (the *quarantine*). A standalone member of the library has no
-                // socket, so no other member can hold such a lease.
+                // After its start, a voter is normally in quarantine, for the leases of its earlier
+                // run. A standalone member of the library has no socket, so no other member can
+                // hold such a lease.
                 let LowerLayers { cx, leases, .. } = &mut parts.base;
                 if local.library.is_some_and(|library| library.is_standalone) {
                     cx.is_standalone = true;
@@ -235,7 +232,7 @@ impl NodeParts {
     }
 
     /// Gives the node its catalog, and the settings of its own file that apply to this server alone
-    /// (`local`). Among those are the *seeds*: addresses at which other members may be found.
+    /// (`local`). Among those are the seeds.
     pub(super) fn restore_catalog(&mut self, catalog: Catalog, mut local: LocalSettings) {
         let LowerLayers { cx, members, .. } = &mut self.base;
         cx.channel.addresses.seed_addresses = local.seed_addresses().to_vec();

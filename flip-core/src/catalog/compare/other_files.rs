@@ -1,7 +1,7 @@
 //! Compares this server's config file with the files of other servers that have the same `version`
-//! but other content. The result is part of the listing of the *catalog* (the replicated config: a
-//! file with edits on top), and of the hint that tells the operator about the conflict. An *entry*
-//! is a server, a system, an item or the cluster's settings.
+//! but other content. The result is part of the listing of the catalog, and of the hint that tells
+//! the operator about the conflict. An *entry* is a server, a system, an item or the cluster's
+//! settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 

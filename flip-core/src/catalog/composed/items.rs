@@ -1,12 +1,11 @@
 //! Patches the config after a few items were added, changed, removed or moved, without parsing the
-//! other items again. The config is composed from the *catalog*, the cluster's replicated store,
-//! which has one key for each server, system and item. `ComposedConfig::after` tries a patch before
-//! a full rebuild.
+//! other items again. The config is composed from the catalog, which has one key for each server,
+//! system and item. `ComposedConfig::after` tries a patch before a full rebuild.
 //!
 //! 1. Group the changed keys of the catalog by system (`plan_patches`).
 //! 2. Load only the changed items, in a config without any other items (`load_changed_items`).
 //! 3. Merge them into the item lists of the previous config (`splice_items`), and update their
-//!    *homes*, the servers to which they belong when all is well.
+//!    homes.
 //!
 //! A step returns `None` whenever the result might differ from that of a full rebuild.
 //!

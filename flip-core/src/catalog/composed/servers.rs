@@ -1,9 +1,8 @@
 //! Updates the parsed config after servers have joined or left, without parsing its items again.
 //!
-//! The cluster's config is stored in the *catalog*, a replicated map with one key for each server,
-//! each *item* (a unit of work that a server holds) and each item's *home* (the server to which the
-//! item belongs when all is well). `ComposedConfig` caches the `Config` that is built from the
-//! catalog. After a change, it tries the patch in this file before a full rebuild.
+//! The catalog has one key for each server, each item and each item's home. `ComposedConfig` caches
+//! the `Config` that is built from the catalog. After a change, it tries the patch in this file
+//! before a full rebuild.
 //!
 //! A parsed item refers to its home by a position in the list of servers, and these positions can
 //! shift when the list changes. So the patch loads a config with the new servers but no items,
@@ -50,8 +49,8 @@ impl ComposedConfig {
         }
 
         // `home_keys` gets all keys that are not servers, and the next two statements verify that
-        // these are only homes. `plan_patches` groups the keys by *system* (a named list of items),
-        // and returns none for a key that is neither a home nor an item.
+        // these are only homes. `plan_patches` groups the keys by system, and returns none for a
+        // key that is neither a home nor an item.
         let (server_keys, home_keys): (ChangedKeys<'_>, ChangedKeys<'_>) =
             changed.iter().partition(|key| matches!(key, CatalogKey::Server(_)));
         let patches = self.plan_patches(catalog, &home_keys)?;

@@ -1,6 +1,6 @@
-//! Assigns the items of one system to its servers with the fewest moves that keep the loads even.
-//! An item's *home* is the server that holds it while all servers are up, and a server's *load* is
-//! the number of homes on it. The algorithm works on positions alone, and knows no config.
+//! Assigns the items of one system to its servers with the fewest moves that keep the loads even. A
+//! server's *load* is the number of homes on it. The algorithm works on positions alone, and knows
+//! no config.
 
 use std::collections::{BTreeMap, BTreeSet};
 

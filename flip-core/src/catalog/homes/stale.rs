@@ -1,9 +1,9 @@
 //! Detects and repairs uneven homes after concurrent changes of a system's *members*, the servers
-//! that take part in it. An item's *home* is the server that holds it while all servers are up.
+//! that take part in it.
 //!
 //! Suppose that one edit adds server C to the members A and B, while another edit adds D. The first
-//! spreads the homes over A, B and C, and the second over A, B and D. The catalog (the cluster's
-//! replicated config) merges both edits, but nobody has spread the homes over all four.
+//! spreads the homes over A, B and C, and the second over A, B and D. The catalog merges both
+//! edits, but nobody has spread the homes over all four.
 //!
 //! To reveal this, each change also stores a *members note* in the catalog: a hash of the members
 //! for which it assigned the homes. A system has one such note, so the later write wins. If that

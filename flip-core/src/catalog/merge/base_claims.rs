@@ -4,9 +4,9 @@
 //! A server without state starts with its own file as the base, which may be an old copy or a new
 //! edit. When it meets servers with another base, the base that has been in use longer wins:
 //!
-//! 1. Each side writes a *claim* into the catalog, the cluster's replicated config (`base_claim`).
-//!    The claim is a *note*, a named text that is copied to all servers whatever their base. Its
-//!    name is `base HASH`, and its text is the time (in ms) at which the side got that base.
+//! 1. Each side writes a *claim* into the catalog (`base_claim`). The claim is a note, which is
+//!    copied to all servers whatever their base. Its name is `base HASH`, and its text is the time
+//!    (in ms) at which the side got that base.
 //! 2. A server that sees an earlier claim than its own adopts that base (`prefers_base`).
 
 use crate::catalog::edit::Edit;

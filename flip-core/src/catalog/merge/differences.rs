@@ -20,7 +20,7 @@ const BY_COMMAND: &str = "by a command";
 impl Catalog {
     /// Returns the edit that makes the running config equal to the file of the server `me`. It
     /// leaves alone what flip maintains by itself: its copy of the voters, and the items that come
-    /// from a pool (an external list of addresses) or from a federation (a cluster of clusters).
+    /// from a pool or from a federation.
     pub(super) fn edit_to_equal(&self, file: &Entries, me: &str) -> FileEdit {
         // A server's interface is set only by that server's own file, so the interfaces of the
         // others are not compared.

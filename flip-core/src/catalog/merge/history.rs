@@ -1,13 +1,12 @@
 //! Remembers what the merged config files (`"reload": "merge"`) have changed, so that the next file
-//! can be compared with that. The cluster's config is kept in the replicated *catalog*, and both
-//! files and an operator's commands change it. The *base* is the file on which the catalog is
-//! built. *Applied* is the base with the changes of all later files, but without those of commands.
+//! can be compared with that. The cluster's config is kept in the catalog, and both files and an
+//! operator's commands change it. The *base* is the file on which the catalog is built. *Applied*
+//! is the base with the changes of all later files, but without those of commands.
 //!
 //! An *entry* is a server, a system, an item or the cluster's settings. A `CatalogKey` names an
 //! entry, and a `KeyPath` names one *key* within it, such as a server's `ip`.
 //!
-//! This history is kept in *notes*: catalog records that are replicated, but are no part of the
-//! config. Older releases store and replicate them unread.
+//! This history is kept in notes. Older releases store and replicate them unread.
 //!
 //! | note | holds |
 //! | --- | --- |

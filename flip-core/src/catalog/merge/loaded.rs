@@ -7,9 +7,9 @@
 //! the cluster-wide part of the file, as JSON
 //! ```
 //!
-//! The *base* is the cluster's first file, into which all later files are merged. The catalog (the
-//! replicated config) holds it as its *file layer*, `catalog.file()`. In the header above,
-//! `version` is that of the loaded file, and `base` identifies the base into which it was merged.
+//! The *base* is the cluster's first file, into which all later files are merged. The catalog holds
+//! it as its file layer, `catalog.file()`. In the header above, `version` is that of the loaded
+//! file, and `base` identifies the base into which it was merged.
 //!
 //! A server that starts without state takes its own file for the base. If it then meets servers
 //! with another base of the same version, each side writes into the catalog the time at which it

@@ -1,7 +1,6 @@
 //! A config file as an edit (`"reload": "merge"`): the file changes what its author has changed in
 //! it, and nothing else. That is a three-way merge, as in `kubectl apply`. At a start and at a
-//! reload, `node::replica::file_merge` makes a `MergePlan` and applies it to the catalog, the
-//! cluster's replicated config.
+//! reload, `node::replica::file_merge` makes a `MergePlan` and applies it to the catalog.
 //!
 //! A *key* is one setting of an *entry*: a server, a system, an item or the cluster's settings. The
 //! new file is compared with three states, by four rules:
@@ -160,9 +159,8 @@ impl<'f> MergePlan<'f> {
         keys
     }
 
-    /// Makes the changes, and returns what has changed in the running config. Each record gets a
-    /// *stamp*, a logical time that decides between concurrent changes. The stamps count up from
-    /// `first`.
+    /// Makes the changes, and returns what has changed in the running config. The stamps of the
+    /// records count up from `first`.
     ///
     /// # Errors
     /// If an entry cannot be stored. The resulting config is not checked here.

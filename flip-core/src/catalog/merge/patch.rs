@@ -82,8 +82,8 @@ impl CatalogTransaction {
         });
         let changed: BTreeSet<_> = changed.cloned().collect();
         if *key == CatalogKey::Cluster && paths.iter().any(|path| *path == [VOTERS]) {
-            // Commands give or take the vote of a single server through *notes*, separate records
-            // in the catalog. A changed `voters` list in the file overrules all of those.
+            // Commands give or take the vote of a single server through separate notes. A changed
+            // `voters` list in the file overrules all of those.
             for id in catalog.server_ids() {
                 self.remove_vote_notes(catalog, &id, stamp);
             }

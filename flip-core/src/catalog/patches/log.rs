@@ -1,17 +1,17 @@
-//! The *patch log* of an entry of the catalog, the cluster's replicated config. An entry is a
-//! server, a system, an item or the cluster's settings. Its log has the latest change of each of
-//! its keys since the entry was last replaced as a whole. Two logs of one entry can be merged key
-//! by key, so that concurrent changes of different keys both take effect.
+//! The *patch log* of an entry of the catalog. An entry is a server, a system, an item or the
+//! cluster's settings. Its log has the latest change of each of its keys since the entry was last
+//! replaced as a whole. Two logs of one entry can be merged key by key, so that concurrent changes
+//! of different keys both take effect.
 //!
 //! Changes arrive as JSON merge patches (RFC 7396), in which `null` removes a key. They are ordered
-//! by their *stamps*: a Lamport counter, and the id of the writer to break ties.
+//! by their stamps.
 //!
 //! ```text
 //! patch {"prefer": "b", "config": {"x": null}} at stamp 7
 //! log   (7, ["prefer"], "b"), (7, ["config", "x"], null)
 //! ```
 //!
-//! A log is stored as JSON in a *note*, a record of the catalog that is no part of the config.
+//! A log is stored as JSON in a note.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

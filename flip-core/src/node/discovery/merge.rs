@@ -1,20 +1,18 @@
 //! Merges two clusters that have the same name and key (a split brain). The parent module calls
 //! this with the reply of a server that is not one of this node's peers.
 //!
-//! The reply shows the other side's *voter set*: the numbered list of voters, which descends from a
-//! *founding* (a bootstrap of the cluster). `compare_clusters` acts on the outcome of the
-//! comparison, the *encounter*:
+//! The reply shows the other side's voter set and its founding. `compare_clusters` acts on the
+//! outcome of the comparison, the *encounter*:
 //!
 //! - `Harmless`: nothing is to be done.
 //! - `Outdated`: the other set has followed this node's set, so this node adopts it.
 //! - `Yields`: the other cluster wins, so this node adopts its set.
 //! - `Prevails`: this cluster wins. Its holders draw fencing tokens above those of the other one.
 //!
-//! A *fencing token* is a number that grows with each new holder of an item, so that other systems
-//! can refuse an earlier holder. A side *has a majority* if it hears most of its voters.
+//! A side *has a majority* if it hears most of its voters.
 //!
-//! If this server has adopted a set, but lacks the winner's *catalog* (its replicated config) or is
-//! not listed in it, `rejoin_if_needed` joins again.
+//! If this server has adopted a set, but lacks the winner's catalog or is not listed in it,
+//! `rejoin_if_needed` joins again.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -4,14 +4,14 @@
 //! Members of different clusters refuse each other's datagrams. So once a second, `advance` sends a
 //! *greeting* by TCP to addresses at which no peer answers:
 //!
-//! - *seeds*, the addresses at which a server looks for its cluster
+//! - seeds
 //! - members that are silent, or were removed for that
 //! - servers that have greeted this node with other voters, or sent datagrams under an unknown id
 //!
-//! The reply shows the other side's *voter set*, its numbered list of voters. The module `merge`
-//! compares that with this node's set. If the other cluster wins, this node *yields*: it adopts
-//! that cluster's set, and must then *rejoin* to get its *catalog* (the replicated config). If the
-//! voters are gone for good, the module `gate` may bootstrap the cluster anew without them.
+//! The reply shows the other side's voter set. The module `merge` compares that with this node's
+//! set. If the other cluster wins, this node *yields*: it adopts that cluster's set, and must then
+//! *rejoin* to get its catalog. If the voters are gone for good, the module `gate` may bootstrap
+//! the cluster anew without them.
 //!
 //! While the cluster has its quorum, only three members (the *greeters*) greet, so the cost does
 //! not grow with its size. Numbers such as V17 are the rules in `rules::voters`. A node is

@@ -241,8 +241,8 @@ impl Outage {
         is_closed.then_some(RecoveryCause::PortClosed)
     }
 
-    /// Returns the addresses whose reply may show a cause: that of a sole voter, and a seed that may
-    /// have seen the voters unlisted for longer. The seeds take turns.
+    /// Returns the addresses whose reply may show a cause: that of a sole voter, and a seed that
+    /// may have seen the voters unlisted for longer. The seeds take turns.
     pub(super) fn addresses_to_watch(
         &self,
         parts: &ClusterParts<'_>,

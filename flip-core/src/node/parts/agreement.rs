@@ -1,10 +1,8 @@
-//! Connects a node to the agreement on the *voter set*, the servers that grant leases
-//! (`node::voters`), and to the search for other clusters (`node::discovery`), which depends on
-//! that agreement.
+//! Connects a node to the agreement on the voter set (`node::voters`), and to the search for other
+//! clusters (`node::discovery`), which depends on that agreement.
 //!
-//! `self.voters` is none in a node whose driver (the code that does its I/O) does not store a
-//! voter's state. Such a node takes its voters from its config, and all methods here do nothing in
-//! it.
+//! `self.voters` is none in a node whose driver does not store a voter's state. Such a node takes
+//! its voters from its config, and all methods here do nothing in it.
 
 use crate::node::discovery::{ClusterParts, Discovery};
 use crate::node::membership::duplicate::WinnerStep;

@@ -3,7 +3,7 @@
 //! id.
 //!
 //! `gossip` has the state that all servers share (flags, facts of scripts, keys), `items` has what
-//! this server holds, and `replica` edits the *catalog*, the replicated config.
+//! this server holds, and `replica` edits the catalog.
 
 use crate::base::event::Event;
 use crate::base::limits;

@@ -3,9 +3,8 @@
 //! [`Message`] describes each kind.
 //!
 //! The parts are `members` (failure detection), `gossip` (state that all servers share), `leases`,
-//! `voters` (the agreement on which servers vote), and `replica` (this node's copy of the
-//! *catalog*, the replicated config). `cx` has the channel to the other servers. A *digest* is a
-//! hash of some state, by which two servers find out that their copies differ.
+//! `voters` (the agreement on which servers vote), and `replica` (this node's copy of the catalog).
+//! `cx` has the channel to the other servers.
 //!
 //! Some messages keep older names: `Hint` is a suspicion of a server, `Marks` are the flags of
 //! drained servers and unreleased items, `Told` and `Heard` carry what scripts publish, and `Kept`
@@ -59,9 +58,8 @@ impl NodeParts {
             // Flaps are the recent verdicts that this node was down, as the sender remembers them.
             Message::Flaps(flaps) => members.merge_flaps(cx, cx.config.me, &flaps),
 
-            // Facts list the items that the sender holds, and the *generation* (life of the sender)
-            // that they belong to. `accept_sender` refuses them if that generation is over, or if
-            // the sender may be able to send but not to receive.
+            // `accept_sender` refuses the facts if their generation is over, or if the sender may
+            // be able to send but not to receive.
             Message::Facts(facts) => {
                 if self.accept_sender(server, facts.generation) {
                     let LowerLayers { cx, members, gossip, .. } = &mut self.base;

@@ -2,10 +2,8 @@
 //! and the gossip of the SWIM layer. When a server comes up, `on_member_up` tells all parts of the
 //! node.
 //!
-//! `server` is a position in the config. All evidence names a *generation*, one incarnation of a
-//! server. Once a generation was declared down or has left, its messages do not count. *Facts* are
-//! a server's report of its items, and a *digest* is a hash by which two servers find what one of
-//! them has missed.
+//! `server` is a position in the config. All evidence names a generation. Once a generation was
+//! declared down or has left, its messages do not count.
 
 use crate::base::codec;
 use crate::base::coverage::reached;

@@ -1,5 +1,5 @@
-//! Collects the outputs of a node for its *driver*, the code that does the I/O. The driver calls
-//! `next_output` after each input, until there are no more.
+//! Collects the outputs of a node for its driver. The driver calls `next_output` after each input,
+//! until there are no more.
 //!
 //! Most outputs are in one common queue. DNS lookups, writes of the voter's state, queries for the
 //! embedding program and observations of items have queues of their own, because the older

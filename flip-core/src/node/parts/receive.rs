@@ -5,9 +5,9 @@
 //!
 //! 1. `admit` checks its seal (encryption and authentication under the cluster's key), and opens
 //!    it.
-//! 2. Its *session*, the random number of the sending process, must be known to be live. A valid
-//!    seal alone could be a recording. So an unknown session gets a random *challenge*, and its
-//!    datagrams are refused until one echoes the challenge (the *proof*). Both travel in a `Hello`.
+//! 2. Its session must be known to be live. A valid seal alone could be a recording. So an unknown
+//!    session gets a challenge, and its datagrams are refused until one has the proof. Both travel
+//!    in a `Hello`.
 //! 3. Its messages are decoded and dispatched.
 
 use std::net::SocketAddr;

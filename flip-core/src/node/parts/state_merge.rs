@@ -3,10 +3,10 @@
 //! states if the hashes differ.
 //!
 //! A full state has three parts, which `on_full_state` merges in this order: which servers are up,
-//! which items (such as floating IP addresses) each server holds, and the cluster-wide flags.
+//! which items each server holds, and the cluster-wide flags.
 //!
-//! Much of it refers to a *generation*, a number that a server raises when it restarts or learns
-//! that it was declared down. The number keeps old news from being applied to the new incarnation.
+//! Much of it refers to a generation, which keeps old news from being applied to the new
+//! incarnation.
 
 use std::time::Duration;
 
@@ -45,11 +45,9 @@ impl NodeParts {
         self.items.finish_member_batch(&mut self.base);
 
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-        // A server's *facts* are its own numbered statement of which items it holds. `from` passes
-        // on those that it has received.
+        // `from` passes on the facts that it has received.
         for (id, facts) in state.facts {
-            // Messages name a server by a 16-bit *short id*. The lookup uses only that id, so the
-            // generation is a placeholder.
+            // The lookup uses only the short id, so the generation is a placeholder.
             let Some(server) = cx.server_of(MemberId { id, generation: 0 }) else { continue };
             // Short ids can collide, and are reassigned when servers come or go. So if the sender
             // runs another config, it may mean another server by `id`. Facts are skipped if the id
@@ -68,8 +66,7 @@ impl NodeParts {
             }
         }
 
-        // The *flags* (`marks` on the wire) say which servers an operator has drained, and which
-        // items a server has failed to release.
+        // The flags are called `marks` on the wire.
         gossip.on_flags(cx, members, from, state.marks);
         if is_whole && !gossip.sync.knows_flags {
             // This node has all flags for the first time since its start. It may have put off
@@ -90,9 +87,8 @@ impl NodeParts {
             return;
         }
 
-        // A *verdict* is the decision of the voting servers that a generation is down. *Flaps* are
-        // the recent verdicts on a server: the more it has, the longer it waits for items after it
-        // returns.
+        // *Flaps* are the recent verdicts on a server: the more it has, the longer it waits for
+        // items after it returns.
         members.merge_flaps(cx, server, &record.flaps);
         // A verdict carries its votes as proof. A node that has just joined cannot check the votes
         // of earlier voters that it has never known, so `accepts_unverifiable_verdict` decides

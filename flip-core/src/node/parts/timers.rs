@@ -2,8 +2,8 @@
 //! `run_timers` for a timeout. [`NodeTimer`] says what each timer is for.
 //!
 //! The parts are `members` (failure detection), `gossip` (state that all servers share), `items`
-//! (what this server holds), and `replica` (this node's copy of the *catalog*, the replicated
-//! config). `cx` has the time, the config and the channel to the other servers.
+//! (what this server holds), and `replica` (this node's copy of the catalog). `cx` has the time,
+//! the config and the channel to the other servers.
 
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::discovery::Discovery;

@@ -12,7 +12,7 @@
 //! 4. `start_additions` starts what is new, and schedules a look at every item.
 //!
 //! After each input, `can_drop_leftovers` tells whether a leftover is no longer needed. If so,
-//! `apply_config` runs again. A *retired* server or item is a leftover that has left the config.
+//! `apply_config` runs again. A retired server or item is a leftover that has left the config.
 
 mod difference;
 mod leftovers;
@@ -118,8 +118,8 @@ impl ReplicaManager {
         }
 
         base.members.join_new_servers(&mut base.cx, old, index_map);
-        // A pending placement (which server holds each item) is left for later: either the first
-        // one is still to come, or more servers may be declared down in a moment.
+        // A pending placement is left for later: either the first one is still to come, or more
+        // servers may be declared down in a moment.
         if items.table.is_placement_pending {
             items.table.schedule_all();
         } else {

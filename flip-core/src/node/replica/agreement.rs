@@ -1,14 +1,14 @@
-//! The catalog's side of the agreement on the voters. The catalog is the cluster's replicated
-//! config, and only says which servers should vote: the *goal*. The present voters then agree on
-//! each step towards that goal ([`crate::node::voters`]), and use this file to:
+//! The catalog's side of the agreement on the voters. The catalog only sets the goal. The present
+//! voters then agree on each step towards that goal ([`crate::node::voters`]), and use this file
+//! to:
 //!
 //! - derive the goal from the catalog (the submodule `goal`),
 //! - fetch the catalogs of the former voters before a new set takes over (`ensure_pulled_since`),
 //! - answer the edits that wait for the change (`answer_voter_edits`),
 //! - copy the agreed set into the config's list `voters`, for older releases (`copy_voters`).
 //!
-//! A *founding* is the sequence of voter sets that began with one bootstrap. While a member runs an
-//! older release, there is no agreement, and the config's list decides who votes.
+//! While a member runs an older release, there is no agreement, and the config's list decides who
+//! votes.
 
 mod goal;
 

@@ -1,4 +1,4 @@
-//! Decides when the stored catalog, the cluster's replicated config, becomes the running config.
+//! Decides when the stored catalog becomes the running config.
 //!
 //! A new config costs time for each item and each server, so routine changes that follow each other
 //! closely share one. After each write, `track_config_change` notes how urgent the change is, and

@@ -1,6 +1,6 @@
 //! Decides when this node spreads the items of programs (applications that embed flip) over the
-//! members. An item's *home* is the server to which it belongs when all is well, and a *round* is
-//! one write of new homes to the catalog, planned by [`crate::catalog::balance`].
+//! members. A *round* is one write of new homes to the catalog, planned by
+//! [`crate::catalog::balance`].
 //!
 //! A member that joins writes only its own entry. If it wrote homes too, members that join at once
 //! would each plan without the others. So there is one writer, the first voter by id:

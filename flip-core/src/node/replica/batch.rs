@@ -1,15 +1,11 @@
-//! Turns the queued changes of the catalog (the cluster's replicated config) into a *batch*, which
-//! is one write to the local disk. `write_next` calls `next_batch` whenever the disk is free.
-//!
-//! The catalog has a *record* for each key: a value with a Lamport *stamp*, which decides between
-//! concurrent changes. An *entry* is a key with its record.
+//! Turns the queued changes of the catalog into a *batch*, which is one write to the local disk.
+//! `write_next` calls `next_batch` whenever the disk is free.
 //!
 //! No change may take effect before it is on disk, but a change can only be checked by applying it.
 //! So `next_batch` changes the catalog in memory, and undoes that before it returns:
 //!
 //! 1. It merges the entries and the config file that other servers have sent.
-//! 2. It adds the new *homes* of a rebalance. A home is the server to which an item belongs when
-//!    all is well.
+//! 2. It adds the new homes of a rebalance.
 //! 3. It applies this node's requests, and checks the config that results. A request that fails is
 //!    rolled back and refused, without harm to the others. A request that changes the voters is put
 //!    aside until they have consented.
@@ -37,8 +33,8 @@ type EditResults = Vec<(Requester, Result<String, String>)>;
 
 /// A stamp's counter is about the time of its edit in microseconds, or lower.
 ///
-/// A *generation* is the number of one run of a server, and is at least the start time of that run
-/// in milliseconds. So `generation * STAMPS_PER_MS` is above every counter from before that start.
+/// A generation is at least the start time of its run in milliseconds. So
+/// `generation * STAMPS_PER_MS` is above every counter from before that start.
 const STAMPS_PER_MS: u64 = 1_000;
 
 /// Number of warnings in the answer to a change.

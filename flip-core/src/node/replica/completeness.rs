@@ -1,16 +1,13 @@
-//! Decides when the catalog, the cluster's replicated config, is *complete*: known to contain every
-//! acknowledged edit. A server that has lost its catalog acknowledges nothing until then. Otherwise
-//! it could be part of a majority that knows nothing of an edit which an earlier majority has
-//! stored.
+//! Decides when the catalog is *complete*: known to contain every acknowledged edit. A server that
+//! has lost its catalog acknowledges nothing until then. Otherwise it could be part of a majority
+//! that knows nothing of an edit which an earlier majority has stored.
 //!
-//! The server catches up by pulling the *records* of other servers (`exchange`). A record is the
-//! value of one key, with a stamp whose counter grows with each edit.
+//! The server catches up by pulling the records of other servers (`exchange`).
 //!
-//! A removal is a record too, but it is purged after a while. A server's *floor* is the counter up
-//! to which it has purged them. A server that was away meanwhile learns of such a removal only by a
-//! *full sync*, a pull of all records instead of the differing ones. For example, if this server
-//! has a key with the counter 70, and a full sync from a server with the floor 100 lacks that key,
-//! then the key was removed, and `purge_removed` drops it here too.
+//! The tombstone of a removal is purged after a while. A server that was away meanwhile learns of
+//! such a removal only by a *full sync*, a pull of all records instead of the differing ones. For
+//! example, if this server has a key with the counter 70, and a full sync from a server with the
+//! floor 100 lacks that key, then the key was removed, and `purge_removed` drops it here too.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Takes requests to edit the catalog, the cluster's replicated config, into the replica's queue,
-//! and routes each answer back to its [`Requester`].
+//! Takes requests to edit the catalog into the replica's queue, and routes each answer back to its
+//! [`Requester`].
 //!
 //! Queued requests form a [batch](super::batch), which is one write to the local disk. Its entries
 //! then go to the other servers as a [push](super::push). Most requests are answered once a
@@ -109,10 +109,9 @@ impl ReplicaManager {
             replica.set_complete(true);
         }
 
-        // Each edit is stamped with a counter. The other servers purge the records of old removals,
-        // and keep only a *floor*: an entry with a lower counter that they lack counts as removed.
-        // An incomplete catalog may be so far behind that its next counter is below that floor, and
-        // the others would then discard the new entry.
+        // The other servers count an entry that they lack as removed if its counter is below their
+        // floor. An incomplete catalog may be so far behind that its next counter is below that
+        // floor, and the others would then discard the new entry.
         if !replica.catalog.is_complete() && !force {
             let why = if replica.local.library.is_some() {
                 "this member still waits for the cluster's state from the others"
@@ -142,8 +141,7 @@ impl ReplicaManager {
         }
     }
 
-    /// Queues an edit that records on which servers items *stay* after a failover, instead of
-    /// failing back to the servers to which they belong.
+    /// Queues an edit that records the stays of items after a failover.
     pub(crate) fn record_stays(&mut self, base: &mut LowerLayers, stays: &[StayUpdate]) {
         let config = &base.cx.config;
         let named = stays.iter().map(|(at, server)| {

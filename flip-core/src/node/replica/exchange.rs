@@ -1,15 +1,11 @@
-//! Anti-entropy between the replicas of the catalog, the cluster's replicated config. A catalog is
-//! a config *file* with a version, plus one *record* for each key that an edit has changed. Each
-//! record has a Lamport stamp, whose *counter* orders the edits.
+//! Anti-entropy between the replicas of the catalog.
 //!
-//! Servers send each other *digests*, summaries of their catalogs. If a digest differs,
-//! `on_catalog_digest` schedules a *pull* of the sender's records. The submodule `pull` runs it,
-//! and `page` answers it.
+//! Servers send each other digests of their catalogs. If a digest differs, `on_catalog_digest`
+//! schedules a *pull* of the sender's records. The submodule `pull` runs it, and `page` answers it.
 //!
-//! A digest also shows whether this catalog has missed a removal. A removal leaves a record, the
-//! *tombstone*, which is purged once all known servers have it. The *floor* is the counter up to
-//! which a catalog has purged its tombstones, and a catalog is *complete* if it is known to contain
-//! every acknowledged edit.
+//! A digest also shows whether this catalog has missed a removal. A tombstone is purged once all
+//! known servers have it. A catalog is *complete* if it is known to contain every acknowledged
+//! edit.
 //!
 //! For example, this server was restored from a snapshot that has an item with the counter 5. The
 //! item was removed at counter 8. The other catalog has the floor 10, so it has neither the item

@@ -1,6 +1,6 @@
-//! Merges this server's config file into the catalog, the cluster's replicated config, if the file
-//! has `"reload": "merge"`. This module decides when, and `catalog::merge` decides what changes. A
-//! start (`startup`) and a reload (`reload`) take the same steps:
+//! Merges this server's config file into the catalog if the file has `"reload": "merge"`. This
+//! module decides when, and `catalog::merge` decides what changes. A start (`startup`) and a reload
+//! (`reload`) take the same steps:
 //!
 //! 1. The server pulls the latest edits from the voters, and meanwhile runs its stored config. With
 //!    a stale catalog, it would take a change that others have made already for a new one, and undo

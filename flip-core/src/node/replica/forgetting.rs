@@ -41,8 +41,7 @@ impl ReplicaManager {
         }
 
         // The items of these members have failed over already. Their present holders become their
-        // *homes* (the servers on which they normally run), so that the removal does not move them
-        // again.
+        // homes, so that the removal does not move them again.
         replica.queued.homes = homes_after_removal(
             &cx.config,
             |server| overdue.contains(&server),

@@ -1,6 +1,5 @@
-//! Hints for the operator about the catalog, the cluster's replicated config: config files that
-//! conflict, changes that cannot be applied or saved, items that no server may hold, and dangling
-//! references.
+//! Hints for the operator about the catalog: config files that conflict, changes that cannot be
+//! applied or saved, items that no server may hold, and dangling references.
 //!
 //! `catalog_hints` collects them for the status of a node. A *dangling reference* is a name of a
 //! server or a system that does not exist.

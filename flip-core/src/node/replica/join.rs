@@ -5,8 +5,8 @@
 //! 1. The first request gets only a *challenge*, which all later requests must repeat. So a replay
 //!    changes nothing. The challenge is derived from a secret of this process, the attempt and the
 //!    time, so this node need not remember it.
-//! 2. `Enter` makes this member add the server to the catalog, the cluster's replicated config
-//!    (`admission`). The server repeats the request until a majority has stored that edit.
+//! 2. `Enter` makes this member add the server to the catalog (`admission`). The server repeats the
+//!    request until a majority has stored that edit.
 //! 3. `Page` fetches the catalog, one page at a time.
 //!
 //! Two other requests use the same frames: `Known` asks whether the sender is still a member, and

@@ -10,10 +10,9 @@
 //!
 //! # Why this is safe
 //!
-//! Voters grant leases, and declare servers down. A server *claims* a lease, naming its list of
-//! voters, and each voter that grants the lease *promises* it to nobody else for a time. All this
-//! relies on one thing: any two quorums share a voter. Let E0, E1 and E2 be lists of voters that
-//! follow each other. A quorum is a majority of one of them.
+//! Voters grant leases, and declare servers down. Each claim names the claimant's list of voters.
+//! Safety relies on one thing: any two quorums share a voter. Let E0, E1 and E2 be lists of voters
+//! that follow each other. A quorum is a majority of one of them.
 //!
 //! - E0 and E1 differ by one voter, so every majority of one shares a voter with every majority of
 //!   the other. The shared voter changes from E0 to E1 at one moment. Before, it answers only
@@ -75,8 +74,8 @@ pub(crate) struct VoterChanges {
     /// Proposals that were accepted recently, at most one for each list of voters.
     accepted: Vec<AcceptedProposal>,
     last_id: u64,
-    /// For each server that is to become a voter and has stored the catalog (the replicated
-    /// config), when to propose that. The module `promotions` fills this.
+    /// For each server that is to become a voter and has stored the catalog, when to propose that.
+    /// The module `promotions` fills this.
     scheduled_promotions: BTreeMap<ShortId, Time>,
 }
 
@@ -215,7 +214,7 @@ impl ReplicaManager {
             return self.answer_edit(base, proposal.request.requester, Err(why.into()));
         }
 
-        // A cluster without older releases has a *voter set*, which its voters change by Paxos
+        // A cluster without older releases has a voter set, which its voters change by Paxos
         // (`node::voters`). An edit then only says who should vote, so it needs no consent.
         if base.cx.voting.set().is_some() {
             return self.commit_proposal(base);

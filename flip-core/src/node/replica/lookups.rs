@@ -132,9 +132,9 @@ impl ReplicaManager {
             return None;
         }
 
-        // `adoption.wanted` is the newest config that the node was given. With a catalog (the
-        // replicated config), `replica` keeps configs of its own, which need the new addresses too.
-        // It returns its updated config if that is the running one.
+        // `adoption.wanted` is the newest config that the node was given. With a catalog, `replica`
+        // keeps configs of its own, which need the new addresses too. It returns its updated config
+        // if that is the running one.
         let mut wanted = Config::clone(&self.adoption.wanted);
         answers.retain_configured(&wanted);
         answers.apply(&mut wanted);

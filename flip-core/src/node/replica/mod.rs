@@ -2,15 +2,11 @@
 //! servers have stored them. `node::parts` passes it commands, messages, timers and the results of
 //! disk writes.
 //!
-//! - The *catalog* is the cluster's replicated config: the config file plus the edits made at
-//!   runtime.
 //! - A catalog is *complete* if it is known to contain every acknowledged edit.
-//! - Each entry has a *stamp*, a Lamport counter that orders the edits. A removal leaves a stamped
-//!   *tombstone*. The *floor* is the counter up to which all servers have all entries, so that
-//!   older tombstones can be purged.
+//! - The floor rises to the counter up to which all servers have all entries, so that older
+//!   tombstones can be purged.
 //! - A *push* sends this node's new entries to the others. A *pull* fetches the entries that this
-//!   node lacks, after a *digest* (a hash of a catalog) has shown a difference.
-//! - An item's *home* is the server to which the item belongs when all is well.
+//!   node lacks, after a digest has shown a difference.
 //!
 //! Every change takes these steps:
 //!
@@ -163,7 +159,7 @@ pub(crate) struct QueuedChanges {
     /// The pushes to acknowledge once these changes are stored, each as its sender and its id.
     acks: Vec<(ServerHash, u64)>,
     requests: VecDeque<EditRequest>,
-    /// The entries of a rebalance: new homes, and *notes* (entries that are no part of the config).
+    /// The entries of a rebalance: new homes, and notes.
     homes: Vec<(CatalogKey, String)>,
 }
 

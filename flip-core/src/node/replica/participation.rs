@@ -1,9 +1,9 @@
-//! Keeps a program that embeds flip in the *systems* (named groups of items) that it has declared.
+//! Keeps a program that embeds flip in the systems that it has declared.
 //!
-//! A server's entry in the catalog (the cluster's replicated config) is one record, which includes
-//! its `systems`. Another member may overwrite the entry with an older copy, when it records a new
-//! address or handles a late request to join. So this member notes its systems before each change
-//! of the config, and afterwards makes an edit that restores those that are missing.
+//! A server's entry in the catalog is one record, which includes its `systems`. Another member may
+//! overwrite the entry with an older copy, when it records a new address or handles a late request
+//! to join. So this member notes its systems before each change of the config, and afterwards makes
+//! an edit that restores those that are missing.
 //!
 //! A process also inherits the entry of an earlier one with its id. If it only observes, it takes
 //! those systems out. They would get it a seat, and keep a new version of a system waiting.

@@ -1,5 +1,4 @@
-//! Sends the catalog entries that this node has made to the other servers. The catalog is the
-//! cluster's replicated config. The *voters* are the servers whose majority decides.
+//! Sends the catalog entries that this node has made to the other servers.
 //!
 //! 1. When an edit is on this node's disk, `push_own_entries` sends its entries to the servers that
 //!    are up, as one *push*.
@@ -183,8 +182,7 @@ impl ReplicaManager {
         // grant leases.
         let is_repeated = base.cx.is_large_cluster() && push.attempts > MAX_BROADCAST_ATTEMPTS;
         if is_repeated || is_spread_by_rumor(&base.cx, push.entries.len()) {
-            // The others fetch what they lack, once a *digest* (a summary of a catalog) shows them
-            // that their catalog differs.
+            // The others fetch what they lack, once a digest shows them that their catalog differs.
             missing.retain(|server| base.cx.config.voters.contains(server) || base.cx.grants_leases(*server));
         }
 

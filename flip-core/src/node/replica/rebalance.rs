@@ -1,12 +1,11 @@
 //! Evens out homes after concurrent changes of a system's members, such as joins through different
-//! servers. An item's *home* is the server to which it belongs when all is well.
+//! servers.
 //!
 //! Each of those changes assigns homes without knowing the other changes. It also writes a note
-//! into the catalog (the cluster's replicated config) that says for which members it did so. A
-//! system has only one such note, so the latest write wins. If C and D join A and B at once, the
-//! note ends up standing for A, B, C or for A, B, D, although the system has all four members. One
-//! server then rebalances the homes and corrects the note. Only a change of the members outdates
-//! the note, so this cannot loop.
+//! into the catalog that says for which members it did so. A system has only one such note, so the
+//! latest write wins. If C and D join A and B at once, the note ends up standing for A, B, C or for
+//! A, B, D, although the system has all four members. One server then rebalances the homes and
+//! corrects the note. Only a change of the members outdates the note, so this cannot loop.
 //!
 //! The sharded systems of programs that embed flip are left to the [`balancer`](super::balancer),
 //! which runs on the voters. They are rebalanced here only if no voter can run it, for example

@@ -1,4 +1,5 @@
-//! Writes the catalog's file in the state dir, one batch at a time, and tries again after a failure.
+//! Writes the catalog's file in the state dir, one batch at a time, and tries again after a
+//! failure.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! Decides when the tombstones of the catalog, the cluster's replicated config, are purged. A
-//! *tombstone* is the record of a removal, and must stay until every server has it. Each record has
-//! a counter, which grows with the edits. Purging raises the *floor*, the counter up to which
-//! tombstones are gone. `purge_tombstones` runs whenever another server's *digest*, a summary of
-//! its catalog, shows the same catalog as this server has.
+//! Decides when the tombstones of the catalog are purged. A *tombstone* is the record of a removal,
+//! and must stay until every server has it. Each record has a counter, which grows with the edits.
+//! Purging raises the *floor*, the counter up to which tombstones are gone. `purge_tombstones` runs
+//! whenever another server's digest shows the same catalog as this server has.
 //!
 //! Normally the floor rises once all servers have reported the same catalog. But with
 //! `forget_after`, which removes members that stay away, some member may be missing at any moment.

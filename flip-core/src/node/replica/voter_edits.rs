@@ -3,8 +3,7 @@
 //!
 //! A cluster changes its voters in one of two ways:
 //!
-//! - Normally the voters agree on each new set, which is then in `agreement.agreed_voters`. A
-//!   *founding* is the sequence of such sets that began with one bootstrap.
+//! - Normally the voters agree on each new set, which is then in `agreement.agreed_voters`.
 //! - Beside older releases there is no agreed set. The config lists the voters, and may change only
 //!   one vote at a time (`legacy_voters`).
 
@@ -76,8 +75,8 @@ impl Replica {
     }
 
     /// Returns the positions of the servers that are to get a vote, ascending: those that were
-    /// promised a vote when they were added, and, if too few servers vote, the *spares*, which
-    /// joined when enough others voted.
+    /// promised a vote when they were added, and, if too few servers vote, the spares, which joined
+    /// when enough others voted.
     pub(crate) fn pending_voters(&self, config: &Config) -> Vec<usize> {
         let too_few = config.voters.len() < limits::AUTO_VOTER_TARGET;
         let mut pending = Vec::new();

@@ -1,5 +1,5 @@
-//! Writes the queued changes of the catalog (the cluster's replicated config) to the local disk,
-//! and acts on the result. The core does no I/O, so a write has three steps:
+//! Writes the queued changes of the catalog to the local disk, and acts on the result. The core
+//! does no I/O, so a write has three steps:
 //!
 //! 1. `write_next` turns all queued changes into one *batch*, and emits the write for the driver.
 //!    Only one batch is written at a time.
@@ -7,9 +7,8 @@
 //! 3. After the node has adopted the resulting config, `replicate_batch` acknowledges the entries
 //!    that other servers have *pushed* here, and pushes this node's own entries to them.
 //!
-//! A *pull* fetches the entries that this node lacks from another server. A *digest* is a hash of
-//! the catalog, by which the servers notice that they differ. A catalog is *complete* if it is
-//! known to have everything that the others have, and that mark is stored too.
+//! A *pull* fetches the entries that this node lacks from another server. A catalog is *complete*
+//! if it is known to have everything that the others have, and that mark is stored too.
 //!
 //! Two files appear here. The catalog is stored in a file in the state dir. `batch.file` is
 //! something else: a new version of the operator's config file, on which the catalog is based.

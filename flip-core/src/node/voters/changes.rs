@@ -1,18 +1,15 @@
-//! Decides which *voter set* this node proposes. That is the numbered list of the servers whose
-//! majority grants leases. `consensus` asks `next_set`, and has the result chosen by Paxos. The
-//! first of these that applies is proposed:
+//! Decides which voter set this node proposes. `consensus` asks `next_set`, and has the result
+//! chosen by Paxos. The first of these that applies is proposed:
 //!
-//! 1. Without a set, the first set of a new *founding* (bootstrap), with the config's voters (rules
-//!    V9 and V17 in `rules::voters`).
-//! 2. The same voters with new *disks* (ids of state dirs), if some have lost their state.
+//! 1. Without a set, the first set of a new founding, with the config's voters (rules V9 and V17 in
+//!    `rules::voters`).
+//! 2. The same voters with new disks, if some have lost their state.
 //! 3. A *hand-over*, in which other servers get the seats of voters that stop or are down (V13).
-//! 4. One step towards the *goal*, the voters that the catalog (the replicated config) asks for
-//!    (V12).
-//! 5. The same voters under a higher number, if the set has used up its fencing tokens. A token
-//!    grows with each new lease, and has the set's number in its high bits and a counter below.
+//! 4. One step towards the goal (V12).
+//! 5. The same voters under a higher number, if the set has used up its fencing tokens. A token has
+//!    the set's number in its high bits and a counter below.
 //!
-//! A *seat* is a voter's place in the set. A *status* is a server's report of its disk, its set and
-//! its goal. A new set is *settled* when the leases of the former set are over.
+//! A *status* is a server's report of its disk, its set and its goal.
 
 use super::VoterAgreement;
 use super::departures::{is_staying, presence};

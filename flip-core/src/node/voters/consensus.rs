@@ -1,8 +1,8 @@
-//! Chooses the next *voter set*, the servers whose votes grant leases, by single-decree Paxos
-//! ([`crate::rules::voters::paxos`]). This file decides who proposes when, and who may answer.
+//! Chooses the next voter set by single-decree Paxos ([`crate::rules::voters::paxos`]). This file
+//! decides who proposes when, and who may answer.
 //!
 //! Each set is chosen in an *instance* of its own. The acceptors are the voters of the present set,
-//! or for the first set the config's voters (the *founders*). Each acceptor may also propose, and
+//! or for the first set the config's voters (the founders). Each acceptor may also propose, and
 //! `VoterAgreement::advance` calls `propose` to take the next step:
 //!
 //! 1. Wait until there is a set to propose, a quorum is up, and it is this node's turn.
@@ -11,8 +11,7 @@
 //! 4. Switch to the chosen set, and send it to all servers.
 //!
 //! An acceptor answers both requests with its whole state, a `Vote`, once that state is on its
-//! disk. A set gets a successor only when it is *settled*: the leases of the set before it are
-//! over. A voter counts only with the *disk* (the random id of its state dir) that its set names.
+//! disk. A set gets a successor only when it is settled.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

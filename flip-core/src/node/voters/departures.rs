@@ -1,7 +1,6 @@
-//! Handles members that stop or die. When a voter does, its *seat* in the voter set goes to a
-//! *spare*: a member that may vote, but need not. That is a *hand-over* (rule V13 in
-//! `rules::voters`). With the setting `forget_after`, members that stay away for that long are
-//! removed from the config (V14).
+//! Handles members that stop or die. When a voter does, its seat goes to a *spare*: a member that
+//! may vote, but need not. That is a *hand-over* (rule V13 in `rules::voters`). With the setting
+//! `forget_after`, members that stay away for that long are removed from the config (V14).
 //!
 //! ```text
 //!  voter ── stops, or is declared down ──▶ a spare has its seat ── settled ──▶ non-voter
@@ -13,10 +12,9 @@
 //! that names only them, with no hand-over pending.
 //!
 //! `presence` classifies each member for the module `changes`, which proposes the new sets.
-//! `check_departures` finds out which spares are ready, and removes members. A new set is *settled*
-//! when the leases of the former set are over. A *status* is a server's report of whether it can
-//! vote, and of the set that it has stored. The *goal* follows from the config, and lists the
-//! servers that must vote and the spares.
+//! `check_departures` finds out which spares are ready, and removes members. A *status* is a
+//! server's report of whether it can vote, and of the set that it has stored. The goal follows from
+//! the config, and lists the servers that must vote and the spares.
 
 use std::time::Duration;
 

@@ -1,12 +1,12 @@
 //! Carries out the operator's edits of the voters, beyond what the agreement does by itself.
 //!
-//! An edit changes the *catalog* (the replicated config), and so the *goal*: the voters that the
-//! catalog asks for. The voters then move their set towards the goal step by step, each time
-//! waiting until the new set is *settled* (the leases of the former one are over). Until then, a
-//! set has both its own `voters` and the former ones, and `all_voters` returns both.
+//! An edit changes the catalog, and so the goal. The voters then move their set towards the goal
+//! step by step, each time waiting until the new set is settled. Until then, a set has both its own
+//! `voters` and the former ones, and `all_voters` returns both.
 //!
 //! - `finish_edits` answers the operator's command once the goal is reached.
-//! - `forced_voters` names the voters with which `--force` goes on if the present ones cannot agree.
+//! - `forced_voters` names the voters with which `--force` goes on if the present ones cannot
+//!   agree.
 //!
 //! Numbers such as V10 are the rules in `rules::voters`.
 

@@ -1,15 +1,12 @@
-//! Moves this node from one founding to another. The *voters* are the servers whose majority grants
-//! the leases of items, and each change of them makes a new *set* with a higher number. A
-//! *founding* is a bootstrap of the cluster, together with all sets that descend from it.
-//! `node::discovery` calls most of these methods.
+//! Moves this node from one founding to another. A *founding* is a bootstrap of the cluster,
+//! together with all sets that descend from it. `node::discovery` calls most of these methods.
 //!
 //! - If two clusters meet, one of them *yields*: its members adopt the other's set (`adopt_set`,
 //!   rule V18 in `rules::voters`).
 //! - If the quorum is lost for good, a member founds the cluster anew (V10).
 //!
 //! A forced or recovered founding *replaces* the earlier one, and has the same `root`. Foundings
-//! with different roots are unrelated clusters. A *disk* is the random id of a server's state dir,
-//! and a voter counts only with the disk that its set names.
+//! with different roots are unrelated clusters.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -51,8 +48,7 @@ impl VoterAgreement {
 
     /// Prepares the switch from the set `own` to `set`. After a split brain, in which both sides
     /// may have held the same items, it raises the fencing tokens of leases above those of `own`.
-    /// It also tells the catalog (the replicated config) why the founding changes, and replaces the
-    /// disk id if necessary.
+    /// It also tells the catalog why the founding changes, and replaces the disk id if necessary.
     fn abandon_set(
         &mut self,
         base: &mut LowerLayers,

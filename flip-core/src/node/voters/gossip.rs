@@ -1,14 +1,14 @@
-//! Spreads the voter set, the numbered list of the servers that vote, to all servers.
+//! Spreads the voter set to all servers.
 //!
-//! 1. Servers send each other their [*status*](super::status): a summary of their set, the id of
-//!    their state dir (their *disk*), and the revision of the state that is stored there.
+//! 1. Servers send each other their [*status*](super::status): a summary of their set, their disk,
+//!    and the revision of the state that is stored there.
 //! 2. `on_status` compares the two sets. The server with the newer set sends it whole. The server
 //!    with the older set answers with its status, which has the same effect.
-//! 3. `on_set` adopts a set that is newer, or whose *founding* (bootstrap of the cluster) prevails.
+//! 3. `on_set` adopts a set that is newer, or whose founding prevails.
 //!
-//! Statuses also show when a new set is *settled*: the leases of the former set are over, so that
-//! set is no longer needed. `Legacy` is a server that takes its voters from the config because of
-//! an older release, and `Unfounded` one that has no set yet.
+//! Statuses also show when a new set is settled, so that the former set is no longer needed.
+//! `Legacy` is a server that takes its voters from the config because of an older release, and
+//! `Unfounded` one that has no set yet.
 
 use super::VoterAgreement;
 use crate::base::voter_set::VoterSet;

@@ -1,16 +1,12 @@
 //! Tells the operator what to do if the voters cannot agree on a change, or grant no leases.
 //!
-//! The *voters* are the servers that grant leases. They agree among themselves on each new *voter
-//! set*, which names every voter together with the id of its *disk* (its state dir). The usual hint
-//! about a lost quorum (`membership::hints`) only counts the servers that are up. This file covers
-//! four cases that such a count misses:
+//! The usual hint about a lost quorum (`membership::hints`) only counts the servers that are up.
+//! This file covers four cases that such a count misses:
 //!
 //! - There is no set yet, and the first one has to wait for a server that does not answer.
 //! - A voter is up, but has lost its disk, and so no longer counts as the voter that the set names.
-//! - A voter is up, but is in its *quarantine*, the time after its start in which it grants no
-//!   leases.
-//! - A new set is not *settled* yet, which means that a majority of the former voters is needed
-//!   too.
+//! - A voter is up, but is in its quarantine.
+//! - A new set is not settled yet, so a majority of the former voters is needed too.
 
 use serde_json::Map;
 
@@ -143,7 +139,7 @@ struct UnusableVoters<'a> {
     /// Those that do not answer.
     absent: Vec<String>,
     /// Those of the absent ones that the config still names, so that an operator can remove them.
-    /// The others are *retired*: the running node keeps them only until they are gone.
+    /// The others are retired: the running node keeps them only until they are gone.
     removable: Vec<String>,
     /// Those that answer from a new disk.
     with_new_disk: Vec<&'a str>,

@@ -1,13 +1,9 @@
 //! Gives up the agreed voter set while a member runs an older release (rule V17 in
 //! `rules::voters`). `VoterAgreement::advance` calls this.
 //!
-//! The *voters* are the servers that grant leases and declare others down. Normally they agree by
-//! Paxos on each change of their set. An older release takes no part in that agreement, and reads
-//! the voters from the config. All members must count the same voters, so this node then reads them
-//! from the config too. That state is called `Legacy`.
-//!
-//! A *founding* is the choice of a first voter set, with all sets that descend from it. A set is
-//! *settled* when the leases of the set before it are over.
+//! Normally the voters agree by Paxos on each change of their set. An older release takes no part
+//! in that agreement, and reads the voters from the config. All members must count the same voters,
+//! so this node then reads them from the config too. That state is called `Legacy`.
 
 use super::{POLL_INTERVAL, VoterAgreement};
 use crate::base::voter_set::ClusterFounding;

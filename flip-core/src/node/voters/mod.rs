@@ -5,22 +5,19 @@
 //! The node passes messages to `on_message`, and calls `advance` after each input that has set
 //! `is_due`. It takes its voters from one of three sources:
 //!
-//! - `Unfounded`: it has no set yet. It becomes a `Member` when the config's voters (the
-//!   *founders*) choose the first set, or when a member shows it a set.
+//! - `Unfounded`: it has no set yet. It becomes a `Member` when the config's voters (the founders)
+//!   choose the first set, or when a member shows it a set.
 //! - `Member`: it has a set.
 //! - `Legacy`: a member runs an older release, so the config lists the voters (rule R9). Once all
 //!   members are upgraded, they choose a first set.
 //!
-//! A *founding* is a bootstrap: a first set, and all sets that descend from it. A new set is
-//! *settled* when the leases of the former set are over. A set names each voter together with its
-//! *disk*, the random id of its state dir. Servers report their disk and their set in a *status*.
+//! Servers report their disk and their set in a *status*.
 //!
 //! A node uses a set as soon as it learns of it. It votes in Paxos, and reports a set as stored,
 //! only from what is on its disk.
 //!
-//! A voter also helps to issue *fencing tokens*, numbers that grow with each new holder of a lease.
-//! It does not store each token, only a *ceiling* above them. After a start, it grants no lease
-//! during a *quarantine*, in which the leases that it granted before the start run out.
+//! A voter also helps to issue fencing tokens. It does not store each token, only a *ceiling* above
+//! them.
 
 mod changes;
 mod consensus;
@@ -75,8 +72,7 @@ pub(crate) struct VoterAgreement {
     writer: StateWriter,
     /// By server name.
     peers: BTreeMap<String, PeerRecord>,
-    /// The voters that the *catalog* (the replicated config) asks for; none without a set or a
-    /// valid catalog.
+    /// The voters that the catalog asks for; none without a set or a valid catalog.
     goal: Option<VoterGoal>,
     /// The catalog and the digest of the config that the goal was computed from.
     goal_inputs: Option<(CatalogDigest, u32)>,

@@ -1,8 +1,8 @@
 //! Remembers what the other servers have reported in the agreement on the voters.
 //!
-//! A server's *status* names its *disk*, the random id of its state dir, and the *revision* of the
-//! state that is stored there. From the history of those, this node can tell that a server was
-//! restored from a snapshot, or that it still runs on the same host.
+//! A server's *status* names its disk and the *revision* of the state that is stored there. From
+//! the history of those, this node can tell that a server was restored from a snapshot, or that it
+//! still runs on the same host.
 
 use std::net::SocketAddr;
 

@@ -1,14 +1,14 @@
 //! Tells whether the voters that answer this node are a quorum, and which voters are missing.
 //!
-//! A voter is a server's name together with a *disk*, the random id of its state dir. A server that
-//! has lost its state answers under the same name, but from another disk. Servers tell each other
-//! their disks in their *statuses*. Answers are counted in two ways:
+//! A voter is a server's name together with a disk. A server that has lost its state answers under
+//! the same name, but from another disk. Servers tell each other their disks in their *statuses*.
+//! Answers are counted in two ways:
 //!
 //! - A *majority* counts only the voters that answer from the disk that the voter set names.
 //! - A *quorum*, which is enough to agree on the next set, is a majority or else an answer from
 //!   every name, whatever the disks. So two voters can replace a lost disk.
 //!
-//! Before there is a voter set, the voters of the config (the *founders*) count by name. While a
+//! Before there is a voter set, the voters of the config (the founders) count by name. While a
 //! change of the set is under way, the `former` voters must have a quorum too.
 
 use super::VoterAgreement;

@@ -1,11 +1,10 @@
-//! Finds out when a change of the voters is complete. The *voters* are the servers whose majority
-//! grants leases and acknowledges edits of the *catalog*, the replicated config. After a change, a
-//! majority of both the former and the new set is needed, until the new set is *settled* (rule V6
-//! in `rules::voters`). That takes two things:
+//! Finds out when a change of the voters is complete. A majority of the voters grants leases and
+//! acknowledges edits of the catalog. After a change, a majority of both the former and the new set
+//! is needed, until the new set is *settled* (rule V6 in `rules::voters`). That takes two things:
 //!
 //! 1. The leases of the former set are over. Each former voter reports that it has stored the new
-//!    set, and for how long its *promises* (the leases that it has granted) still run. That time
-//!    has to pass for a majority of the former voters.
+//!    set, and for how long its promises still run. That time has to pass for a majority of the
+//!    former voters.
 //! 2. The new voters have all edits that the former set has acknowledged. A node has *fetched* one
 //!    server's catalog once it has everything that this catalog contained at the time of that
 //!    server's report. The node is *caught up* once it has fetched the catalogs of a majority of
@@ -69,9 +68,8 @@ impl VoterAgreement {
         let now = base.cx.now;
         // `promise_duration` adds an allowance for clock drift.
         let promises_end = now + promise_duration(Duration::from_millis(promises_ms.into()));
-        // `disk` is the random id of the server's state directory. A voter that has lost that
-        // directory has forgotten its promises and edits. It returns with another id, and its
-        // report then does not count as that voter's.
+        // A voter that has lost its state directory has forgotten its promises and edits. It
+        // returns with another disk, and its report then does not count as that voter's.
         self.settlement.on_stored(name, status.disk, promises_end, now);
 
         if replica.catalog_digest().records == status.catalog {

@@ -1,16 +1,14 @@
-//! Builds this node's *status*, and sends it to other servers. The servers agree on a *voter set*,
-//! the servers whose majority grants leases, and they follow each other's progress by these
-//! statuses. A status has a summary of the sender's set and the random id of its state dir
-//! (the *disk*), and says whether the sender can vote.
+//! Builds this node's *status*, and sends it to other servers. The servers agree on a voter set,
+//! and follow each other's progress by these statuses. A status has a summary of the sender's set
+//! and its disk, and says whether the sender can vote.
 //!
 //! - `send_status` runs with the periodic gossip (the digest), and whenever another server turns
 //!   out to be behind.
 //! - `announce_status` sends it to the voters after each change.
 //! - `poll_statuses` asks for the statuses that a proposal of a new set needs.
 //!
-//! A *promise* is a voter's side of a lease. A set is *settled* when the promises under the
-//! `former` set are over, and until then a quorum is *joint*: it needs a majority of both sets. The
-//! *goal* is the voters that the config asks for.
+//! Until a set is settled, a quorum is *joint*: it needs a majority of both that set and the
+//! `former` one.
 
 use std::time::Duration;
 
@@ -67,9 +65,9 @@ impl VoterAgreement {
         let is_stored = stored.is_some_and(|stored| stored.source.summary() == self.state.source.summary());
         let is_disk_failing = self.writer.is_failing || replica.has_unstored_entries();
 
-        // This node cannot vote without a complete catalog (the replicated config): it would lack
-        // edits that it has acknowledged, and would not know how long leases are. The catalog does
-        // not count either if its cluster has met another cluster and yielded to it.
+        // This node cannot vote without a complete catalog: it would lack edits that it has
+        // acknowledged, and would not know how long leases are. The catalog does not count either
+        // if its cluster has met another cluster and yielded to it.
         let catalog = replica.catalog_digest();
         let has_catalog = catalog.complete && !replica.has_yielded();
         let goal = match &self.goal {

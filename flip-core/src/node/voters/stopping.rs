@@ -2,13 +2,11 @@
 //! the node calls the two functions below, and holds back its leave message if it has to stay.
 //!
 //! - `must_delay_stop` is for a server that was told to stop. With the setting `forget_after`, it
-//!   first hands its place in the voter set (its *seat*) to another member.
+//!   first hands its seat to another member.
 //! - `is_handing_over` is for a voter that the others must replace, because it stops or was removed
 //!   from the config.
 //!
-//! A new set is *settled* when the leases of the former set are over. A voter's *quarantine* is the
-//! time after its start in which it grants no leases. A *disk* is the random id of a server's state
-//! dir, and a *status* is a server's report of its disk and its set.
+//! A *status* is a server's report of its disk and its set.
 
 use std::time::Duration;
 

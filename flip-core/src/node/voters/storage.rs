@@ -1,14 +1,13 @@
-//! The *voters* are the servers whose majority decides, and they agree by Paxos on changes of their
-//! own set. This file writes this server's state in that agreement (its voter set, its Paxos votes
-//! and its token ceiling) to the disk, one version at a time.
+//! Writes this server's state in the agreement on the voters (its voter set, its Paxos votes and
+//! its token ceiling) to the disk, one version at a time.
 //!
 //! 1. `VoterAgreement::advance` calls `StateWriter::write`, which queues the bytes.
 //! 2. The driver gets them through `take_write`, and writes the file.
 //! 3. `on_written` takes the result, and sends the votes that have waited for the disk.
 //!
-//! A *fencing token* is a number that has to grow with each new holder of an item, even if voters
-//! restart. To avoid a write for each token, a voter stores only a *ceiling*, an upper bound for
-//! the tokens that it accepts. After a restart, it continues above that ceiling.
+//! A fencing token has to grow with each new holder of an item, even if voters restart. To avoid a
+//! write for each token, a voter stores only a *ceiling*, an upper bound for the tokens that it
+//! accepts. After a restart, it continues above that ceiling.
 
 use std::time::Duration;
 

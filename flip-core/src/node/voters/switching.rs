@@ -1,15 +1,8 @@
-//! Switches this node to another voter set, or to none. The *voters* are the servers whose majority
-//! grants leases, and the voters of one set choose the next set by Paxos. Every change of the set
-//! goes through `change_source`, whether this node has chosen the set or learned of it.
+//! Switches this node to another voter set, or to none. Every change of the set goes through
+//! `change_source`, whether this node has chosen the set or learned of it.
 //!
-//! - A *founding* is a bootstrap of the cluster: a first set, and all sets that descend from it.
-//! - A *disk* is the random id of a server's state dir. A voter counts only with the disk that its
-//!   set names, so a new disk id makes this server a new voter.
-//! - A *promise* is a voter's side of a lease. After a start, a voter has forgotten its promises,
-//!   so it grants nothing during its *quarantine*.
-//! - The fencing *tokens* of leases begin with the number of their set.
-//!
-//! Numbers such as V10 are the rules in `rules::voters`.
+//! A new disk id makes this server a new voter. The fencing tokens of leases begin with the number
+//! of their set. Numbers such as V10 are the rules in `rules::voters`.
 
 use super::{POLL_INTERVAL, VoterAgreement};
 use crate::base::time::Time;
@@ -42,8 +35,7 @@ impl VoterAgreement {
         }
 
         // The old set is needed until the promises under it have ended, and only then is the new
-        // set *settled*. `settlement` collects the voters' reports that show this, anew for each
-        // set.
+        // set settled. `settlement` collects the voters' reports that show this, anew for each set.
         self.promises_end = base.leases.promises_end();
         self.settlement = Settlement::default();
         // The rest belongs to the old set too: the Paxos attempt to choose its successor, another

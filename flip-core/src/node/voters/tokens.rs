@@ -1,8 +1,8 @@
 //! Keeps fencing tokens growing when clusters merge, or when a voter was restored from a snapshot.
 //!
 //! A *fencing token* is the number of a lease, and must exceed those of all earlier holders of the
-//! item. Its high bits are the number of the *voter set*, the list of servers that granted the
-//! lease. Each new set has a higher number, and so higher tokens, than the set before.
+//! item. Its high bits are the number of the voter set that granted the lease. Each new set has a
+//! higher number, and so higher tokens, than the set before.
 //!
 //! - After a split brain, either side may have used tokens that the other does not know. So all
 //!   servers raise their *minimum token* above the numbers of the set that lost, and holders draw

@@ -2,8 +2,7 @@
 //! the new (*wanted*) config has removed or changed, but that may still be in use. After each
 //! input, `can_drop_leftovers` tells whether one of them is no longer needed.
 //!
-//! An *item* is a resource that fails over, such as a floating IP, and its *hooks* bring it up and
-//! down. There are three kinds of leftovers:
+//! There are three kinds of leftovers:
 //!
 //! - A *retired item* (`Item::retired`) has left the config. It is kept while it is on this server,
 //!   a server that is up reports holding it, or this voter has promised its lease to a server. It

@@ -67,14 +67,12 @@ impl ReplicaManager {
 
         members.note_former_members(cx, old, index_map);
         members.reindex(cx, index_map);
-        // A *ballot* is a vote that a server is down. Ballots are counted against one voter set, so
-        // those for the old set are dropped.
+        // Ballots are counted against one voter set, so those for the old set are dropped.
         if cx.voters_hash != old_voters_hash {
             members.former_voter_sets.add(old_voters_hash, VerdictQuorum::of(old));
             members.discard_ballots(cx);
         }
-        // Messages name a server by a *short id*, a hash that changes if a server with the same
-        // hash is removed.
+        // A short id changes if a server with the same hash is removed.
         if index_map.changes_short_ids() {
             members.renumber(cx, index_map);
         }
@@ -86,8 +84,7 @@ impl ReplicaManager {
         // Remember the addresses that have left their leased items, for as long as such a lease may
         // still run.
         leases.record_vacated_addresses(cx, old, &self.adoption.wanted);
-        // After its start, a voter grants nothing until the leases that it may have promised before
-        // are over. A longer lease in the new config can prolong that *quarantine*.
+        // A longer lease in the new config can prolong the quarantine.
         leases.extend_quarantine(cx, config.lease);
 
         let (checks, new_checks) = items.reindex(index_map, (old, &config), cx.now);

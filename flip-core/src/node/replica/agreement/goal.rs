@@ -1,13 +1,12 @@
-//! Derives from the catalog, the cluster's replicated config, which servers should vote: the
-//! *goal*. The present voters then agree on each step towards that goal ([`crate::node::voters`]).
+//! Derives from the catalog which servers should vote: the *goal*. The present voters then agree on
+//! each step towards that goal ([`crate::node::voters`]).
 //!
 //! A goal has *fixed voters*, which always vote, and *spares*, which get a vote when one is needed.
-//! A *founding* is the sequence of voter sets that began with one bootstrap of the cluster.
 //!
 //! The catalog consists of a config file and the edits made since. So the list `voters` of the
 //! resulting config may be the operator's, from the file, or one that flip has filled in. Beside
-//! that list, the catalog has *notes* on single servers (`catalog::votes`): a note marks a spare,
-//! or *promises* a vote to a new server as soon as that server runs.
+//! that list, the catalog has notes on single servers (`catalog::votes`): a note marks a spare, or
+//! *promises* a vote to a new server as soon as that server runs.
 
 use super::AgreedVoters;
 use crate::catalog::Catalog;

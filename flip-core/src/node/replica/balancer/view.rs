@@ -1,12 +1,11 @@
 //! This node's view of the cluster, as the balancer needs it: where the items are, which members
-//! may get more, and whether the next *round* (one write of new homes) should wait. An item's
-//! *home* is the server to which it belongs when all is well.
+//! may get more, and whether the next *round* (one write of new homes) should wait.
 //!
 //! The balancer handles the items of *programs*, applications that embed flip. In a *warm-up*, a
 //! program's handler prepares before it serves an item.
 //!
-//! A *system* is a list of items. A new system with many items is not served until its *first
-//! round* has stored their homes, and `awaits_homes` is true for it until then.
+//! A new system with many items is not served until its *first round* has stored their homes, and
+//! `awaits_homes` is true for it until then.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,8 +26,8 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// change of the config.
 const CALM_PERIOD: Duration = Duration::from_secs(2);
 
-/// For some time after its start, a voter grants no leases (its *quarantine*), so no item could be
-/// served anyway. A first round is put off until only this much of this node's quarantine is left.
+/// A voter grants no leases during its quarantine, so no item could be served anyway. A first round
+/// is put off until only this much of this node's quarantine is left.
 const FIRST_ROUND_LEAD_TIME: Duration = Duration::from_millis(500);
 
 pub(super) struct NodeBalanceSource<'a> {
@@ -147,7 +146,7 @@ impl NodeBalanceSource<'_> {
 }
 
 /// Returns whether a server may get items. It must be up, and must not be giving up all its items,
-/// as in a drain. It must also be past its *hold-down*, the wait after it has started or come back.
+/// as in a drain. It must also be past its hold-down.
 pub(super) fn is_available(base: &LowerLayers, server: usize) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
     members.view.is_up(server)

@@ -1,8 +1,4 @@
-//! Applies one request to the catalog (the cluster's replicated config), and words its effect for
-//! the operator.
-//!
-//! The catalog is a config file with edits on top of it. Each edit has a *stamp*, a Lamport counter
-//! and the id of its writer, which decides between concurrent edits of one entry.
+//! Applies one request to the catalog, and words its effect for the operator.
 //!
 //! All changes here are tentative: they are made in the catalog at once, but the caller checks the
 //! result and may roll them back. The transaction `changes` records the edits for that. A new
@@ -32,8 +28,7 @@ impl Replica {
                 Ok(describe_edits(edits, &self.catalog))
             }
             RequestedChange::Stays(stays) => {
-                // A *stay* keeps an item on another server than its usual one. Without a `server`,
-                // the stay ends.
+                // Without a `server`, the stay ends.
                 for NamedStay { system, item, server } in stays {
                     let stamp = self.next_stamp(changes);
                     changes.stay(&mut self.catalog, (system, item), server.as_deref(), stamp);

@@ -1,7 +1,6 @@
-//! Decides which requests to change the catalog (the cluster's replicated config) become part of a
-//! *batch*, one write to the disk. Each request is applied *tentatively*: in a transaction, from
-//! which a config is composed and checked. A request that fails is rolled back, without harm to the
-//! others.
+//! Decides which requests to change the catalog become part of a *batch*, one write to the disk.
+//! Each request is applied *tentatively*: in a transaction, from which a config is composed and
+//! checked. A request that fails is rolled back, without harm to the others.
 //!
 //! Composing a config is slow, so `apply_requests` first tries all requests together, and checks
 //! them one by one only if the result is not clean.
@@ -190,8 +189,8 @@ impl Replica {
         staged: &StagedFile,
         running: &Config,
     ) -> Result<ComposedConfig, String> {
-        // A *note* is an entry that one server leaves for the others, and is no part of the config.
-        // So a batch that changes only notes can reuse the present config.
+        // Notes are no part of the config, so a batch that changes only notes can reuse the present
+        // config.
         if staged.local.is_none()
             && let Some(composed) = self.applier.composed().filter(|composed| composed.is_current())
             && composed.has_file_of(&self.catalog)
@@ -221,8 +220,8 @@ impl Replica {
         Ok(composed)
     }
 
-    /// Stores the *homes* of items (the servers to which they belong) that keep the change from
-    /// `running` to `composed` from moving more items than it must.
+    /// Stores the homes that keep the change from `running` to `composed` from moving more items
+    /// than it must.
     fn store_new_homes(
         &mut self,
         changes: &mut CatalogTransaction,
@@ -248,9 +247,9 @@ impl Replica {
                 changes.set(&mut self.catalog, key, home.into(), stamp);
             }
         }
-        // The change ends a freeze (`flip freeze`), during which *stay* entries have kept items
-        // away from their homes. Items with automatic failback lose these entries, so that they may
-        // go home again.
+        // The change ends a freeze (`flip freeze`), during which stays have kept items away from
+        // their homes. Items with automatic failback lose their stays, so that they may go home
+        // again.
         if running.frozen.is_some() && composed.config().frozen.is_none() {
             changes.forget_stays(&mut self.catalog, composed.config(), stamp);
         }

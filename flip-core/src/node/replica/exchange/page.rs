@@ -1,5 +1,4 @@
-//! Answers another server's *pull*, its request for the records that its catalog (the cluster's
-//! replicated config) lacks.
+//! Answers another server's *pull*, its request for the records that its catalog lacks.
 //!
 //! The keys of a catalog are hashed into *buckets*, and the request has a checksum (*sum*) for
 //! each. The answer has the records of the buckets whose sums differ here. If they are too many for
@@ -40,10 +39,9 @@ impl ReplicaManager {
         let is_far_behind = is_spread_by_rumor(&base.cx, page.entries.len());
         base.cx.send_long_response(conn, server, &Message::Exchange(page));
 
-        // A request also carries the requester's digest (`brief`), a summary of its catalog, which
-        // may make this node pull in return. The digest is ignored if the requester is far behind,
-        // because that pull would bring most of its catalog. The requester sends a new digest once
-        // it has caught up.
+        // A request also carries the requester's digest (`brief`), which may make this node pull in
+        // return. The digest is ignored if the requester is far behind, because that pull would
+        // bring most of its catalog. The requester sends a new digest once it has caught up.
         if !is_far_behind {
             self.on_catalog_digest(base, server, exchange.brief);
         }

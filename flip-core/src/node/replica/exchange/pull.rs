@@ -1,17 +1,16 @@
-//! Fetches the records that this server's catalog (the cluster's replicated config) lacks from
-//! another server. Servers regularly send each other a *digest*, a summary of their catalog with a
-//! hash of its records. A digest that differs schedules a *pull*, of which one runs at a time:
+//! Fetches the records that this server's catalog lacks from another server. Servers regularly send
+//! each other a digest of their catalog. A digest that differs schedules a *pull*, of which one
+//! runs at a time:
 //!
 //! 1. `drive_pull` starts the scheduled pull that has waited longest. The request has a checksum
 //!    for each *bucket*, a fixed share of the keys, and is repeated until it is answered.
 //! 2. `on_exchange_reply` queues the new records of the answer, a *page*, for the disk.
 //! 3. If more pages follow, it requests the next one. Otherwise the pull is finished.
 //!
-//! Each record has a *stamp*, whose counter orders the edits. A removal is a record too, a
-//! *tombstone*. A catalog purges its tombstones up to some counter, its *floor*, so an ordinary
-//! pull cannot learn of removals below the other server's floor. A *full sync* can: it fetches all
-//! records, and purges those here that are missing there. That requires the other catalog to be
-//! *complete*: known to contain every acknowledged edit.
+//! A catalog purges its tombstones, so an ordinary pull cannot learn of removals below the other
+//! server's floor. A *full sync* can: it fetches all records, and purges those here that are
+//! missing there. That requires the other catalog to be *complete*: known to contain every
+//! acknowledged edit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Handles `flip reload` of a config file with `"reload": "merge"`, whose changes become an edit of
-//! the catalog, the cluster's replicated config. The reload first waits until this server has
-//! pulled the latest edits from the voters, because the file is compared with those. Then it is
-//! queued like any other edit. It fails if too few voters answer before its deadline.
+//! the catalog. The reload first waits until this server has pulled the latest edits from the
+//! voters, because the file is compared with those. Then it is queued like any other edit. It fails
+//! if too few voters answer before its deadline.
 //!
 //! A file with `"reload": "replace"` needs no comparison, and is queued at once.
 

@@ -1,6 +1,6 @@
 //! Merges the config file with which this server has started (`"reload": "merge"`) into the
-//! catalog, the cluster's replicated config. The server runs its stored config meanwhile. The file
-//! is *unmerged* until its changes are stored, and then counts as *loaded*.
+//! catalog. The server runs its stored config meanwhile. The file is *unmerged* until its changes
+//! are stored, and then counts as *loaded*.
 //!
 //! ```text
 //! Due --> Pulling --(has the voters' latest edits)--> Queued --(stored)--> loaded

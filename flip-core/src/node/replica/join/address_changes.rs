@@ -1,7 +1,6 @@
-//! Writes the new address of a member that has moved into the catalog, the cluster's replicated
-//! config, so that all others use it. A server records its own move, and a voter also records the
-//! move of a member that answers from a new address. The check runs whenever a member sends a
-//! summary of its catalog.
+//! Writes the new address of a member that has moved into the catalog, so that all others use it. A
+//! server records its own move, and a voter also records the move of a member that answers from a
+//! new address. The check runs whenever a member sends a summary of its catalog.
 
 use std::net::SocketAddr;
 

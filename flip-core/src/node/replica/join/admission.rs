@@ -1,6 +1,6 @@
 //! Decides whether a server that asks to join is let in, and makes the edit that adds it to the
-//! catalog, the cluster's replicated config. The server repeats its request under one random id,
-//! the *attempt*, until a majority has stored that edit. An attempt makes only one edit.
+//! catalog. The server repeats its request under one random id, the *attempt*, until a majority has
+//! stored that edit. An attempt makes only one edit.
 //!
 //! The config may know the server's id or its address already:
 //!
@@ -11,9 +11,7 @@
 //! | is known | is another one | the entry gets the new address, unless the server still runs |
 //! | any | is another server's | that server is replaced if it is gone, else the join fails |
 //!
-//! A *retired* server has been removed from the config, and does not count here. The *voters* are
-//! the servers that count for the quorum, and a *spare* is a server that gets a vote when too few
-//! others have one.
+//! A retired server does not count here.
 
 use std::net::SocketAddr;
 
@@ -312,8 +310,7 @@ fn address_claim(base: &LowerLayers, server: &Server) -> AddressClaim {
     };
 
     // A server with a host name is not replaced, because the name may soon resolve to another
-    // address. Nor is a server with an unclean item (its `down` hook failed), which needs an
-    // operator.
+    // address. Nor is a server with an unclean item, which needs an operator.
     let is_replaceable = members.is_gone(at)
         && members.has_quorum
         && server.host.is_none()

@@ -3,13 +3,11 @@
 //! node makes by itself, and needs the consent of the present voters like any other change of that
 //! list.
 //!
-//! A new server is promoted only when it reports that it has stored the catalog, the cluster's
-//! replicated config. Until then it could not vote, and counting it as a voter could cost the
-//! others their quorum.
+//! A new server is promoted only when it reports that it has stored the catalog. Until then it
+//! could not vote, and counting it as a voter could cost the others their quorum.
 //!
-//! The holder of an item needs a *lease*, which a majority of the voters grants. A new server
-//! already grants leases before its promotion, although nobody counts those grants yet. So when it
-//! becomes a voter, the holders have its grants at once.
+//! A new server already grants leases before its promotion, although nobody counts those grants
+//! yet. So when it becomes a voter, the holders have its grants at once.
 
 use std::time::Duration;
 
@@ -87,9 +85,9 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns whether a server may get a vote now. A server grants no leases for a while after its
-    /// start (its *quarantine*). If it became a voter in that time and a majority needed its
-    /// grants, the holders would lose their leases.
+    /// Returns whether a server may get a vote now. A server grants no leases during its
+    /// quarantine. If it became a voter in that time and a majority needed its grants, the holders
+    /// would lose their leases.
     fn may_promote(&self, base: &LowerLayers, server: usize) -> bool {
         let (cx, members) = (&base.cx, &base.members);
         let voters = &cx.config.voters;

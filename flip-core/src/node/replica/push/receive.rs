@@ -1,12 +1,9 @@
-//! The receiving side of a *push*: the new entries of the catalog (the cluster's replicated config)
-//! that their author sends to all servers. `on_entries` answers in one of three ways:
+//! The receiving side of a *push*: the new entries of the catalog that their author sends to all
+//! servers. `on_entries` answers in one of three ways:
 //!
 //! - If this server has a later edit of the same entry, it answers that the push is *beaten*.
 //! - If it has all entries already, it acknowledges the push at once.
 //! - Otherwise it queues the entries, and acknowledges the push once they are on its disk.
-//!
-//! Each entry has a *stamp*, a Lamport counter that orders the edits. A removal leaves a stamped
-//! record too, a *tombstone*, which is purged once all servers have it.
 
 use crate::base::id::ServerHash;
 use crate::base::voter_set::VoterSet;

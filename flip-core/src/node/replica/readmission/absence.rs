@@ -43,8 +43,8 @@ impl ReplicaManager {
         }
     }
 
-    /// Keeps an automatic removal of this server out of its catalog. The node would stop if it ran a
-    /// config without itself.
+    /// Keeps an automatic removal of this server out of its catalog. The node would stop if it ran
+    /// a config without itself.
     pub(in crate::node::replica) fn intercept_own_removal(&mut self, base: &mut LowerLayers) {
         let Replica { catalog, local, queued, withheld_removal, .. } = &mut self.replica;
         let removals = queued.entries.extract_if(.., |(key, record)| {
@@ -111,9 +111,9 @@ impl ReplicaManager {
         let stored = catalog.value(&CatalogKey::Server(local.id.clone()))?;
         let mut entry = catalog::entry_with_address(&stored, cx.local_addr())?;
 
-        // The *goal* says which servers must vote (`goal.voters`) and which may (`allows`). The
-        // entry sets `votes` only to preserve a fixed choice: this server must not vote, or the
-        // config file lists it as a voter. Without that key, the cluster decides.
+        // The goal says which servers must vote (`goal.voters`) and which may (`allows`). The entry
+        // sets `votes` only to preserve a fixed choice: this server must not vote, or the config
+        // file lists it as a voter. Without that key, the cluster decides.
         if let Some(goal) = cx.voting.set().and_then(|set| self.voter_goal(set.founding.id)) {
             if !goal.allows(&local.id) {
                 entry.insert(VOTES.into(), false.into());
@@ -126,7 +126,8 @@ impl ReplicaManager {
 }
 
 impl Replica {
-    /// Returns why a page of another catalog lacks this server; none if it does not, or cannot tell.
+    /// Returns why a page of another catalog lacks this server; none if it does not, or cannot
+    /// tell.
     fn absence_in(&self, page: &CatalogExchange) -> Option<Absence> {
         let key = CatalogKey::Server(self.local.id.clone());
         if let Some((_, record)) = page.entries.iter().find(|(entry, _)| *entry == key) {

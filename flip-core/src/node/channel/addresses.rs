@@ -7,7 +7,7 @@
 //!
 //! 1. A challenge that was sent there is answered from there.
 //! 2. No daemon with that id is up at the known address.
-//! 3. The session (process) that answered has become the server's *live* one, whose messages count.
+//! 3. The session that answered has become the server's *live* one, whose messages count.
 //!
 //! The config may have no address for a server, such as one whose host name is not resolved. The
 //! address is then unspecified (`0.0.0.0`) until `record_source` takes it from the first accepted
@@ -30,7 +30,7 @@ use crate::wire::seal::WIRE_VERSION;
 pub(crate) struct PeerAddresses {
     observed: BTreeMap<usize, ObservedAddress>,
     /// Addresses from the start of this node at which any member may be, such as those of the
-    /// *seeds*, at which a server looks for its cluster.
+    /// seeds.
     pub(crate) seed_addresses: Vec<SocketAddr>,
     /// The addresses of the seeds by the latest lookups.
     pub(crate) current_seeds: Vec<SocketAddr>,

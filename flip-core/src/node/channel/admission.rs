@@ -7,9 +7,9 @@
 //! 4. The decryption.
 //! 5. The sender is not this server itself.
 //!
-//! The result says whether the sender's *session* (its process) has proven that it is no replay. If
-//! not, the caller passes the datagram to the [handshake](super::handshake). Refused datagrams are
-//! counted in [`refusals`](super::refusals).
+//! The result says whether the sender's session has proven that it is no replay. If not, the caller
+//! passes the datagram to the [handshake](super::handshake). Refused datagrams are counted in
+//! [`refusals`](super::refusals).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

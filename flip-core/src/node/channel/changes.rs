@@ -1,11 +1,6 @@
 //! The notifications by which the lower parts of a node (membership, gossip, leases) tell the item
 //! layer what has changed. They cannot call that layer, so they set the fields of `cx.changes`, and
 //! `Items::apply_pending_changes` takes them.
-//!
-//! A *step* is the next action for one item, such as starting a hook. The *placement* computes
-//! which server gets which item. *Facts* are a server's reports of the items that it holds. A
-//! *case* is an open suspicion about a server, and a *verdict* the decision that the server is
-//! down. To *announce* an item is to tell the neighbours on the network that its address is here.
 
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
@@ -52,7 +47,7 @@ pub(crate) struct PendingChanges {
     pub(crate) quorum_gained: bool,
     /// Servers that were declared down.
     pub(crate) servers_down: Vec<usize>,
-    /// The generation (the number of a run) of this node that a quorum declared down. The node has
-    /// to continue under a later one.
+    /// The generation of this node that a quorum declared down. The node has to continue under a
+    /// later one.
     pub(crate) declared_down: Option<u64>,
 }

@@ -3,11 +3,9 @@
 //! `config.servers`.
 //!
 //! Parts ask to be woken with a [`NodeTimer`]. They report changes through [`PendingChanges`] to
-//! the part that manages the *items*, the resources that flip keeps available, such as addresses.
+//! the part that manages the items.
 //!
-//! The *voters* are the servers whose quorum declares a server down and grants *leases*, the
-//! time-limited rights to hold an item. This file mostly stores the fields of `Ctx`, and the other
-//! parts keep them current.
+//! This file mostly stores the fields of `Ctx`, and the other parts keep them current.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -56,8 +54,7 @@ pub(crate) struct Ctx {
     pub(crate) item_index: ItemIndex,
     /// True if any item has a health check.
     pub(crate) has_health_checks: bool,
-    /// True if each "server" stands for a whole cluster, a *site*. A *federation* is a group of
-    /// sites that fail items over between each other.
+    /// True if each "server" stands for a whole cluster, a site of a federation.
     pub(crate) is_federation: bool,
     /// True in a member of the library that has no state dir.
     pub(crate) is_stateless: bool,
@@ -71,8 +68,8 @@ pub(crate) struct Ctx {
     /// A hash of the servers, the voters and the quorum. Each vote that a server is down carries
     /// this hash, so that the vote is counted against the same voters everywhere.
     pub(crate) voters_hash: u32,
-    /// The *voter set*, a list of voters on which the servers have agreed at run time, if there is
-    /// one. In that case, `config.voters` is overwritten with the voters of the set.
+    /// The voter set, if there is one. In that case, `config.voters` is overwritten with the voters
+    /// of the set.
     pub(crate) voting: ActiveVoters,
     /// The config's `content_hash`, which covers everything that must be equal on all servers.
     pub(crate) content_hash: u64,
@@ -86,8 +83,8 @@ pub(crate) struct Ctx {
     pub(crate) outputs: VecDeque<NodeOutput>,
     pub(crate) channel: Channel,
     pub(crate) changes: PendingChanges,
-    /// The sequence number of the newest *facts* (the list of held items) that this node has
-    /// published. Pings carry the number to the other servers.
+    /// The sequence number of the newest facts that this node has published. Pings carry the number
+    /// to the other servers.
     pub(crate) facts_seq: u32,
     /// Recorded for the operator. No rule reads it.
     pub(crate) history: OperatorHistory,

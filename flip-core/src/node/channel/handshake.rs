@@ -1,7 +1,7 @@
-//! The handshake by which a *session* (one process of a server) proves that its datagrams are no
-//! replays. The handshake also distinguishes two cases that look alike: a server that has moved to
-//! another address, and a *duplicate*, a second daemon that runs with the same id.
-//! `node::parts::receive` calls it, and `sessions` holds the state.
+//! The handshake by which a session proves that its datagrams are no replays. The handshake also
+//! distinguishes two cases that look alike: a server that has moved to another address, and a
+//! *duplicate*, a second daemon that runs with the same id. `node::parts::receive` calls it, and
+//! `sessions` holds the state.
 //!
 //! ```text
 //!  A ── any datagram, with Hello { challenge: a } ──▶ B   B ignores the content
@@ -9,8 +9,7 @@
 //!  A ── Hello { proof: b }, and the content again ──▶ B   A's session is live at B
 //! ```
 //!
-//! A *challenge* is a random number, and a *proof* is its echo. A session that has proven itself
-//! is *live*.
+//! A session that has proven itself is *live*.
 //!
 //! Until its session has proven itself, a datagram gets no answer but a challenge, which is not
 //! longer than the datagram. The challenge goes to the known address of the sender or to the

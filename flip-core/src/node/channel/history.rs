@@ -1,6 +1,6 @@
 //! Records recent events for `flip why` and the status: moves of items, leases that a voter has
-//! refused, and servers whose digest (a hash of their view of the cluster) differs from this
-//! node's. No decision depends on them.
+//! refused, and servers whose digest of the view differs from this node's. No decision depends on
+//! them.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};

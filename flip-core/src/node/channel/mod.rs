@@ -8,8 +8,7 @@
 //!  in:   driver ─► admission (check, decrypt) ─► sessions, handshake (no replay?) ─► the node
 //! ```
 //!
-//! To *seal* is to encrypt and authenticate. A *stream* is one TCP exchange. A *session* is one
-//! process of a server, named by a random number.
+//! To *seal* is to encrypt and authenticate. A *stream* is one TCP exchange.
 
 pub(crate) mod addresses;
 pub(crate) mod admission;

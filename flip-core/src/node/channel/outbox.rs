@@ -6,9 +6,9 @@
 //! 3. `Ctx::send_datagram` hands the result to the driver, once for each network path in use
 //!    (`paths`).
 //!
-//! A *session* is one process of a server. A receiver ignores a session until that has answered a
-//! challenge, and from then on calls it *live*. So until the handshake with a server is done, each
-//! body begins with a hello, and the last body is kept to be sent again.
+//! A receiver ignores a session until that has answered a challenge, and from then on calls it
+//! *live*. So until the handshake with a server is done, each body begins with a hello, and the
+//! last body is kept to be sent again.
 
 use std::net::SocketAddr;
 

@@ -1,6 +1,6 @@
-//! Receives *user messages*: data that a system (a handler of items, such as `ip`) on another
-//! server has for the same system on this one. They are encrypted like all messages, sent once, and
-//! not stored. `membership::relay` sends them.
+//! Receives *user messages*: data that a system on another server has for the same system on this
+//! one. They are encrypted like all messages, sent once, and not stored. `membership::relay` sends
+//! them.
 
 use crate::base::event::Refusal;
 use crate::base::limits;

@@ -448,7 +448,8 @@ mod tests {
         assert_eq!(sessions.mark_received(&header(8, 2), later), SessionStatus::Duplicate, "if it returns");
     }
 
-    /// Returns the sessions when session 8 has proven itself at another address, while 7 is the live one.
+    /// Returns the sessions when session 8 has proven itself at another address, while 7 is the
+    /// live one.
     fn with_second_address(now: Time) -> Sessions {
         let mut sessions = Sessions::default();
         live(&mut sessions, 7, AT);

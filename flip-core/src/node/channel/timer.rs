@@ -1,9 +1,7 @@
 //! The timers with which the parts of a node ask to be woken. A part sets one in `cx.timers`, and
 //! `NodeParts::on_timer` hands it back to that part when it is due.
 //!
-//! A `usize` is the position of a server or a health check in the config. *Facts* are a server's
-//! report of its items, the *placement* computes which server gets which item, and the *catalog* is
-//! the replicated config. The glossary in `docs/internals/protocol.md` has the other terms.
+//! A `usize` is the position of a server or a health check in the config.
 
 use crate::base::id::ItemRef;
 use crate::config::index_map::IndexMap;
@@ -11,12 +9,12 @@ use crate::config::index_map::IndexMap;
 /// The timers of a node. Each comment describes what is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NodeTimer {
-    /// The next step of the *case* about this server, the suspicion that it is down: ping it again,
-    /// or vote it down if it has been silent for long enough.
+    /// The next step of the case about this server: ping it again, or vote it down if it has been
+    /// silent for long enough.
     Case(usize),
     /// Check whether this server answered its routine ping.
     ProbeTimeout(usize),
-    /// Ping the witness (an address outside the cluster) again, while no other voter answers.
+    /// Ping the witness again, while no other voter answers.
     Witness,
     /// Ping this server, unless it pings first.
     ProbeTurn(usize),

@@ -2,13 +2,11 @@
 //! node can ask `cx.voting` who votes. `node::voters` runs the agreement, and `apply_to` is called
 //! for each new set or config.
 //!
-//! A voter of a set is a name together with a *disk*, the random id of a state dir. A server that
-//! has lost its state has forgotten which leases it granted. So it still counts for failure
-//! detection and for edits of the config, but is no *granter* of leases until a set names its new
-//! disk.
+//! A server that has lost its state has forgotten which leases it granted. So it still counts for
+//! failure detection and for edits of the config, but is no *granter* of leases until a set names
+//! its new disk.
 //!
-//! After a change, the *former* set counts too, until the new one is *settled*, which means that
-//! the leases of the former set are over.
+//! After a change, the *former* set counts too, until the new one is settled.
 //!
 //! A node without any set is either *unfounded* (it waits for the first set) or *legacy* (the
 //! config lists the voters, because a member runs an older release).
@@ -97,7 +95,7 @@ impl ActiveVoters {
         if self.disk.is_some() { SEATING_VERSION } else { FEATURE_VERSION }
     }
 
-    /// Returns the set and the disk that a *claim* (a request for leases) to a server has to name.
+    /// Returns the set and the disk that a claim to a server has to name.
     pub(crate) fn claim_target(&self, server: usize) -> Option<(SetId, DiskId)> {
         Some((self.set()?.id(), *self.granters.get(&server)?))
     }
@@ -107,7 +105,7 @@ impl ActiveVoters {
     }
 
     /// Replaces the voters of a config by those of the set. A voter that the config does not name
-    /// is added as a *retired* server: one that gets no items, but to which this node can talk.
+    /// is added as a retired server, so that it gets no items, but this node can talk to it.
     pub(crate) fn apply_to(&mut self, config: &mut Config) {
         let VoterSource::Member(set) = &self.source else { return };
         for voter in set.all_voters() {
@@ -136,10 +134,10 @@ impl ActiveVoters {
         }
     }
 
-    /// Returns the hash that *ballots* (votes that a server is down) carry, so that they count only
-    /// among nodes with the same voters. `wanted` is the config before `apply_to`. If that config
-    /// lists the voters of the set, the result is the config's own hash. Otherwise the names of the
-    /// set's voters are mixed in.
+    /// Returns the hash that ballots carry, so that they count only among nodes with the same
+    /// voters. `wanted` is the config before `apply_to`. If that config lists the voters of the
+    /// set, the result is the config's own hash. Otherwise the names of the set's voters are mixed
+    /// in.
     pub(crate) fn voters_hash(&self, wanted: &Config) -> u32 {
         let set = match self.set() {
             Some(set) if wanted.voters != self.current.servers => set,

@@ -1,8 +1,7 @@
 //! Exposed items: no server could take them if their holder died or stopped. Reporting them with
 //! the reasons lets an operator fix the problem before it causes an outage.
 //!
-//! The status and the metrics call `Observer::exposed_items`. A *standby* is another server that
-//! could take an item over now. Five groups are reported:
+//! The status and the metrics call `Observer::exposed_items`. Five groups are reported:
 //!
 //! 1. Items without a standby, grouped by their reasons.
 //! 2. Items with a lease, while the voters change or some voter cannot grant leases.

@@ -24,13 +24,12 @@ pub struct Gauges {
     /// Number of items in the config.
     pub all_items: usize,
     /// Number of items without a holder, according to the servers that are up. Items that a host
-    /// has outside of flip do not count. Items in a trial, which another tool still manages, count
-    /// neither here nor in the next two fields.
+    /// has outside of flip do not count. Items in a trial count neither here nor in the next two
+    /// fields.
     pub unheld: usize,
     /// Number of items that more than one server holds, though only one should.
     pub held_twice: usize,
-    /// Number of items that are *unclean* on a server: their `down` hook has failed there, so no
-    /// other server may take them.
+    /// Number of items that are unclean on a server.
     pub unclean: usize,
     /// Number of items that no server could take if their holder died, by cause.
     pub exposed: BTreeMap<ExposureCause, usize>,

@@ -45,11 +45,11 @@ impl Observer<'_> {
         hints.extend(self.undecryptable_hints(now));
         hints.extend(self.wrong_address_hints(now));
 
-        // A server that has lost its disk refuses edits until its catalog (the replicated config)
-        // is complete again, so the commands of the hints have to run on other servers.
+        // A server that has lost its disk refuses edits until its catalog is complete again, so the
+        // commands of the hints have to run on other servers.
         let refuses_edits = self.catalog_status().is_some_and(|catalog| !catalog.complete);
         for hint in &mut hints {
-            // In a *federation* the members are whole sites, and commands need `--global`.
+            // In a federation the members are whole sites, and commands need `--global`.
             hint.global = cx.is_federation;
             if refuses_edits {
                 hint.redirect_edits(&cx.ids(&self.base.members.up_others(cx)));

@@ -1,7 +1,6 @@
 //! The reasons against a server as the holder of an item, for `flip why`.
 //!
-//! An item is a resource that fails over, such as an address, and a system is a group of items. The
-//! reasons only describe: `placement::eligible` makes the decision.
+//! The reasons only describe: `placement::eligible` makes the decision.
 //!
 //! This node knows the details of its own health checks and hooks. Of another server it knows only
 //! the text of a problem, if that server has reported one, and the item's *fitness* there: `Fit`,
@@ -58,8 +57,8 @@ impl Observer<'_> {
         obstacles.extend(self.fitness_obstacles(at, server, now));
 
         // The last two reasons count against every server, because the item may exist already.
-        // Either it may still be on a server that should have released it (it is *unclean*), or
-        // something other than flip has configured it on a host (an *external copy*).
+        // Either it is unclean on a server, or something other than flip has configured it on a
+        // host (an *external copy*).
         if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
             obstacles.push(PlacementObstacle::Unclean { on: cx.server_name(on) });
         }
@@ -109,8 +108,8 @@ impl Observer<'_> {
             obstacles.push(PlacementObstacle::Leaving);
         }
 
-        // For a while after its start or recovery (its *hold-down*), a server gets no items of a
-        // sharded system, in which each item has a single holder.
+        // During its hold-down, a server gets no items of a sharded system, in which each item has
+        // a single holder.
         let hold_down_end = members.hold_down_end(cx, server, now);
         if hold_down_end > now
             && record.life == Liveness::Up

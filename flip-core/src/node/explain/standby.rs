@@ -1,4 +1,4 @@
-//! Why a server is no standby for an item: it could not take the item over now.
+//! Why a server is no standby for an item.
 //!
 //! The warnings about items without a standby, and the advice of `flip plan`, quote these reasons.
 //! Each reason is either *planned*, such as a drain or a recent stop, or a *fault*. Only the first

@@ -209,7 +209,7 @@ impl Observer<'_> {
         })
     }
 
-    /// Returns the state of the catalog (the replicated config); none in a node without one.
+    /// Returns the state of the catalog; none in a node without one.
     pub(crate) fn catalog_status(&self) -> Option<CatalogStatus> {
         let replica = self.cluster;
         let catalog = replica.catalog()?;

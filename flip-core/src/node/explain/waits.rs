@@ -4,8 +4,7 @@
 //! the functions that the item's state machine uses itself (`acquire_blocker`, `release_blocker`).
 //! For other servers they are inferred from the published states.
 //!
-//! A *case* is an open suspicion that a server is down, and a *ballot* is a voter's vote that it
-//! is. An *external copy* is the item's address, configured on a host by something other than flip.
+//! An *external copy* is the item's address, configured on a host by something other than flip.
 
 use std::collections::BTreeSet;
 
@@ -82,8 +81,8 @@ impl Observer<'_> {
     fn cluster_wait_reasons(&self, at: ItemRef, assigned: &[usize], is_misplaced: bool) -> Vec<WaitReason> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let mut waits = Vec::new();
-        // No server may take an item that may still be on a former holder (it is *unclean*), or
-        // that has an external copy. Either is a more precise reason than `NobodyMay`.
+        // No server may take an item that is unclean, or that has an external copy. Either is a
+        // more precise reason than `NobodyMay`.
         if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
             waits.push(WaitReason::Unclean { on: cx.server_name(on) });
         } else if let Some(on) = self.items.server_with_external_copy(self.base, at) {

@@ -1,8 +1,7 @@
 //! Builds the answer to `flip why`: why an item is where it is, and what it waits for.
 //!
 //! `Observer::explain` puts the answer together from `obstacles.rs` (the reasons against each
-//! server), `waits.rs` and `moves.rs`. An item's *home* is the server to which it belongs while all
-//! are up. Its *stay* is another server on which it remains after a failover (`failback`).
+//! server), `waits.rs` and `moves.rs`.
 
 #[cfg(test)]
 mod tests;
@@ -137,8 +136,7 @@ impl Observer<'_> {
         loads
     }
 
-    /// Returns the open cases (suspicions that a server is down) about servers that take part in
-    /// the item's system.
+    /// Returns the open cases about servers that take part in the item's system.
     pub(crate) fn explain_cases(&self, at: ItemRef, now: Time) -> Vec<CaseExplanation> {
         let LowerLayers { cx, members, .. } = self.base;
         let cases = members.cases.iter().filter(|(server, _)| cx.config.takes_part(**server, at.system));

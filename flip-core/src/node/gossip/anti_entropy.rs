@@ -1,8 +1,8 @@
 //! Anti-entropy: repairs updates that got lost.
 //!
-//! 1. At each `digest_interval`, a node sends a *digest* to a random member. It has hashes of the
-//!    node's view of the members, of all *facts* (who holds which items), of the *flags* (drained
-//!    servers and unreleased items, `marks` on the wire), and of its config.
+//! 1. At each `digest_interval`, a node sends a digest to a random member. It has hashes of the
+//!    node's view of the members, of all facts, of the flags (`marks` on the wire), and of its
+//!    config.
 //! 2. The receiver compares the digest with its own, in `on_digest`.
 //! 3. If they differ, it sends its whole state in `request_state`, and gets the other's in return.
 //!    Both merge what is newer.
@@ -11,7 +11,7 @@
 //! config is only reported here, not repaired.
 //!
 //! In a small cluster all servers probe each other (a *full mesh*), and in a larger one the SWIM
-//! protocol probes them. A *generation* is one run of a server's daemon.
+//! protocol probes them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -117,10 +117,9 @@ impl Gossip {
         let min_duration = if cx.is_large_cluster() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
         let keeps_differing = self.sync.has_differed_for(differs, min_duration, cx.now);
 
-        // No digest covers *flaps*, the recent verdicts that keep items away from a server for a
-        // while (its hold-down). A server that has missed this node's flaps would leave items to
-        // this node, which does not take them yet. So the state is sent even if the digests are
-        // equal.
+        // No digest covers *flaps*, the recent verdicts that prolong a server's hold-down. A server
+        // that has missed this node's flaps would leave items to this node, which does not take
+        // them yet. So the state is sent even if the digests are equal.
         let is_held_down =
             members.is_full_mesh(cx) && cx.now < members.hold_down_end(cx, cx.config.me, cx.now);
         if keeps_differing || is_held_down {

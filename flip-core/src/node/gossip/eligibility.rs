@@ -1,6 +1,6 @@
 //! Answers two questions of the item layer:
 //!
-//! - Which servers must release all their items? Those that an operator has *drained*, those that a
+//! - Which servers must release all their items? Those that an operator has drained, those that a
 //!   script has declared *inactive*, and those that are leaving.
 //! - Who keeps an item while servers run different configs, and so disagree about where it belongs?
 

@@ -1,5 +1,5 @@
-//! Receives the *facts* of other servers, their reports of which items they hold, and fetches those
-//! that were lost. `node::parts::dispatch` calls it.
+//! Receives the facts of other servers, and fetches those that were lost. `node::parts::dispatch`
+//! calls it.
 //!
 //! Each version of the facts has a sequence number, and a *delta* has only the changes since the
 //! previous version. Three things show a loss: a gap before a delta, a version that comes without

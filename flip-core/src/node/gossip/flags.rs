@@ -13,7 +13,7 @@
 //! servers that have not heard of each other's, the later one wins. An unclean flag only counts its
 //! changes, because a confirmation must not clear a failure that the operator has not seen.
 //!
-//! A flag names its server by the *short id*, 16 bits of a hash, which may change with the config.
+//! A flag names its server by its short id, which may change with the config.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -118,8 +118,8 @@ impl Gossip {
                 None => None,
             };
 
-            // A new version is stored even if the value stays. Otherwise this server would come back
-            // from a restart with a version that an older change can beat.
+            // A new version is stored even if the value stays. Otherwise this server would come
+            // back from a restart with a version that an older change can beat.
             self.flags.dirty |= self.flags.is_newer(flag);
             let has_changed = self.flags.merge(flag);
             if !has_changed {

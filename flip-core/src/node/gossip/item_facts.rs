@@ -1,6 +1,6 @@
 //! Merges the *facts* of other servers, and answers questions about them. Facts are a server's own
-//! report of which items it holds and which it is unfit for. They belong to one *generation*
-//! (incarnation) of the server, and arrive whole or as a *delta* to the previous version.
+//! report of which items it holds and which it is unfit for. They belong to one generation of the
+//! server, and arrive whole or as a *delta* to the previous version.
 //!
 //! `fetching` and the exchange of whole states call the merge. Its effects on the items are
 //! queued in `cx.changes`.

@@ -1,11 +1,10 @@
-//! Tracks whether this node lacks the newest *facts* of a live server: that server's report of
-//! which items it holds. Each ping and pong carries the sequence number of its sender's facts.
+//! Tracks whether this node lacks the newest facts of a live server. Each ping and pong carries the
+//! sequence number of its sender's facts.
 //!
 //! This matters because an item that no server seems to hold may be on a server whose facts are
 //! missing. Facts that have been missing only for a moment are taken to be on their way. They are
-//! *stale* if they stay missing, or if this node has none from the server's present generation
-//! (incarnation). This node then takes no item that the server may hold. `fetching` requests the
-//! missing facts.
+//! *stale* if they stay missing, or if this node has none from the server's present generation.
+//! This node then takes no item that the server may hold. `fetching` requests the missing facts.
 
 use std::collections::BTreeMap;
 

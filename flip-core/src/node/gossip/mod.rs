@@ -1,9 +1,8 @@
 //! Spreads the knowledge that all servers share. All files of this module add methods to `Gossip`.
 //!
-//! - *Facts* are a server's own reports of which items it holds and which it is unfit for.
-//!   `publication` sends them, `item_facts` merges them, `missing` notices gaps, and `fetching`
-//!   fills those.
-//! - *Flags* say that a server is drained, or that an item could not be released there (`flags`).
+//! - Facts: `publication` sends them, `item_facts` merges them, `missing` notices gaps, and
+//!   `fetching` fills those.
+//! - Flags: `flags` stores and spreads them.
 //! - *Script facts* are key-value pairs that a server's scripts publish (`script_facts`).
 //! - The *key ring* holds the cluster's encryption keys (`keys`).
 //!
@@ -87,9 +86,9 @@ impl Gossip {
 
         scripts.reindex(to);
         for server in to.displaced_servers().filter(|server| *server != config.me) {
-            // Another server has taken this server's short id (its 16-bit name on the wire). Nodes
-            // that knew of that earlier may have sent the other server's facts under this id, so
-            // the facts stored here cannot be trusted.
+            // Another server has taken this server's short id. Nodes that knew of that earlier may
+            // have sent the other server's facts under this id, so the facts stored here cannot be
+            // trusted.
             facts.forget(server);
             scripts.forget(server);
         }

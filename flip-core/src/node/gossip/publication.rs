@@ -1,6 +1,6 @@
-//! Sends this node's *facts*, its report of which items it holds. The item layer calls
-//! `publish_own_facts` after a change, and `fetching` is the receiving side. Each version has a
-//! sequence number, `seq`, and a *delta* has only the changes since the previous version.
+//! Sends this node's facts. The item layer calls `publish_own_facts` after a change, and `fetching`
+//! is the receiving side. Each version has a sequence number, `seq`, and a *delta* has only the
+//! changes since the previous version.
 //!
 //! ```text
 //!  publisher                          receiver
@@ -61,7 +61,7 @@ impl Gossip {
 
     /// Refutes facts about this node that it has never published, as SWIM refutes a suspicion: it
     /// publishes its real facts under a higher number. The false facts can be those of a server
-    /// that had this server's short id (its 16-bit name on the wire).
+    /// that had this server's short id.
     pub(crate) fn refute_facts(&mut self, cx: &mut Ctx, members: &Membership, rumour: &FactsMessage) {
         let own = self.facts.of(cx.config.me);
         if rumour.generation != cx.generation || rumour.seq <= own.seq {

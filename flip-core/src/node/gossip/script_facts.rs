@@ -3,8 +3,8 @@
 //! declared its server *inactive*, so that it gets no items.
 //!
 //! A server always sends all of its script facts (`Message::Told` on the wire), with a sequence
-//! number. Only the newest ones of its current *generation* (incarnation) count. It sends them to
-//! all servers at once, and repeats that twice. `sync` repairs what is still lost.
+//! number. Only the newest ones of its current generation count. It sends them to all servers at
+//! once, and repeats that twice. `sync` repairs what is still lost.
 
 mod sync;
 

@@ -4,9 +4,8 @@
 //! so that `flip why` can use it too. `Items::wait_to_acquire` then sends the request or sets the
 //! timer that can end the wait.
 //!
-//! Most preconditions guard against a second holder. An item with a *lease* (a majority's grant to
-//! hold it until a time) skips those, because the lease excludes other holders. For other items,
-//! this node relies on the *facts* of its peers, in which each peer lists the items that it holds.
+//! Most preconditions guard against a second holder. An item with a lease skips those, because the
+//! lease excludes other holders. For other items, this node relies on the facts of its peers.
 //!
 //! Usually the present holder keeps serving an item until this node has taken it. So a known holder
 //! does not block the item by itself; `planned_move_blocker` has the cases in which it does.
@@ -27,8 +26,8 @@ use crate::node::membership::cases::OPPOSING_BALLOT_WINDOWS;
 use crate::wire::items::ITEM_MESSAGE_VERSION;
 use crate::wire::voters::AGREEMENT_VERSION;
 
-/// How long an item of a new system (a group of items) waits for a voter to write its home to the
-/// catalog, the replicated config. It is longer than the first voters may take for that.
+/// How long an item of a new system waits for a voter to write its home to the catalog. It is
+/// longer than the first voters may take for that.
 const FIRST_HOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why this node does not yet acquire an item that is assigned to it. Each `usize` is a server.
@@ -45,13 +44,13 @@ pub(crate) enum AcquireBlocker {
     /// The server holds the item, and has to answer a ping first.
     HolderPong(usize),
     /// The server holds the item, and this node has not received the cluster's flags yet. They may
-    /// say that an operator has drained (emptied) this node while it was away.
+    /// say that an operator has drained this node while it was away.
     MissingFlags(usize),
     /// The server may still have an address of the item, under the lease of a former config.
     FormerLease(usize),
     /// Another host may answer ARP or NDP probes for the item.
     Probe(ProbeDecision),
-    /// The item is about to get its first *home*, the server to which it belongs while all are up.
+    /// The item is about to get its first home.
     FirstHome { deadline: Time },
     /// The item's system is to replace another one, which is still in use (`versions.rs`).
     OtherVersion,

@@ -1,9 +1,8 @@
 //! Carries out the action that the decision table (`next.rs`) chooses for an item. `Items::step`
 //! calls `Items::run_next_action` while no hook runs on the item.
 //!
-//! An action starts a hook (`alive` brings the item up, `down` releases it), changes the item's
-//! state, or arranges a wait. *Placement* assigns each item to the server that should hold it. A
-//! *stray* item is present on this host although flip has not brought it up.
+//! An action starts a hook, changes the item's state, or arranges a wait. A *stray* item is present
+//! on this host although flip has not brought it up.
 
 use crate::base::coverage::reached;
 use crate::base::event::{ItemState, Reason};
@@ -68,8 +67,8 @@ impl Items {
                 return self.start_transition(base, at, HookAction::Down, Reason::Drift);
             }
             if base.needs_lease(at) {
-                // Only one server at a time can have the item's lease (the voters' permission to
-                // hold it), so the present holder is asked to release the item first.
+                // Only one server at a time can have the item's lease, so the present holder is
+                // asked to release the item first.
                 self.request_handover(base, at);
             }
             return self.wait_to_acquire(base, at, blocker);

@@ -2,8 +2,7 @@
 //! if its lease ends or the daemon dies. The lease timer ([`super::leased`]) starts each round.
 //!
 //! A round finds the addresses whose refresh is due, defers some if there are many, and asks the
-//! *driver* (the code around the node that makes the system calls) to refresh the rest. The driver
-//! answers with `Items::on_refreshed`.
+//! driver to refresh the rest. The driver answers with `Items::on_refreshed`.
 //!
 //! The timer waits at least one *tick*, a 32nd of a lease, for a round that this module asks for.
 //! So `wake_at(now)` means "look again in a tick", and does not cause a busy loop.
@@ -130,7 +129,7 @@ impl Items {
 enum LifetimeKind {
     /// The address does not expire.
     Forever,
-    /// A fence (a packet filter rule with a timeout) cuts the address off at this time.
+    /// A fence cuts the address off at this time.
     Fenced { until: Option<Time> },
     /// The address gets as many whole seconds as fit into its lease.
     Leased,

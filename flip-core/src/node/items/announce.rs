@@ -1,6 +1,5 @@
 //! Repeats the announcements (gratuitous ARP, unsolicited neighbour advertisements) of the
-//! addresses that are active here. An announcement makes the other hosts of the network send the
-//! address's traffic to this server.
+//! addresses that are active here.
 //!
 //! 1. An operator (`announce_now`) or an event in the cluster (`reannounce`) marks an item as due.
 //! 2. The item loop calls `announce_if_due`, which starts the `announce` hook unless the address

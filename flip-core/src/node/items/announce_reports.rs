@@ -1,12 +1,11 @@
 //! The reports of other members about which host answers for an address that is active here.
 //!
-//! After this node has announced an address (gratuitous ARP or NDP), another member probes the
-//! address, and reports which host has answered. If this host has answered, the report is a
-//! *confirmation*. The driver, the code that does the I/O for the node, passes each report to
-//! `Items::on_confirmed_by`. The reports only feed events and `flip status`; no decision depends on
-//! them.
+//! After this node has announced an address, another member probes the address, and reports which
+//! host has answered. If this host has answered, the report is a *confirmation*. The driver passes
+//! each report to `Items::on_confirmed_by`. The reports only feed events and `flip status`; no
+//! decision depends on them.
 //!
-//! Each address is an *item* of the config, and members are given by their positions in the config.
+//! Members are given by their positions in the config.
 
 use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;

@@ -1,10 +1,9 @@
-//! Computes the *placement*: the list of the servers that should hold each item. An item is
-//! *assigned* to those servers. The rules are in [`crate::placement`]; this file decides when they
-//! run, and stores the result.
+//! Computes the placement. An item is *assigned* to the servers that should hold it. The rules are
+//! in [`crate::placement`]; this file decides when they run, and stores the result.
 //!
 //! Every node computes the placement for itself, from the config, the membership and the states
 //! that the other servers publish. When one of those changes, the node calls
-//! `Items::request_placement`. An item's *home* is the server to which it belongs while all are up.
+//! `Items::request_placement`.
 
 use std::time::Duration;
 

@@ -54,7 +54,7 @@ impl LowerLayers {
 
     /// Returns the voters that can act as a *balancer*. Programs that embed flip add items at
     /// runtime, and a balancer spreads these over the servers: it writes a home server for each
-    /// item to the catalog, the cluster's replicated config.
+    /// item to the catalog.
     pub(crate) fn balancers(&self) -> impl Iterator<Item = usize> {
         let Self { cx, members, gossip, .. } = self;
         cx.config.voters.iter().copied().filter(|voter| {

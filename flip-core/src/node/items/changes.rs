@@ -1,8 +1,8 @@
 //! The state of an item on this node (`ItemState`), and its transitions.
 //!
 //! Every transition goes through `Items::set_state`, which also updates all that depends on the
-//! state: the item's own bookkeeping, its lease, the *facts* that this node publishes about its
-//! items, and the *placement*, which assigns items to servers.
+//! state: the item's own bookkeeping, its lease, the facts that this node publishes about its
+//! items, and the placement.
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::fitness::Fitness;
@@ -30,8 +30,8 @@ impl Items {
         if from == ItemState::Releasing && to == ItemState::Standby {
             base.members.note_release(&mut base.cx);
         }
-        // The leases (time-limited permissions to hold an item) of active items share one deadline.
-        // An item whose state changes leaves that group, and gets its own deadline again.
+        // The leases of active items share one deadline. An item whose state changes leaves that
+        // group, and gets its own deadline again.
         base.leases.detach(base.cx.item_index.at(at));
         self.note_change_for_post(base, at, from);
 

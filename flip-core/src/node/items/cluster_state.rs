@@ -1,9 +1,8 @@
 //! Copies this node's knowledge of the cluster into a `ClusterState`, from which `flip plan` and
 //! the status compute where the items would go after a change.
 //!
-//! It comes from the membership, from this node's own items, and from the *facts* that each server
-//! publishes: the items that it holds, and those for which it is unfit. A server's *hold-down* is
-//! the time after its start or recovery in which it gets no items; after that it is *mature*.
+//! It comes from the membership, from this node's own items, and from the facts that each server
+//! publishes. A server is *mature* after its hold-down.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,5 @@
-//! Decides whether an item, such as a floating IP, should be on this server, and why. The answer is
-//! an `ItemDemand`. Each *step* (one pass of the item's state machine) begins with that answer, and
-//! `next.rs` then chooses the action.
+//! Decides whether an item should be on this server, and why. The answer is an `ItemDemand`. Each
+//! step begins with that answer, and `next.rs` then chooses the action.
 //!
 //! This is the only place that ranks the reasons. The first one that applies counts:
 //!
@@ -12,10 +11,9 @@
 //! 6. Its lease has ended.
 //! 7. Placement assigns it to this server, or to another one.
 //!
-//! *Placement* is the computation of which server should hold each item. While servers run
-//! different configs, it may assign an item only to servers with another config, which may never
-//! take the item. Such an item is *stranded*, and a server with this node's config *inherits* it
-//! (`config_skew.rs`).
+//! While servers run different configs, placement may assign an item only to servers with another
+//! config, which may never take the item. Such an item is *stranded*, and a server with this node's
+//! config *inherits* it (`config_skew.rs`).
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;

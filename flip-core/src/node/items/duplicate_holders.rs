@@ -3,9 +3,8 @@
 //! different configs ([`super::config_skew`]).
 //!
 //! Each holder decides for itself, in the item's step, from what the other holders (its *rivals*)
-//! have published. A holder *wants* the item if its own *placement*, the assignment of items to
-//! servers that it computes from its config, puts the item on it. The delays differ, so that the
-//! holders do not all release the item at once:
+//! have published. A holder *wants* the item if its own placement puts the item on it. The delays
+//! differ, so that the holders do not all release the item at once:
 //!
 //! ```text
 //!  wants the item   has the lowest id   releases it after

@@ -1,11 +1,8 @@
 //! Answers the questions that the pure rules of `placement::eligible` ask about each server, from
-//! this node's view of the cluster. The rules then decide which servers may hold an *item*, a
-//! resource that fails over. The trait `EligibilitySource` documents each question.
+//! this node's view of the cluster. The rules then decide which servers may hold an item. The trait
+//! `EligibilitySource` documents each question.
 //!
-//! Of other servers, this node knows the *facts* that they publish: the items that they hold, and
-//! those for which they are unfit, for example because a health check fails. A server's *hold-down*
-//! is the time after its start or recovery in which it gets no items. An operator *drains* a server
-//! to move all items off it.
+//! Of other servers, this node knows the facts that they publish.
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
@@ -93,8 +90,8 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         ids.iter().map(|id| !unfit.contains_key(id)).collect()
     }
 
-    /// Returns whether the item's hooks, which bring it up and down, have failed too often on the
-    /// server. Facts from before the server's last restart do not count.
+    /// Returns whether the item's hooks have failed too often on the server. Facts from before the
+    /// server's last restart do not count.
     fn is_failing(&self, server: usize, at: ItemRef) -> bool {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         gossip.facts.is_failing(server, cx.item_id(at)) && gossip.current_facts(members, server).is_some()
@@ -110,9 +107,8 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
     }
 
     /// Returns whether the server must not get the item, because a host may still have it: either
-    /// the item is *unclean* (a failed `down` hook may have left it on a server), or a host has it
-    /// outside of flip. The latter does not count for a system in trial mode, where another
-    /// failover tool is expected to have the item.
+    /// the item is unclean, or a host has it outside of flip. The latter does not count for a
+    /// system in trial mode.
     fn may_be_held_elsewhere(&self, server: usize, at: ItemRef) -> bool {
         let id = self.base.cx.item_id(at);
         let spec = &self.base.cx.config.systems[at.system];

@@ -1,10 +1,9 @@
-//! Items that do not return to their home by themselves (the setting `failback`). An item's *home*
-//! is the server to which it belongs while all are up.
+//! Items that do not return to their home by themselves (the setting `failback`).
 //!
-//! The server that has taken such a *sticky* item records in the catalog (the replicated config)
-//! that the item stays there. All servers then place the item on that server, its *stay*, even
-//! after a restart. The timer `NodeTimer::Stay` calls `Items::collect_stay_updates`, and the node
-//! writes the result to the catalog.
+//! The server that has taken such a *sticky* item records in the catalog that the item stays there.
+//! All servers then place the item on that server, its *stay*, even after a restart. The timer
+//! `NodeTimer::Stay` calls `Items::collect_stay_updates`, and the node writes the result to the
+//! catalog.
 //!
 //! ```text
 //!             its home fails                 this server holds it

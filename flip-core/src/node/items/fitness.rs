@@ -2,9 +2,8 @@
 //! `Young` (just started, no results yet), `Unproven` (no verdict yet), and `Unhealthy`.
 //!
 //! This server's fitness is the worst result of three sources: the health checks, the item's
-//! network link, and the `preflight` hook, which tests whether a takeover would work. Each server
-//! publishes the items for which it is not fit among its *facts*, so that all servers assign the
-//! items alike.
+//! network link, and the `preflight` hook. Each server publishes the items for which it is not fit
+//! among its facts, so that all servers assign the items alike.
 
 use std::collections::BTreeMap;
 

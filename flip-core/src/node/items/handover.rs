@@ -7,12 +7,11 @@
 //!   that run a service (`first` in the config). The holder releases the item as soon as a
 //!   successor is ready.
 //!
-//! A *step* is one look of the item loop at an item. For an item that is active here and assigned
-//! elsewhere, each step asks `Items::release_blocker`. It then releases the item, or calls
-//! `Items::wait_to_release`.
+//! For an item that is active here and assigned elsewhere, each step asks `Items::release_blocker`.
+//! It then releases the item, or calls `Items::wait_to_release`.
 //!
-//! An item is *stranded* if it is assigned only to servers that run another config. A *stall* is a
-//! pause of this node's own event loop, after which its knowledge may be outdated.
+//! An item is *stranded* if it is assigned only to servers that run another config. After a stall,
+//! this node's knowledge may be outdated.
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;

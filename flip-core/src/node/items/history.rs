@@ -53,8 +53,8 @@ impl Items {
             // own placement.
             let at = if kind == MoveKind::Came { base.cx.find_item(*item) } else { None };
             let trigger = at.map(|at| match self.placement_reason(base, at) {
-                // A failback is a return to the item's usual server, its home. An item that has
-                // never been elsewhere is only starting there.
+                // An item that has never been away from its home is only starting there, which is
+                // no failback.
                 Reason::Failback if !self.was_elsewhere(base, at, server) => Reason::Home,
                 reason => reason,
             });

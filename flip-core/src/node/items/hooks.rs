@@ -1,10 +1,9 @@
-//! Starts the hooks of an item (a resource such as an address) and handles their results. The
-//! driver, which does the I/O for this node, runs the hooks: `alive` brings the item up, `down`
-//! releases it, and `announce` repeats its ARP or NDP announcement. A failed hook is retried with
+//! Starts the hooks of an item and handles their results. The driver runs the hooks: `alive`,
+//! `down`, and `announce`, which repeats the item's announcement. A failed hook is retried with
 //! backoff; after `fall` (a setting) failures of `alive` in a row, the item is given up.
 //!
-//! A *step* (`steps.rs`) looks at one item and decides what to do next. It starts a hook through
-//! `Items::start_transition`, and the driver reports the result to `Items::on_hook_done`:
+//! A step (`steps.rs`) starts a hook through `Items::start_transition`, and the driver reports the
+//! result to `Items::on_hook_done`:
 //!
 //! ```text
 //!  hook       succeeds                             fails

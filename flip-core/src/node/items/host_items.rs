@@ -2,9 +2,8 @@
 //! another failover tool such as keepalived, the host's network setup, or an operator.
 //!
 //! Such an address is an *external copy* of the item, and that host is its *owner*. The address
-//! that flip itself configures is *flip's copy*. The driver, which does the I/O for the node,
-//! reports the external copies on this host as "host items". Gossip spreads them to the other
-//! servers in the list `host_has`.
+//! that flip itself configures is *flip's copy*. The driver reports the external copies on this
+//! host as "host items". Gossip spreads them to the other servers in the list `host_has`.
 //!
 //! The rules avoid a duplicate address, and never disturb the other tool:
 //!
@@ -18,8 +17,8 @@
 //!    probes before it acquires the item.
 //!
 //! [`Items::external_copy_demand`] applies rules 1 to 3, and [`Items::may_have_unreported_copy`]
-//! rule 4. A system (a group of items) in *trial* mode is exempt: there the other tool is expected
-//! to have every address, and flip only reports what it would do.
+//! rule 4. A system in trial mode is exempt, because there the other tool is expected to have every
+//! address.
 
 mod status;
 #[cfg(test)]
@@ -227,8 +226,7 @@ impl Items {
     }
 
     /// Returns whether flip's copy stays on the host at shutdown (rule 2), until its kernel
-    /// lifetime expires. An item that needs a *lease*, a majority's grant to hold it until a time,
-    /// never stays.
+    /// lifetime expires. An item that needs a lease never stays.
     pub(crate) fn stays_on_host_at_shutdown(&self, base: &LowerLayers, at: ItemRef) -> bool {
         self.coexists_with_external_copy(base, at) && !base.needs_lease(at)
     }

@@ -115,8 +115,7 @@ impl Items {
     fn check_lease(&mut self, base: &mut LowerLayers, position: usize) -> CheckedLease {
         let now = base.cx.now;
         let at = base.cx.item_index.item(position);
-        // The lease's fencing token, a number that grows with each new holder, is updated from the
-        // grants that have arrived.
+        // The lease's fencing token is updated from the grants that have arrived.
         base.leases.confirm_or_extend_token(&mut base.cx, position);
 
         let has_lease = base.leases.lease_allows_holding(&base.cx, at, now);

@@ -29,8 +29,7 @@ impl Items {
 
         self.publish_facts(base);
         self.compute_placement(base);
-        // A leaving node stops probing the servers that it suspects of being down. Each such
-        // investigation is a *case*.
+        // A leaving node stops probing the subjects of its cases.
         for server in base.cx.others() {
             base.members.drop_case(&mut base.cx, server);
         }

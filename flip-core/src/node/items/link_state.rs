@@ -21,8 +21,8 @@
 //! not help. Without such a server, the holder keeps the item, so that the restart of a switch
 //! costs no more than the time that it takes.
 //!
-//! Only the driver, the event loop around this node, looks at the kernel: it reports each fault and
-//! its end to `Items::on_link_report`. The node itself reports a missing script in the same way
+//! Only the driver looks at the kernel: it reports each fault and its end to
+//! `Items::on_link_report`. The node itself reports a missing script in the same way
 //! (`check_missing_scripts`).
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
-//! This node's state for one item (a resource that flip keeps available, such as an address or a
-//! job). "Here" means on this node. The item table stores one `LocalItem` for each item.
+//! This node's state for one item. "Here" means on this node. The item table stores one `LocalItem`
+//! for each item.
 //!
-//! This file has only data. A *step* of the item (`steps.rs`) reads the fields, and may start a
-//! *hook*: `alive` brings the item up, `down` releases it, and `announce` sends a gratuitous ARP or
-//! NDP message. An item is *assigned* to the server that should hold it.
+//! This file has only data. A step of the item (`steps.rs`) reads the fields, and may start a hook:
+//! `alive`, `down` or `announce`. An item is *assigned* to the server that should hold it.
 
 use std::time::Duration;
 

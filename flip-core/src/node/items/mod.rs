@@ -1,7 +1,6 @@
-//! The items of a node: where they belong, and the hooks that bring them up and take them down. An
-//! *item* is a resource that flip keeps available, such as an address or a job. A *system* is a
-//! list of items with the same hooks. A *sharded* item has one holder at a time, and a *replicated*
-//! item is on every server that may have it.
+//! The items of a node: where they belong, and the hooks that bring them up and take them down. A
+//! *sharded* item has one holder at a time, and a *replicated* item is on every server that may
+//! have it.
 //!
 //! Each item has one of these states on this node:
 //!
@@ -16,8 +15,8 @@
 //! The work flows through the modules in this order:
 //!
 //! 1. `pending_changes` learns what has changed in the membership, the gossip and the leases.
-//! 2. `assignment` computes the *placement*: which server should hold each item.
-//! 3. `steps` gives each item in the `queue` a *step*, which is one pass of its state machine.
+//! 2. `assignment` computes the placement.
+//! 3. `steps` gives each item in the `queue` a step.
 //! 4. `demand` says what is wanted of such an item, and `next` chooses the action.
 //! 5. `actions` carries the action out, and `hooks` starts the hooks and handles their results.
 //!
@@ -93,8 +92,7 @@ pub(crate) struct Items {
     /// How many servers were seen to pass each item's checks at once.
     pub(crate) passes: PassHistory,
     pub(crate) links: LinkFaults,
-    /// The failures of `preflight` hooks, by which scripts test whether this server could take an
-    /// item over.
+    /// The failures of `preflight` hooks.
     pub(crate) preflights: preflight::PreflightFailures,
     /// The addresses that another tool has configured on a host.
     pub(crate) external_copies: ExternalCopies,
@@ -108,8 +106,8 @@ pub(crate) struct Items {
     /// By system, the placement without the servers that run another config. Computed when
     /// needed.
     pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::HolderList>>,
-    /// For each item that stays here although it normally belongs to another server (its *home*),
-    /// the time since which that server has been eligible for the item.
+    /// For each item that stays here although its home is another server, the time since which its
+    /// home has been eligible for the item.
     home_eligible_since: BTreeMap<ItemId, Time>,
     /// By holder, the ids of the items that this node asks that holder to release. The requests are
     /// sent when the steps of the present input are done.

@@ -9,7 +9,7 @@
 //! An item is *contested* while another server may have asked the cloud provider to route it there.
 //! That request may still take effect after the other server has gone. So when a contest ends, the
 //! holder calls `observe` at once, and then after 1, 2, 4, ... seconds, for as long as the other
-//! server's `alive` hook (which brings an item up) may take.
+//! server's `alive` hook may take.
 
 use std::time::Duration;
 

@@ -1,10 +1,9 @@
-//! Finds the `Reason` that events and hooks report when *placement* (the choice of a holder for
-//! each item) moves an item: a failover, a failback, a drain, and so on.
+//! Finds the `Reason` that events and hooks report when placement moves an item: a failover, a
+//! failback, a drain, and so on.
 //!
-//! An item's *home* is the server to which it belongs while all are up. After a failover, an item
-//! may be set to remain on the server that took it over. The config then records that server as the
-//! item's *stay* (`failback.rs`). An operator *drains* a server to move all items off it, and a
-//! server's own scripts can do the same by declaring it *inactive*.
+//! After a failover, an item may be set to remain on the server that took it over. The config then
+//! records that server as the item's stay (`failback.rs`). A server's own scripts can declare it
+//! *inactive*, which moves all items off it, like a drain.
 //!
 //! The reason `Home` also stands for an item's first placement, even if the holder is not its home.
 

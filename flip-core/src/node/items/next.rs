@@ -7,9 +7,7 @@
 //!  the item's own entry ──▶ ItemSituation ───────┘
 //! ```
 //!
-//! The hook `Alive` brings an item up, and `Down` releases it. A `Failing` item was given up here
-//! for a while. An `Unclean` item may still be on the host, because its `Down` hook has failed.
-//! *Drift* is a change that something other than flip has made on the host.
+//! A `Failing` item was given up here for a while.
 
 use crate::base::event::{ItemState, Reason};
 use crate::io::HookAction;

@@ -1,9 +1,8 @@
 //! Keeps a released item from returning to this server while its `notify` program runs.
 //!
-//! `notify` is a program of the operator. The *driver*, which does the I/O for this node, runs it
-//! when an item changes its state. After a release, the program may still be reconfiguring the
-//! service. Until it exits or times out, this server publishes that it is not ready for the item
-//! (`Fitness::Unproven`).
+//! `notify` is a program of the operator. The driver runs it when an item changes its state. After
+//! a release, the program may still be reconfiguring the service. Until it exits or times out, this
+//! server publishes that it is not ready for the item (`Fitness::Unproven`).
 //!
 //! A network link that has just come back keeps an item away in the same manner. So these waits are
 //! stored with the link faults (`link_state.rs`), and share their timer `LinkRecovery`.

@@ -4,13 +4,12 @@
 //! - A *missing* item is active here, but gone from the host. It is brought up again.
 //! - A *stray* item is in standby here, but present on the host. It is taken down, or acquired
 //!   properly if it is assigned here.
-//! - A *leftover* is from an earlier run (*generation*) of this daemon. It is *adopted*: it counts
-//!   as active until its rightful holder is known, so that a restart interrupts nothing.
+//! - A *leftover* is from an earlier generation of this daemon. It is *adopted*: it counts as
+//!   active until its rightful holder is known, so that a restart interrupts nothing.
 //! - In a *conflict*, a host outside of the cluster uses the item's address.
 //!
 //! The driver reports to `Items::on_observed`, which mostly sets flags. The item loop then acts on
-//! them: it takes a stray item down, and calls `Items::repair` for an active one. The hook `alive`
-//! brings an item up, and the hook `down` takes it down.
+//! them: it takes a stray item down, and calls `Items::repair` for an active one.
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;

@@ -1,6 +1,5 @@
-//! Items that must be released because the config changed. A *retired* item was removed from the
-//! config, and stays listed until nothing refers to it. An *outdated* item was redefined, and its
-//! old form must be released first.
+//! Items that must be released because the config changed. A retired item stays listed until
+//! nothing refers to it. An *outdated* item was redefined, and its old form must be released first.
 //!
 //! Each pass of an item's state machine asks `Items::forced_release_reason` before anything else.
 //! The code that adopts a new config uses the other functions to find out when it may drop the old

@@ -1,6 +1,5 @@
-//! Publishes this node's *facts* to all servers: the items that it has, and those that it is unfit
-//! to hold. All servers compute the *placement* (which server should hold each item) from such
-//! facts.
+//! Publishes this node's facts to all servers: the items that it has, and those that it is unfit to
+//! hold. All servers compute the placement from such facts.
 //!
 //! A change only sets `ItemTable::facts_dirty`. The item loop then calls
 //! `Items::publish_changed_facts`, which limits the rate.

@@ -2,9 +2,7 @@
 //! queue their changes in `Ctx::changes`. The node calls [`Items::apply_pending_changes`] after
 //! each message, timer and input.
 //!
-//! Most changes only schedule *steps* (passes of an item's state machine) or a new *placement*
-//! (which server should hold each item). *Facts* are what a server publishes about its items. To
-//! *announce* an address is to send a gratuitous ARP or NDP message for it.
+//! Most changes only schedule steps or a new placement.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -85,9 +83,8 @@ impl Items {
             self.schedule_stay_check(base);
         }
 
-        // A *case* is the voters' examination of a server that is suspected to be down. If several
-        // servers fail together, placement waits (`is_placement_pending`) until no case is near its
-        // verdict, or until the deadline below, so that their items move only once.
+        // If several servers fail together, placement waits (`is_placement_pending`) until no case
+        // is near its verdict, or until the deadline below, so that their items move only once.
         let is_wait_over = pending.cases_settled && self.table.is_placement_pending;
         if pending.needs_placement || is_placement_outdated || is_wait_over {
             self.request_placement(base);
@@ -141,9 +138,8 @@ impl Items {
         }
     }
 
-    /// Begins the next generation (incarnation number) of this node after a quorum declared
-    /// `generation` down. It starts with the same items, and asks the other servers what became of
-    /// them.
+    /// Begins the next generation of this node after a quorum declared `generation` down. It starts
+    /// with the same items, and asks the other servers what became of them.
     fn start_generation(&mut self, base: &mut LowerLayers, generation: u64) {
         base.members.start_generation(&mut base.cx, generation);
         // As after a start, the next server that is up counts as this node's first contact.

@@ -1,5 +1,5 @@
-//! The work queue: items that need a step (one pass of their state machine), and those that wait
-//! until another hook of their system has ended.
+//! The work queue: items that need a step, and those that wait until another hook of their system
+//! has ended.
 //!
 //! The reconciliation loop (`steps.rs`) calls `Items::step_due_items` at the end of each input,
 //! which is called a *turn* here. An item gets a step in one of three ways:
@@ -52,7 +52,7 @@ struct SystemHookQueue {
     running: usize,
     /// The items that wait for a slot, in the order in which they get one.
     waiting: BTreeSet<(HookPriority, ItemRef)>,
-    /// Number of running announcements, the hooks that tell the network where an item's address is.
+    /// Number of running `announce` hooks.
     announcing: usize,
     /// The items that wait for a running announcement to end.
     waiting_to_announce: BTreeSet<ItemRef>,

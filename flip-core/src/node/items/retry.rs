@@ -6,9 +6,7 @@
 //! - The script of an `alive` hook has not finished its work, and has asked to be called again
 //!   (`flip.later`). Such a hook is *deferred*.
 //!
-//! `alive` is the hook that brings an item up. An *announcement* tells the network neighbours that
-//! an active item is here, and has its own `not_before` and count of failures. A *step* is one
-//! evaluation of an item, which starts the next hook if one is due.
+//! An announcement has its own `not_before` and count of failures.
 
 use std::time::Duration;
 

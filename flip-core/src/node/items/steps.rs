@@ -1,13 +1,9 @@
-//! The item loop, which reconciles the items (such as addresses and jobs) on this server with what
-//! is demanded of them. The node runs it (`Items::step_all`) at the end of every input.
+//! The item loop, which reconciles the items on this server with what is demanded of them. The node
+//! runs it (`Items::step_all`) at the end of every input.
 //!
 //! A *step* is one pass of an item's state machine: `demand.rs` says what is wanted, and
 //! `actions.rs` acts on it, usually by starting a hook. `queue.rs` knows which items need a step. A
 //! *sweep* gives every item a step, and with many items it is spread over several inputs.
-//!
-//! *Placement* computes which server should hold each item. *Facts* are what a server publishes
-//! about itself, such as the items that it holds. Some items may only be held under a *lease*, a
-//! time-limited permission from a majority of the voting servers.
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;

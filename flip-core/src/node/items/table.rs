@@ -1,10 +1,9 @@
-//! The item table: this node's state for all items of the config (resources such as addresses and
-//! jobs), with their running hooks and their work queue. It only stores state; the sibling modules
-//! make the decisions. "Here" means on this node.
+//! The item table: this node's state for all items of the config, with their running hooks and
+//! their work queue. It only stores state; the sibling modules make the decisions. "Here" means on
+//! this node.
 //!
-//! An `ItemRef`, usually called `at`, is an item's position in the config: a *system* (a list of
-//! items), and an index in it. *Placement* assigns each item to the servers that should hold it. A
-//! *step* is one pass of an item's state machine.
+//! An `ItemRef`, usually called `at`, is an item's position in the config: a system and an index in
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::OnceLock;
@@ -26,8 +25,8 @@ use crate::placement::{self, HolderList};
 /// All items of the config as this node knows them.
 #[derive(Debug, Default)]
 pub(crate) struct ItemTable {
-    /// The items for which the driver (the I/O loop around the node) is to call `observe`, the
-    /// check whether an item is really here.
+    /// The items for which the driver is to call `observe`, the check whether an item is really
+    /// here.
     pub(crate) due_observations: VecDeque<ItemId>,
     /// By system, then by item.
     pub(crate) items: Vec<Vec<ItemSlot>>,
@@ -43,7 +42,7 @@ pub(crate) struct ItemTable {
     pub(crate) has_new_placement: bool,
     /// The items that are not in standby here.
     pub(crate) not_in_standby: BTreeSet<ItemRef>,
-    /// By system, then by item: the server to which the item belongs while all are up.
+    /// By system, then by item: its home.
     homes: Vec<Vec<usize>>,
     /// By system: true until a voter has first written the homes of its items to the config.
     pub(crate) awaits_homes: Vec<bool>,
@@ -57,8 +56,7 @@ pub(crate) struct ItemTable {
     pub(crate) is_placement_pending: bool,
     /// The items that need a step, and the number of running hooks.
     pub(crate) queue: StepQueue,
-    /// Something has changed since this node last published its *facts*: the items that it holds,
-    /// and those for which it is unfit.
+    /// Something has changed since this node last published its facts.
     pub(crate) facts_dirty: bool,
     /// When the facts were last published because of such a change.
     pub(crate) facts_published_at: Option<Time>,

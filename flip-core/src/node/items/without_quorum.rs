@@ -18,8 +18,8 @@ pub(crate) struct ReachablePlacement {
     /// Whether each server was reachable when `placement` was computed. It is empty while there is
     /// a quorum, so that the next loss of the quorum always leads to a new computation.
     servers: Vec<bool>,
-    /// The assigned servers, by system (a list of items in the config) and then by item. A system
-    /// without a "take" item has an empty list.
+    /// The assigned servers, by system and then by item. A system without a "take" item has an
+    /// empty list.
     placement: Vec<Vec<HolderList>>,
     /// True if the placement has to be computed again even if the same servers are reachable.
     is_outdated: bool,

@@ -2,17 +2,16 @@
 //! item or move an address to another item. The address must still never be on two servers.
 //!
 //! So a lease covers the addresses that its item had when it was claimed, whatever the config calls
-//! them later. An address is identified without its prefix length and its interface. A *claim* (a
-//! holder's request for leases) lists each item with the counter of its claim, then its addresses:
+//! them later. An address is identified without its prefix length and its interface. A claim lists
+//! each item with the counter of its claim, then its addresses:
 //!
 //! ```text
 //!  Claim.items:  (item, counter) (address, 0) (address, 0) (item, counter) (address, 0) …
 //! ```
 //!
-//! No claim has the counter 0, so that counter marks an address. A *voter* is a server that grants
-//! leases, and a *promise* is its record of a grant. A voter promises each address under one item
-//! at a time. Because the claim itself names the addresses, this works even if two claimants and
-//! the voter all run different configs, or restart.
+//! No claim has the counter 0, so that counter marks an address. A voter promises each address
+//! under one item at a time. Because the claim itself names the addresses, this works even if two
+//! claimants and the voter all run different configs, or restart.
 //!
 //! An older release (a547dcd) skips the address entries as unknown items, and sends none. For its
 //! claims, the voter takes the addresses from its own config.

@@ -1,5 +1,5 @@
-//! Handles the voters' answers to this node's *claims*, its requests for the leases of items. A
-//! voter grants or refuses each item, and the grants of a quorum are a lease.
+//! Handles the voters' answers to this node's claims. A voter grants or refuses each item, and the
+//! grants of a quorum are a lease.
 //!
 //! A claim is *pending*, and is repeated, until all voters have granted it. A claim that cannot
 //! become a lease is given up, and begins anew after a random pause. This file schedules these
@@ -104,8 +104,7 @@ impl NodeLeases {
 
     /// Returns the claims that have to begin anew. A claim is *split* if some voters granted it a
     /// while ago, but no quorum, as when two nodes claim the same item and each gets half of the
-    /// votes. A claim has *lapsed* if its lease has had a gap. That voids its fencing token, the
-    /// number by which a resource tells the present holder from earlier ones.
+    /// votes. A claim has *lapsed* if its lease has had a gap. That voids its fencing token.
     pub(crate) fn stalled_claims(&self, now: Time) -> Vec<usize> {
         // The other grants may be on their way.
         let slowest = self.renewals.values().map(|renewal| renewal.round_trip).max().unwrap_or_default();

@@ -1,15 +1,14 @@
-//! Sends this node's *claims*: its requests to the voters for the leases of items. The grants of a
-//! quorum are a lease. A claim is *pending*, and is repeated with backoff, until all voters have
-//! granted it.
+//! Sends this node's claims to the voters. The grants of a quorum are a lease. A claim is
+//! *pending*, and is repeated with backoff, until all voters have granted it.
 //!
 //! The lease timer calls `NodeLeases::send_claims`. A voter answers in `grants.rs`, and
 //! `claim_answers.rs` handles the answer. A node that is a voter asks itself without a message.
 //!
 //! - A `position` is an item's index in `ItemIndex`.
 //! - A *tick* is a 32nd of the lease's length.
-//! - `self.holder` records the items that this node claims, and the grants that it has got. The
-//!   *epoch* of an item numbers its present claim, and is none if the item is not claimed.
-//! - A claim also proposes a fencing *token*, on which the voters vote (`tokens.rs`).
+//! - `self.holder` records the items that this node claims, and the grants that it has got. An item
+//!   that is not claimed has no epoch.
+//! - A claim also proposes a fencing token, on which the voters vote (`tokens.rs`).
 //! - Granted claims are not sent again, but extended by *renewals* (`renewals.rs`), which carry
 //!   only a checksum of them. A voter that has another checksum gets all claims again (a *resync*).
 

@@ -1,5 +1,5 @@
 //! Describes the lease of an item for `flip why`: which voters have granted or refused this node's
-//! claim (its request for the lease), and to whom this node, as a voter, has promised the item.
+//! claim, and to whom this node, as a voter, has promised the item.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ impl NodeLeases {
     /// Returns the state of an item's lease, with the voters that granted or refused it.
     pub(crate) fn explain(&self, cx: &Ctx, at: ItemRef, now: Time) -> LeaseExplanation {
         let position = cx.item_index.at(at);
-        // A claim proposes a fencing token, a number above those of all earlier holders. Grants
-        // count only once the voters have also accepted that token, which clears `proposed`.
+        // A claim proposes a fencing token. Grants count only once the voters have also accepted
+        // that token, which clears `proposed`.
         let token = &self.tokens[position];
         let deadline = if token.proposed.is_none() { self.holder.deadline(position) } else { None };
 

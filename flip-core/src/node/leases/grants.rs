@@ -1,12 +1,9 @@
-//! A voter's side of a *claim*, which is a server's request for the leases of some items. The voter
-//! *grants* an item by *promising* it to that server alone for the length of a lease. It refuses an
-//! item that is promised to another server, and says for how long.
+//! A voter's side of a claim. The voter *grants* an item by promising it to that server alone for
+//! the length of a lease. It refuses an item that is promised to another server, and says for how
+//! long.
 //!
-//! A `position` is an item's index in `ItemIndex`. The *epoch* of a claim distinguishes it from all
-//! earlier claims. It consists of a counter and the *session*, a random id of the claiming process.
-//!
-//! A voter forgets its promises when it restarts. So it starts with a *quarantine*: it grants
-//! nothing until the longest lease that it may have promised before has ended.
+//! A `position` is an item's index in `ItemIndex`. The epoch of a claim distinguishes it from all
+//! earlier claims. It consists of a counter and the session of the claiming process.
 
 use std::time::Duration;
 

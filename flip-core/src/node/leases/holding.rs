@@ -1,16 +1,15 @@
 //! Decides whether this node may acquire or keep an item that needs a lease (`"isolated": "drop"`),
-//! and starts and ends its *claim*, the request to the voters for that lease. The item loop calls
-//! these functions.
+//! and starts and ends its claim. The item loop calls these functions.
 //!
 //! An item is given up a safety margin before its lease expires. With L as the length of a lease,
 //! the margin is L/16 for an address that the kernel removes, and L/3 for an item that a `down`
 //! hook has to release.
 //!
 //! The node has both roles: `self.holder` has its own claims and the grants for them, and
-//! `self.voter` has the grants that it gives as a voter. Each claim has an *epoch* that identifies
-//! it, so an item is claimed exactly if it has an epoch.
+//! `self.voter` has the grants that it gives as a voter. An item is claimed exactly if it has an
+//! epoch.
 //!
-//! A `position` is an item's index in `ItemIndex`, and a *generation* is one run of the daemon.
+//! A `position` is an item's index in `ItemIndex`.
 
 use std::time::Duration;
 
@@ -28,10 +27,10 @@ impl NodeLeases {
     /// Returns until when this node may hold an item under its lease; none without a lease.
     pub(crate) fn lease_deadline(&self, cx: &Ctx, at: ItemRef) -> Option<Time> {
         let position = cx.item_index.at(at);
-        // Normally the voters have agreed on a voter set, and each lease has a *fencing token*, a
-        // number that they confirm. Grants then count only from that confirmation until they first
-        // lapse, which is the time that `held_until` returns. Beside older releases there is no
-        // such set and no token, and the grants alone count.
+        // Normally the voters have agreed on a voter set, and each lease has a fencing token, which
+        // they confirm. Grants then count only from that confirmation until they first lapse, which
+        // is the time that `held_until` returns. Beside older releases there is no such set and no
+        // token, and the grants alone count.
         let grants_count = match self.held_until(position) {
             Some(end) => cx.now < end,
             None => cx.voting.set().is_none(),

@@ -2,8 +2,7 @@
 //! exceptions:
 //!
 //! - While a large cluster of programs that embed flip is overloaded, the length is doubled.
-//! - A host without a *fence* (a packet filter rule that cuts an address off when its lease ends)
-//!   asks for 4 s if the config's lease is below 3 s.
+//! - A host without a fence asks for 4 s if the config's lease is below 3 s.
 //!
 //! Neither exception exceeds [`max_requested_lease`], which is the config's lease or 4 s, whichever
 //! is longer. So a lease of 4 s or more never grows. The limit exists because a voter that restarts

@@ -9,9 +9,8 @@
 //! decides when. A `Lifetime` has `seconds`, which count from the system call. With a lease it also
 //! has `latest`, the last moment at which that call may be made without outliving the lease.
 //!
-//! A lease below 3 s is too short for such a lifetime. It is enforced by a *fence*, a packet filter
-//! rule that cuts an address off at an exact time. The `Lifetime` then has `seconds: 0`, and
-//! `latest` is that time.
+//! A lease below 3 s is too short for such a lifetime. It is enforced by a fence, which cuts the
+//! address off at an exact time. The `Lifetime` then has `seconds: 0`, and `latest` is that time.
 
 use std::time::Duration;
 

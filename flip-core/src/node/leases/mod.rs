@@ -9,7 +9,7 @@
 //! - As a *voter*, it *promises* each item to one server at a time. Promises are not stored, so
 //!   after a start it grants nothing until its earlier promises must have ended (the *quarantine*).
 //!
-//! A *generation* is one run of the daemon. `docs/internals/guarantees.md` has the safety rules.
+//! `docs/internals/guarantees.md` has the safety rules.
 
 mod addresses;
 mod claim_answers;
@@ -69,9 +69,9 @@ pub(crate) struct NodeLeases {
     /// The addresses that the leases cover. An edit can move an address to another item, so a voter
     /// promises each address under only one item at a time.
     addresses: LeasedAddresses,
-    /// Systems (named groups of items) that replace each other are *versions*, and a voter has
-    /// promises for only one version at a time. These are the systems for which this voter has
-    /// checked that no other version has a promise; see [`versions`].
+    /// Systems that replace each other are *versions*, and a voter has promises for only one
+    /// version at a time. These are the systems for which this voter has checked that no other
+    /// version has a promise; see [`versions`].
     promised_versions: BTreeSet<usize>,
     /// Compares the clocks of holders with this node's clock.
     clock_drift: ClockDriftMonitor,
@@ -123,8 +123,7 @@ pub(crate) struct NodeLeases {
     last_membership: MembershipSummary,
     /// When a voter last got another disk. Grants of earlier claims may be from the old one.
     disks_changed_at: Time,
-    /// The fencing token of each item's claim: a number above those of all earlier holders, by
-    /// which a resource can refuse an outdated holder.
+    /// The fencing token of each item's claim.
     pub(crate) tokens: ClaimTokens,
     /// The tokens that this node knows of, as a claimant and as a voter.
     pub(crate) token_counter: TokenCounter,

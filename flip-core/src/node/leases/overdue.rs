@@ -4,8 +4,7 @@
 //! renewals are a heartbeat that costs nothing more, and with it the verdict comes before the lease
 //! has ended.
 //!
-//! To suspect a holder means to open a *case*, in which the voters ping it. If a quorum gets no
-//! answer, their *verdict* declares it down.
+//! To suspect a holder means to open a case about it.
 
 use std::time::Duration;
 

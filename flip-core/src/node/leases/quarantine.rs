@@ -1,6 +1,6 @@
 //! The *quarantine* of a voter. A voter that grants a lease *promises* to grant it to nobody else
 //! until it ends. It does not store these promises, so after a start it grants no lease until the
-//! longest one that an earlier *generation* (run of the daemon) may have promised has ended.
+//! longest one that an earlier generation may have promised has ended.
 //!
 //! The voter stores that length on its disk, but cannot tell whether the disk was lost or restored
 //! from a backup. So the stored length and the lease in the config are only lower bounds. If a new
@@ -47,7 +47,8 @@ impl NodeLeases {
     }
 
     /// Sets the quarantine of a process that has just bootstrapped its cluster. An earlier run at
-    /// this address has promised nothing since the port was bound, so one lease from then is enough.
+    /// this address has promised nothing since the port was bound, so one lease from then is
+    /// enough.
     pub(crate) fn shorten_quarantine_of_founder(&mut self, config: &Config, is_fenced: bool, bound_at: Time) {
         let lease = LeaseConditions { is_fenced, ..LeaseConditions::default() }.lease(config);
         self.end_quarantine_at(bound_at + promise_duration(lease));

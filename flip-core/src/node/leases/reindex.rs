@@ -1,9 +1,8 @@
 //! Carries the state of the leases over to a new config, in which items and servers may have other
 //! positions. `IndexMap` translates the old positions to the new ones.
 //!
-//! A node has two roles. As a `holder`, it *claims* leases on items. As a `voter`, it grants the
-//! claims of servers, and keeps a *promise* for each grant. Both keep tables by the position of an
-//! item in the `ItemIndex`, which numbers the items of all systems.
+//! Both roles of a node, `holder` and `voter`, keep tables by the position of an item in the
+//! `ItemIndex`, which numbers the items of all systems.
 
 use crate::base::limits;
 use crate::base::time::Time;

@@ -1,8 +1,8 @@
 //! Release messages, by which a server tells others that items are down on it. One is sent only
 //! after the item is down, and has two effects:
 //!
-//! - The voters end the server's *claim* (its request for the item's lease), so that the next
-//!   holder need not wait until the lease expires.
+//! - The voters end the server's claim, so that the next holder need not wait until the lease
+//!   expires.
 //! - The next holder announces the address again (gratuitous ARP), so that clients switch to it.
 //!
 //! A release names each item with the *counter* of its claim, so that it cannot end a later claim.

@@ -1,6 +1,5 @@
-//! Renewals of leases, on both sides. A *holder* may keep an item while a majority of the *voters*
-//! grant it a lease. It asks for each lease with a *claim*, and a voter that grants the claim
-//! records a *promise*. `self.holder` and `self.voter` are this node's state in the two roles.
+//! Renewals of leases, on both sides. `self.holder` and `self.voter` are this node's state in its
+//! two roles.
 //!
 //! The lease timer of a holder calls `NodeLeases::send_renewals`:
 //!
@@ -198,8 +197,8 @@ impl NodeLeases {
     /// Handles a voter's answer to a renewal. If it disagrees about its grants, it gets all claims
     /// again.
     pub(crate) fn on_renewed(&mut self, cx: &mut Ctx, voter: usize, renewed: RenewResponse) {
-        // The session is a random id of this process. An answer to an earlier process is ignored,
-        // because its `sent` and its digest are not this holder's.
+        // An answer to an earlier session is ignored, because its `sent` and its digest are not
+        // this holder's.
         if renewed.session != self.holder.session() {
             return;
         }

@@ -1,14 +1,13 @@
 //! Keeps the fencing tokens of leases in step with the [shared
 //! deadline](crate::rules::lease::shared).
 //!
-//! A *claim* is this node's request for the lease of an item, and `position` is that item's index
-//! in `ItemIndex`. Once every voter renews a claim, it is *attached* to one deadline that all such
-//! claims share, so that a renewal need not touch each of them.
+//! `position` is an item's index in `ItemIndex`. Once every voter renews a claim, it is *attached*
+//! to one deadline that all such claims share, so that a renewal need not touch each of them.
 //!
-//! A claim's *fencing token*, the number by which a resource refuses outdated holders, is valid
-//! only while the lease has no gap. So the token records until when the lease is certain to last
-//! (`held_until`). That field is not updated while the claim is attached: the shared deadline
-//! stands in for it, and is copied into it when the claim is *detached*.
+//! A claim's fencing token is valid only while the lease has no gap. So the token records until
+//! when the lease is certain to last (`held_until`). That field is not updated while the claim is
+//! attached: the shared deadline stands in for it, and is copied into it when the claim is
+//! *detached*.
 
 use crate::base::time::Time;
 use crate::node::leases::NodeLeases;

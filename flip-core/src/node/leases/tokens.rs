@@ -1,8 +1,8 @@
 //! Gives each lease its fencing token ([`crate::rules::lease::token`]): a number that exceeds those
 //! of all earlier holders of the item, so that a resource can refuse an outdated holder.
 //!
-//! A node that wants an item, the *claimant*, sends a *claim* to the voters, and needs their
-//! *grants*. In this file, `position` is the index of an item.
+//! A node that wants an item, the *claimant*, sends a claim to the voters, and needs their grants.
+//! In this file, `position` is the index of an item.
 //!
 //! 1. The claimant draws a token, and proposes it with its claim.
 //! 2. Each voter that grants the claim votes on the token. It sends the vote only when its disk has
@@ -13,9 +13,8 @@
 //! The lease begins when the token is confirmed, and renewed grants extend it (`held_until`). If
 //! the grants run out even for a moment, the lease is over, and the item has to be claimed anew.
 //!
-//! All this needs a *voter set*, a numbered list of the voters on which the servers have agreed.
-//! The number of the set forms the high bits of a token, so a later set has higher tokens. A
-//! cluster with a member of release 0.1.0 has no voter set, and no tokens.
+//! All this needs a voter set. The number of the set forms the high bits of a token, so a later set
+//! has higher tokens. A cluster with a member of release 0.1.0 has no voter set, and no tokens.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! A voter has promises (granted leases) for only one version of a system at a time. Two quorums
-//! share a voter, so only one version has holders, whatever the members know of each other.
+//! A voter has promises for only one version of a system at a time. Two quorums share a voter, so
+//! only one version has holders, whatever the members know of each other.
 //!
 //! The *versions* of a system are systems that replace each other, as in a rolling update that
 //! changes the number of shards. A voter checks this rule before it grants any claim.

@@ -1,17 +1,15 @@
-//! Carries leases across a change of the *voter set*: the numbered list of the servers that grant
-//! leases. The set also names each voter's *disk*, the random id of its state dir, because a voter
-//! that has lost its state has forgotten its grants.
+//! Carries leases across a change of the voter set. The set also names each voter's disk, because a
+//! voter that has lost its state has forgotten its grants.
 //!
-//! A node has two roles. As a holder (`self.holder`), it *claims* items, and has a lease while a
-//! majority of the voters grants the claim. As a voter (`self.voter`), it *promises* with each
-//! grant not to grant the item to anyone else for a time. A `position` is the index of an item.
+//! `self.holder` and `self.voter` are this node's state in its two roles. A `position` is the index
+//! of an item.
 //!
 //! `rules::voters` has the rules for a change, of which these matter here:
 //!
 //! - A lease needs a majority of the former set as well, until the promises of that set are over.
 //! - A holder keeps its deadlines and its grants when it learns of a new set.
-//! - A *founding* is a sequence of sets in which each was chosen by the one before. When an
-//!   operator forces a quorum, a new founding begins, which knows nothing of earlier promises.
+//! - When an operator forces a quorum, a new founding begins, which knows nothing of earlier
+//!   promises.
 //! - Each lease has a fencing token, whose high bits are the number of a set.
 //!
 //! In *legacy mode*, while a member runs release 0.1.0, there is no set, and the config lists the
@@ -136,7 +134,7 @@ impl NodeLeases {
     }
 
     /// Returns the time from which this voter may grant new leases. Until then it waits for
-    /// promises to expire: those from before its restart (the *quarantine*), and those from before
+    /// promises to expire: those from before its restart (the quarantine), and those from before
     /// `voter_set_changed`.
     pub(crate) fn first_grant_at(&self) -> Time {
         self.voter.quarantine_end().max(self.voter.nothing_new_until())

@@ -2,13 +2,13 @@
 //! that statement.
 //!
 //! 1. This node investigates a silent server in a [case](super::cases), and casts its own Down
-//!    ballot after a *window* (a series of pings) without an answer.
+//!    ballot after a window without an answer.
 //! 2. The ballot of another voter opens a case here too, because each voter votes only by its own
 //!    pings.
 //! 3. A quorum of Down ballots makes a [verdict](super::verdicts), which marks the server as down.
 //!
-//! A ballot is about one *generation* (incarnation) of a server, and expires after three windows.
-//! Its field `electorate` is a hash of the sender's list of voters.
+//! A ballot is about one generation of a server, and expires after three windows. Its field
+//! `electorate` is a hash of the sender's list of voters.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,8 @@
 //! The state of a *case*: this node's investigation of a suspected server, its *subject*.
 //! [`cases`](super::cases) drives it.
 //!
-//! A case pings its subject in *rounds*, and a series of rounds is a *window*. After a window
-//! without a pong from the subject, a voter casts a *ballot*, its vote that the subject is down. It
-//! takes a quorum of ballots to declare the subject down.
+//! A case pings its subject in *rounds*, and a series of rounds is a window. After a window without
+//! a pong from the subject, a voter casts a ballot.
 //!
 //! Each round also sends *contact pings* to other voters, which serve two purposes. If too few
 //! voters answer, this node may be cut off itself, and abstains (`recent_contacts`). If some of the
@@ -33,7 +32,7 @@ pub(crate) struct Case {
     pub(super) suspicion_sent: bool,
     /// When this node last sent its Down ballot; none if it has none.
     pub(super) ballot_sent_at: Option<Time>,
-    /// The subject's generation (the number of its daemon's run) that the ballot is about.
+    /// The subject's generation that the ballot is about.
     pub(super) ballot_generation: u64,
     /// True while this node gets no answer, but may be cut off itself.
     pub(crate) abstained: bool,

@@ -77,8 +77,7 @@ impl Membership {
         cx.timers.set(NodeTimer::Case(server), cx.now + round.pause);
 
         self.ping(cx, server, PingPurpose::Case);
-        // The witness is an optional address outside the cluster. Like the contacts, it shows that
-        // this node's own network works.
+        // Like the contacts, the witness shows that this node's own network works.
         self.ping_witness(cx);
         for contact in round.contacts {
             self.ping(cx, contact, PingPurpose::Contact(server));
@@ -269,7 +268,7 @@ impl Membership {
 
     /// Handles a `Message::Hint`, which has two meanings. If it is about another server, it asks
     /// this node to examine that server. If it is about this server, it says that the sender knows
-    /// a later generation (incarnation) of this server than the present one.
+    /// a later generation of this server than the present one.
     pub(crate) fn on_hint(&mut self, cx: &mut Ctx, about: MemberId) {
         if about.id == cx.config.my().short.0 {
             // The others ignore a generation below the one that they know. So this node acts as if

@@ -56,7 +56,7 @@ impl Membership {
     }
 
     /// Returns a ping or a pong for a server. Besides the nonce, it carries this node's generation,
-    /// the version of its list of held items (its facts), and the digest of its config.
+    /// the version of its facts, and the digest of its config.
     pub(crate) fn build_ping(&self, cx: &Ctx, to: usize, nonce: u32) -> Ping {
         let config = fold_config_digest(cx.voters_hash, self.content_hash_for(cx, to));
         Ping { nonce, generation: cx.generation, facts: cx.facts_seq, config }
@@ -77,7 +77,7 @@ impl Membership {
         self.records.get(server).config.digest.is_some()
     }
 
-    /// Forgets the config of a server, because its next generation (run) may have another config.
+    /// Forgets the config of a server, because its next generation may have another config.
     pub(crate) fn forget_config(&mut self, server: usize) {
         let config = &mut self.records.get_mut(server).config;
         // `is_reported` stays, so that the operator is not warned again after each restart.

@@ -1,12 +1,11 @@
-//! Decides whether this node *sees a quorum*: so many *voters* (the servers that have a vote) are
-//! up and answer it that it may take items, the resources that fail over. The node calls
-//! `update_quorum` at the end of each input. All of these must hold:
+//! Decides whether this node *sees a quorum*: so many voters are up and answer it that it may take
+//! items. The node calls `update_quorum` at the end of each input. All of these must hold:
 //!
 //! 1. Enough other voters answer. They are called *contacts*.
 //! 2. This node has heard a voter, has no other voter to hear, or has waited long enough after its
 //!    start. This wait is called *discovery*.
-//! 3. If a single voter is a quorum and no other voter answers, the *witness* does. That is an
-//!    optional address outside the cluster, which shows that this node's network works.
+//! 3. If a single voter is a quorum and no other voter answers, the witness does. That shows that
+//!    this node's network works.
 //! 4. While the set of voters changes, a majority of the former voters answers too.
 
 use crate::base::event::Event;
@@ -121,15 +120,14 @@ impl Membership {
         unreachable.collect()
     }
 
-    /// Returns whether this node sees no quorum, but for so short a time that a stall (a pause of
-    /// this process) may be the only cause.
+    /// Returns whether this node sees no quorum, but for so short a time that a stall may be the
+    /// only cause.
     pub(crate) fn has_just_lost_quorum(&self, cx: &Ctx) -> bool {
         self.isolated_since.is_some_and(|since| cx.now.since(since) < cx.startup_grace())
     }
 
     /// Starts a new session if this node has seen no quorum for a while. A machine that resumes
     /// from an old snapshot reuses old counters, and the others refuse its datagrams as replays.
-    /// The *session* is the random number under which this process counts its datagrams.
     pub(crate) fn renew_session(&mut self, cx: &mut Ctx) {
         if self.isolated_since.is_some_and(|since| cx.now.since(since) >= limits::CHALLENGE_TTL) {
             self.isolated_since = Some(cx.now);

@@ -1,9 +1,7 @@
-//! Flap damping: keeps items (the resources that fail over) away from a server that fails again and
-//! again.
+//! Flap damping: keeps items away from a server that fails again and again.
 //!
-//! A *verdict* is a quorum's decision that one incarnation of a server, a *generation*, is down. A
-//! *flap* is a verdict of the last ten minutes. A server that is up again gets items only after a
-//! wait, its *hold-down*, in which `mature` and `start_delay` are timings of the config:
+//! A *flap* is a verdict of the last ten minutes. A server that is up again gets items only after
+//! its hold-down. In the formula, `mature` and `start_delay` are timings of the config:
 //!
 //! ```text
 //!  no flap:  start_delay
@@ -117,7 +115,8 @@ mod tests {
     use crate::node::items::base::LowerLayers;
     use crate::testing::cluster::{MS, TestCluster};
 
-    /// That happens to a server that has restarted without its disk, and did not know the member yet.
+    /// That happens to a server that has restarted without its disk, and did not know the member
+    /// yet.
     #[test]
     fn a_server_in_hold_down_tells_a_member_that_has_missed_its_flaps() {
         let mut cluster = TestCluster::fixed_config("abc", |config| config.timing.mature = MS(120_000));

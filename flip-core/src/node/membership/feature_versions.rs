@@ -1,7 +1,7 @@
 //! Tracks the *feature version* of each other server: a number that says which messages and config
 //! entries its release understands. Other parts ask here before they use a newer feature, so that a
-//! rolling upgrade works. For example, flip makes no automatic change to the catalog (the
-//! replicated config) that the oldest member cannot read.
+//! rolling upgrade works. For example, flip makes no automatic change to the catalog that the
+//! oldest member cannot read.
 //!
 //! Each ping carries a request for the version (`Message::Level`), until the server has answered.
 //! The oldest releases never answer that request, so an unknown version can mean "not yet" or "too

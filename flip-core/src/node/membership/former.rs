@@ -1,7 +1,7 @@
 //! Remembers the addresses of servers that the config no longer has.
 //!
-//! - One that was removed while it was down may only have been cut off, and may have formed a second
-//!   cluster. So it keeps being greeted (rule V18 in `rules::voters`).
+//! - One that was removed while it was down may only have been cut off, and may have formed a
+//!   second cluster. So it keeps being greeted (rule V18 in `rules::voters`).
 //! - A seed that has left in order is in no cluster, so a force does not wait for it (V10).
 
 use std::collections::{BTreeSet, VecDeque};

@@ -1,8 +1,8 @@
 //! Opens the frames that members send by stream (TCP), which carry the messages that are too long
 //! for a datagram. `node::parts::receive` calls it.
 //!
-//! A frame counts only if its *session*, the sending process, is *live*: it has answered a
-//! challenge of this node, which shows that its messages are no replays.
+//! A frame counts only if its session is *live*: it has answered a challenge of this node, which
+//! shows that its messages are no replays.
 
 use crate::base::limits;
 use crate::node::channel::admission::OpenedPacket;

@@ -35,9 +35,9 @@ impl Membership {
         self.swim.change_identity(self.peer(cx, me), cx.now);
 
         // A quorum has not heard this node for a while, so this process may have been stopped for
-        // that long, whatever its clocks show. The *ballots* (votes that a server is down) that it
-        // has collected may have been withdrawn meanwhile. Dropping them loses nothing, because a
-        // voter that still suspects a server repeats its ballot.
+        // that long, whatever its clocks show. The ballots that it has collected may have been
+        // withdrawn meanwhile. Dropping them loses nothing, because a voter that still suspects a
+        // server repeats its ballot.
         self.ballots.clear();
 
         // The others forget the feature version of the former generation, so it is exchanged again.

@@ -4,11 +4,10 @@
 //! A server that is down or was never seen is due in every round. A server that has *left* (stopped
 //! in order) is seldom greeted, because it greets the members itself when it returns.
 //!
-//! The exception is a *founder*, one of the servers that started the cluster. If it returns without
-//! its state dir, it may know none of the present members. It has to be greeted within the time
-//! after its start in which it grants no leases. Founders come first in the config. So a few
-//! members, the *greeters*, keep greeting the first few servers, and the traffic does not grow with
-//! the size of the cluster.
+//! The exception is a founder. If it returns without its state dir, it may know none of the present
+//! members. It has to be greeted within the time after its start in which it grants no leases.
+//! Founders come first in the config. So a few members, the *greeters*, keep greeting the first few
+//! servers, and the traffic does not grow with the size of the cluster.
 
 use std::time::Duration;
 
@@ -36,7 +35,7 @@ const LARGE_CLUSTER_GREETING_BACKOFF: Duration = Duration::from_millis(500);
 const FOUNDERS: usize = 5;
 
 /// Number of members that greet the founders that have left. Other modules use the same members to
-/// contact the *seeds*, the addresses at which a server looks for its cluster.
+/// contact the seeds.
 const GREETERS: usize = 3;
 
 /// In one of this many rounds, a node greets one of the other servers that have left.
@@ -70,8 +69,7 @@ impl Membership {
 
         // A server may also be at another address than the one that was just pinged, such as its
         // configured one. Those addresses are tried for the missing servers, and for each server
-        // that still counts as up, but is suspected to be down (it has a *case*) and does not
-        // answer.
+        // that still counts as up, but has a case and does not answer.
         missing.extend(
             self.cases.keys().filter(|server| self.view.is_up(**server) && self.is_unreachable(**server)),
         );
@@ -132,9 +130,9 @@ impl Membership {
 
     /// Pings a server that is not up.
     ///
-    /// A founder that has lost its state has to reply with a request for the catalog (the cluster's
-    /// config), but may send only as many bytes as it has received. So an empty `Hello` is added as
-    /// padding, which makes the datagram as long as that request.
+    /// A founder that has lost its state has to reply with a request for the catalog, but may send
+    /// only as many bytes as it has received. So an empty `Hello` is added as padding, which makes
+    /// the datagram as long as that request.
     fn greet(&mut self, cx: &mut Ctx, server: usize) {
         self.ping(cx, server, PingPurpose::Probe);
         if server < FOUNDERS && cx.channel.sessions.is_live(server) {

@@ -57,7 +57,7 @@ impl Membership {
         }
 
         // Failure detection is done with this server: SWIM (the gossip protocol) learns that it is
-        // down, and an open suspicion (a *case*) and its pings end.
+        // down, and an open case and its pings end.
         self.swim.declare_down(Peer { id: cx.config.servers[server].short, generation }, cx.now);
         self.drop_case(cx, server);
         self.pings.gone(server);

@@ -1,12 +1,9 @@
-//! Records in the view (this node's table of server states) that other servers are alive, and
-//! resets what is known of a server when it comes up.
+//! Records in the view that other servers are alive, and resets what is known of a server when it
+//! comes up.
 //!
 //! `node::parts::dispatch` calls this with the evidence: a server's own message, or the gossip of
-//! the SWIM layer. The evidence always names a *generation*, SWIM's incarnation number. A
-//! generation that was declared down or has left never counts as alive again.
-//!
-//! A *case* is this node's series of pings to a suspected server, and a *verdict* is the vote of a
-//! quorum that the server is down.
+//! the SWIM layer. The evidence always names a generation. A generation that was declared down or
+//! has left never counts as alive again.
 
 use crate::base::coverage::reached;
 use crate::base::event::{CaseCause, Event};
@@ -72,14 +69,14 @@ impl Membership {
 
         let generation = self.view.get(server).generation;
         // `false` means "does not differ": it clears any record that the former generation's digest
-        // (the hash by which nodes compare their state) differed from this node's.
+        // differed from this node's.
         cx.history.record_digest_comparison(cx.hash_of(server), false, cx.now);
         cx.event(Event::MemberUp { server, generation });
     }
 
     /// Returns whether a server may be able to send datagrams, but not to receive them. That is so
-    /// if it was declared down and now sends under a new generation, but has answered no
-    /// *challenge* (the handshake that proves a session) since the verdict.
+    /// if it was declared down and now sends under a new generation, but has answered no challenge
+    /// since the verdict.
     ///
     /// The caller then waits for a pong before it counts the server as up. Otherwise this cycle
     /// would repeat forever: the server counts as up, misses its pings, is declared down, learns

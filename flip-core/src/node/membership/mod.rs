@@ -1,22 +1,18 @@
 //! Cluster membership: which servers are up, and whether this node sees a quorum of them.
 //!
 //! Servers ping each other: in a full mesh if the cluster is small, otherwise by SWIM. A missed
-//! pong opens a *case* about that server, and Down ballots from a quorum of voters are a *verdict*
-//! that it is down ([`cases`]). A *generation* is SWIM's incarnation number: it grows when a server
-//! restarts or was declared down.
+//! pong opens a case about that server, and Down ballots from a quorum of voters are a verdict that
+//! it is down ([`cases`]).
 //!
 //! All files of this module add methods to one struct, `Membership`. `node::parts` calls them with
-//! the messages and timers of the node. They share these terms:
+//! the messages and timers of the node. In all of them:
 //!
 //! - A server is named by its position (`usize`) in `cx.config.servers`.
 //! - The *view* holds the state of each server: unknown, up, down or left. A server is *gone* if it
 //!   is down or has left.
-//! - A *voter* is a server whose ballots count. The *quorum* is the number of ballots that a
-//!   verdict needs.
-//! - A *window* is the time for which a case pings its subject: three quarters of `ping_timeout`.
-//! - A *stall* is a time in which this node's own event loop did not run.
+//! - A window lasts three quarters of `ping_timeout`.
 //! - A *large cluster* has more than 16 servers.
-//! - A *retired* server is no longer named by the config, but this node still talks to it.
+//! - This node still talks to a retired server.
 
 mod ballots;
 mod case_state;

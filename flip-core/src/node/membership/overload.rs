@@ -2,8 +2,8 @@
 //! few processors, the usual pings and broadcasts would keep them all from running.
 //!
 //! A node counts as overloaded if its event loop has recently [stalled](super::stall), or if a
-//! large change of the *catalog* (the replicated config) is spreading. Other parts of the node
-//! stretch their pauses and timeouts by the values from this file.
+//! large change of the catalog is spreading. Other parts of the node stretch their pauses and
+//! timeouts by the values from this file.
 
 use std::time::Duration;
 
@@ -42,8 +42,8 @@ impl Membership {
         self.overload_factor(cx) > 1 && self.has_just_lost_quorum(cx)
     }
 
-    /// Returns the shortest pause between two publications of this node's facts (which items it
-    /// holds). Each publication costs a datagram for each member.
+    /// Returns the shortest pause between two publications of this node's facts. Each publication
+    /// costs a datagram for each member.
     pub(crate) fn broadcast_interval(&self, cx: &Ctx) -> Duration {
         if !cx.is_large_cluster() {
             return Duration::ZERO;

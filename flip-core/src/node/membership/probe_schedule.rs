@@ -167,8 +167,7 @@ impl ProbeSchedule {
         to.by_server(&mut self.peers);
     }
 
-    /// Forgets all outstanding pings after a stall, a time in which this process did not run.
-    /// Returns the peers that had one.
+    /// Forgets all outstanding pings after a stall. Returns the peers that had one.
     pub(crate) fn clear_unanswered(&mut self) -> Vec<usize> {
         let mut servers = Vec::new();
         for (server, peer) in &mut self.peers {

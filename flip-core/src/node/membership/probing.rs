@@ -5,8 +5,7 @@
 //! [`probe_schedule`](super::probe_schedule) computes. In a larger cluster, the SWIM gossip
 //! protocol chooses whom to probe, and reports a missing answer to `on_probe_failed`.
 //!
-//! An unanswered probe opens a [*case*](super::cases), a series of pings that decides whether the
-//! server is down. A pong closes the case.
+//! An unanswered probe opens a [case](super::cases). A pong closes the case.
 
 use std::time::Duration;
 
@@ -151,8 +150,7 @@ impl Membership {
     }
 
     /// Opens a case after an unanswered probe of the SWIM layer, unless the server was heard since.
-    /// A probe from before a *stall*, a time in which this process did not run, does not count: the
-    /// server may have answered meanwhile.
+    /// A probe from before a stall does not count: the server may have answered meanwhile.
     pub(crate) fn on_probe_failed(&mut self, cx: &mut Ctx, server: usize, sent: Time) {
         if self.last_stall.is_none_or(|stall| sent >= stall)
             && self.last_heard(server).is_none_or(|heard| heard < sent)

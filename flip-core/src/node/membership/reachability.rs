@@ -1,9 +1,9 @@
 //! Tells the other parts of a node whether a server can be counted on. There are two sources:
 //!
-//! - The *view* has the state on which the cluster agrees: unknown, up, down or left. A server is
-//!   down only after a *verdict*, the vote of a quorum.
-//! - A *case* is this node's own suspicion of a server. The case is *silent* once a whole series of
-//!   pings (a *window*) has got no answer.
+//! - The view has the state on which the cluster agrees: unknown, up, down or left. A server is
+//!   down only after a verdict.
+//! - A case is only this node's own suspicion. It is *silent* once a whole window has got no
+//!   answer.
 //!
 //! | predicate | true if the server |
 //! | --- | --- |

@@ -2,7 +2,7 @@
 //! [`view`](crate::rules::view).
 //!
 //! This file only holds the data. The other files of `membership` read and write the fields. A
-//! *verdict* is a quorum's decision that a server is down, and a *flap* is a recent verdict.
+//! *flap* is a recent verdict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -31,8 +31,7 @@ pub(crate) struct ServerRecord {
     pub(super) feature_version: Option<u16>,
     /// Since when every ping to it has asked for its feature version.
     pub(super) version_asked_since: Option<Time>,
-    /// The times of the recent verdicts on it, by the generation (incarnation) that was declared
-    /// down.
+    /// The times of the recent verdicts on it, by the generation that was declared down.
     pub(super) flaps: BTreeMap<u64, Time>,
     /// The newest verdict on it, while voters have not acknowledged that.
     pub(super) verdict_broadcast: Option<VerdictBroadcast>,
@@ -92,8 +91,8 @@ impl ServerRecords {
         self.0.values_mut()
     }
 
-    /// Remaps positions after a config change. A server whose config differs from the new one
-    /// (*config skew*) is detected and reported anew.
+    /// Remaps positions after a config change. A server whose config differs from the new one is
+    /// detected and reported anew.
     pub(super) fn reindex(&mut self, to: &IndexMap) {
         to.by_server(&mut self.0);
         for record in self.0.values_mut() {

@@ -1,6 +1,6 @@
-//! Sends *user messages*: data that a system (a handler of items, such as `ip`) on this node has
-//! for the same system on other servers. Nothing is repeated or acknowledged.
-//! [`channel::relay`](crate::node::channel::relay) receives them.
+//! Sends *user messages*: data that a system on this node has for the same system on other servers.
+//! Nothing is repeated or acknowledged. [`channel::relay`](crate::node::channel::relay) receives
+//! them.
 
 use crate::base::limits;
 use crate::node::channel::ctx::Ctx;

@@ -6,7 +6,7 @@
 //! applies (`next_request`):
 //!
 //! 1. Note that this server has released its items, so that their new holders announce them again.
-//! 2. Send the *proof*: the edit in the *catalog* (the replicated config) that removed this server.
+//! 2. Send the *proof*: the edit in the catalog that removed this server.
 //! 3. Change this server's address in the config, because it has moved.
 //! 4. Tell whether the config still has this server.
 

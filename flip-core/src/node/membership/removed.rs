@@ -15,7 +15,7 @@
 //! Several servers that were removed at once (`--force`) may be a quorum by their outdated config.
 //! So a node with a quorum also asks the voters that are silent. Their word is not enough then,
 //! because a voter's own config may be wrong. The voter must show the *proof*: the edit in its
-//! *catalog* (the replicated config) that removed this server.
+//! catalog that removed this server.
 //!
 //! A removed server keeps running, because it may have been started before the others got the
 //! config that names it. `node::replica::readmission` decides whether it asks to join again.

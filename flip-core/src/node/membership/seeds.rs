@@ -1,5 +1,5 @@
-//! Keeps in touch with the *seeds*, the addresses or DNS names at which a server looks for its
-//! cluster, for the whole life of a node. The timer `NodeTimer::Seeds` does two things:
+//! Keeps in touch with the seeds (addresses or DNS names) for the whole life of a node. The timer
+//! `NodeTimer::Seeds` does two things:
 //!
 //! - It resolves the names again, because members that have all restarted may be at new addresses.
 //! - It sends a *beacon*, an empty datagram, to each seed that is not up. A seed that returns

@@ -1,8 +1,8 @@
 //! Saves datagrams when all servers of a large cluster make the same change of the config.
 //!
-//! A node tells the others which config it runs by a *digest*, a hash of the config. In a large
-//! cluster, a digest from every server to every other one would cost too much. So a node switches
-//! its config in these steps:
+//! A node tells the others which config it runs by a digest of the config. In a large cluster, a
+//! digest from every server to every other one would cost too much. So a node switches its config
+//! in these steps:
 //!
 //! 1. `expect_shared_change` marks most servers as "config unknown" instead of "config differs".
 //! 2. The node switches to the new config.

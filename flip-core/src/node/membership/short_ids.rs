@@ -12,7 +12,7 @@
 //! Each node switches to the new config at its own moment. Meanwhile the encryption still tells who
 //! has sent a message, but "1234" inside the message may mean either server. The receiver drops
 //! such messages unless it knows that the sender runs the same config. If a verdict hits the wrong
-//! server anyway, that server only has to begin a new generation (incarnation).
+//! server anyway, that server only has to begin a new generation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -62,9 +62,9 @@ impl Membership {
         is_reassigned && !self.has_same_config(sender)
     }
 
-    /// Like [`Self::is_ambiguous`], but stricter, for *facts*: a server's statements about itself,
-    /// which `sender` passes on. If the facts of two servers with equal generations were mixed up,
-    /// nobody would notice. To drop them costs little, because each server can send its own facts.
+    /// Like [`Self::is_ambiguous`], but stricter, for facts that `sender` passes on. If the facts
+    /// of two servers with equal generations were mixed up, nobody would notice. To drop them costs
+    /// little, because each server can send its own facts.
     pub(crate) fn may_mix_up_facts(&self, cx: &Ctx, sender: usize, short: u16) -> bool {
         let servers = &cx.config.servers;
         let subject = servers.with_short(ShortId(short)).filter(|subject| *subject != sender);

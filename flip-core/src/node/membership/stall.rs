@@ -5,9 +5,6 @@
 //!    evidence against other servers (open pings, ballots and suspicions), and sets a timer.
 //! 2. The timer calls `probe_voters_after_stall`. It is due at once after a first stall. After
 //!    repeated stalls it backs off, so that many nodes on one host do not keep that host busy.
-//!
-//! A *window* is the time for which a suspected server is pinged before a voter casts its *ballot*,
-//! the vote that the server is down.
 
 use std::time::Duration;
 
@@ -47,7 +44,7 @@ impl Membership {
         for server in self.probe_schedule.clear_unanswered() {
             cx.timers.cancel(NodeTimer::ProbeTimeout(server));
         }
-        // Each suspicion is kept as a *case*, the investigation of one server.
+        // Each suspicion is kept as a case.
         self.discard_cases(cx);
 
         cx.timers.set_earlier(NodeTimer::StallProbe, self.stall_backoff.next_probe_at(cx.now));

@@ -2,8 +2,8 @@
 //! blocked. A firewall may let only one of them through, and a tunnel may lose full-size packets.
 //! Without a report, both look like other problems.
 //!
-//! A *stream* is one TCP exchange, and a server is *heard* if its datagrams arrive. A *stall* is a
-//! time in which this node did not run. Two streams in a row with equal results give the diagnosis:
+//! A *stream* is one TCP exchange, and a server is *heard* if its datagrams arrive. Two streams in
+//! a row with equal results give the diagnosis:
 //!
 //! | server is | streams | diagnosis |
 //! | --- | --- | --- |
@@ -138,7 +138,7 @@ impl Membership {
 
     /// Returns whether nothing suggests that a server's datagrams get lost. Unless all servers
     /// probe each other (a full mesh), two servers seldom talk to each other. Silence then counts
-    /// only while this node pings the server in a *case*, its investigation of a suspected failure.
+    /// only while this node pings the server in a case.
     fn are_datagrams_arriving(&self, cx: &Ctx, server: usize) -> bool {
         let is_not_probed = !self.is_full_mesh(cx) && !self.cases.contains_key(&server);
         self.view.is_up(server) && (is_not_probed || self.is_responsive(server))
@@ -273,7 +273,8 @@ mod tests {
         assert_eq!(hints(&cluster, 0), [""; 0]);
     }
 
-    /// An item with a lease is on no server from its release until its successor learns of the drain.
+    /// An item with a lease is on no server from its release until its successor learns of the
+    /// drain.
     #[test]
     fn a_drain_crosses_a_partial_partition_without_waiting_for_the_digest_timer() {
         let mut cluster = TestCluster::fixed_config("abc", |config| {

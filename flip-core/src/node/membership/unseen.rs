@@ -2,8 +2,8 @@
 //! probes go only to servers that are up, so nothing else would suspect them.
 //!
 //! `wait_for_unseen` sets a timer, which gives those servers the time to start. Then
-//! `open_never_seen_cases` opens a [*case*](super::cases) about each: a series of pings (a
-//! *window*), after which the voters may declare the server down in a *verdict*.
+//! `open_never_seen_cases` opens a [case](super::cases) about each. After its window, the voters
+//! may declare the server down in a verdict.
 
 use crate::base::event::CaseCause;
 use crate::base::limits;

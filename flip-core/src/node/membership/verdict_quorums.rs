@@ -1,6 +1,6 @@
-//! Remembers who voted under earlier configs. A *verdict*, the ballots by which a quorum of voters
-//! declared a server down, stays valid when the voters change. It names its voters by their
-//! `voters_hash`, so `is_valid_verdict` looks here for the voters to count its ballots against.
+//! Remembers who voted under earlier configs. A verdict stays valid when the voters change. It
+//! names its voters by their `voters_hash`, so `is_valid_verdict` looks here for the voters to
+//! count its ballots against.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -33,8 +33,8 @@ impl FormerVoterSets {
         self.0.iter().find(|(known, _)| *known == hash).map(|(_, voter_set)| voter_set)
     }
 
-    /// Translates the voters to the short ids of a new config. A short id is a 16-bit hash that
-    /// avoids collisions with the other servers, so it can change with the list of servers.
+    /// Translates the voters to the short ids of a new config. A short id avoids collisions with
+    /// the other servers, so it can change with the list of servers.
     pub(crate) fn renumber(&mut self, to: &IndexMap) {
         for (_, set) in &mut self.0 {
             set.voters = set.voters.iter().map(|voter| to.short_id(*voter).unwrap_or(*voter)).collect();

@@ -1,6 +1,6 @@
 //! Accepts and spreads *verdicts*. A verdict is the list of ballots by which a quorum of voters
-//! declared one generation (incarnation) of a server down. It names servers by 16-bit *short ids*,
-//! which depend on the config, and has a hash of the voters that cast the ballots (`electorate`).
+//! declared one generation of a server down. It names servers by short ids, which depend on the
+//! config, and has a hash of the voters that cast the ballots (`electorate`).
 //!
 //! 1. A verdict comes from this node's own count of ballots, or from another server.
 //! 2. `on_verdict` counts the ballots of a received verdict again, against the voters that this
@@ -66,9 +66,9 @@ impl Membership {
             return self.accept_verdict(cx, cx.config.me, verdict);
         }
 
-        // Unknown voters suggest that the sender runs another config (*skew*). That is not so if
-        // the sender has this node's voters now: the verdict is then from before a change of the
-        // voters, and this node started after that change.
+        // Unknown voters suggest that the sender runs another config. That is not so if the sender
+        // has this node's voters now: the verdict is then from before a change of the voters, and
+        // this node started after that change.
         if !self.knows_voter_set(cx, verdict.electorate) && self.has_same_voter_set(cx, from) != Some(true) {
             self.report_config_skew(cx, from);
         }
@@ -101,8 +101,7 @@ impl Membership {
         self.records.get_mut(server).voter_set = set;
     }
 
-    /// Returns whether a member's voter set descends from another *founding* (bootstrap of the
-    /// cluster) than this node's.
+    /// Returns whether a member's voter set descends from another founding than this node's.
     pub(crate) fn has_other_founding(&self, cx: &Ctx, server: usize) -> bool {
         let sets = cx.voting.set().zip(self.records.get(server).voter_set);
         sets.is_some_and(|(own, theirs)| own.founding.id != theirs.founding)
@@ -136,8 +135,8 @@ impl Membership {
             return;
         }
 
-        // A *flap* is a recent verdict, which delays the return of items to that server. The
-        // *case* is the suspicion that this node had about the server, and ends with the verdict.
+        // A *flap* is a recent verdict, which delays the return of items to that server. This
+        // node's case about the server ends with the verdict.
         self.note_flap(server, generation, cx.now);
         self.swim.declare_down(Peer { id: ShortId(verdict.about.id), generation }, cx.now);
         self.drop_case(cx, server);

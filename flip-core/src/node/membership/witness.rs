@@ -1,8 +1,8 @@
 //! Pings the *witness*: an optional address outside of the cluster, whose answers show that this
 //! node's own network works. It is used in two ways:
 //!
-//! - While this node suspects a server (has a *case* about it), it pings the witness too. It votes
-//!   the server down only if the witness has answered.
+//! - While this node has a case about a server, it pings the witness too. It votes the server down
+//!   only if the witness has answered.
 //! - With `quorum: 1`, a node would see a quorum even when it is cut off. So while it hears no
 //!   other voter, it polls the witness, and has a quorum only as long as the witness answers.
 

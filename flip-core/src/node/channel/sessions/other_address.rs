@@ -1,12 +1,11 @@
 //! Tracks a daemon that uses a server's id, but sends from another address than the known one. The
 //! [handshake](crate::node::channel::handshake) calls this.
 //!
-//! A *session* is one process of a server, and the *live* session is the one whose messages this
-//! node accepts. The task is to tell a server that has moved from a second daemon with the same id:
+//! The *live* session is the one whose messages this node accepts. The task is to tell a server
+//! that has moved from a second daemon with the same id:
 //!
-//! 1. The daemon gets a *challenge*, a random number, at its address (`challenge_address`).
-//! 2. The daemon echoes the number in a `Hello`, which proves that it runs there
-//!    (`verify_other_address`).
+//! 1. The daemon gets a challenge at its address (`challenge_address`).
+//! 2. The daemon echoes it in a `Hello`, which proves that it runs there (`verify_other_address`).
 //! 3. If the known daemon still runs after that, the new one is a duplicate
 //!    (`is_duplicate_session`).
 //! 4. Otherwise the server has moved. Its new address counts once the new session has become the

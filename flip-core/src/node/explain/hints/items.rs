@@ -2,10 +2,6 @@
 //!
 //! A *hint* describes a problem to the operator, with steps that solve it: commands (`run`) or
 //! advice in words (`act`). `hints.rs` collects the hints for `flip status`.
-//!
-//! An *item* is a resource that fails over, and its *home* is the server to which it belongs while
-//! all are up. A *drained* server is kept empty by an operator. A *retired* item or server was
-//! removed from the config, but is not gone yet.
 
 use std::collections::BTreeMap;
 
@@ -209,8 +205,8 @@ impl Observer<'_> {
     pub(super) fn manual_failback_hints(&self) -> Vec<OperatorHint> {
         let mut hints: Vec<_> =
             self.items.sticky_items(self.base).filter_map(|at| self.manual_failback_hint(at)).collect();
-        // The server on which an item stays is recorded in the catalog, the replicated config, and
-        // `replica` is this node's copy of that.
+        // The server on which an item stays is recorded in the catalog, and `replica` is this
+        // node's copy of that.
         if self.cluster.catalog().is_none() && self.items.sticky_items(self.base).next().is_some() {
             hints.push(OperatorHint::new(
                 "`failback` has no effect: this program runs without a catalog, so it cannot record which \

@@ -52,8 +52,6 @@ impl Observer<'_> {
             return None;
         }
 
-        // The witness is a host, such as the gateway, whose pings show that the local network
-        // works.
         if let Some(witness) = cx.config.witness
             && members.needs_witness(cx)
         {

@@ -1,5 +1,5 @@
 //! Repairs lost *script facts*, the key-value pairs that a server's scripts publish. Their
-//! *version* is the server's generation (incarnation) and a sequence number.
+//! *version* is the server's generation and a sequence number.
 //!
 //! 1. With each periodic digest, a node sends the list of the versions that it knows
 //!    (`Message::Heard` on the wire).

@@ -1,6 +1,6 @@
-//! Decides when each health check runs. The *driver*, which does the node's I/O, executes a run and
-//! reports to [`Items::on_check_done`], and `results.rs` counts the result. A server is *fit* for
-//! an item (a resource that fails over) while the item's checks are healthy there.
+//! Decides when each health check runs. The driver executes a run and reports to
+//! [`Items::on_check_done`], and `results.rs` counts the result. A server is *fit* for an item
+//! while the item's checks are healthy there.
 //!
 //! A check is identified by its index in `HealthChecks::trackers`, and has one timer: it starts the
 //! next run, or times out the current one. The interval varies by a tenth. At most 64 checks run at

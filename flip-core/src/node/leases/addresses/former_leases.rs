@@ -2,10 +2,10 @@
 //! cover. An edit can move an address from an item with `"isolated": "drop"`, which needs a lease,
 //! to one that needs none and therefore asks no voter.
 //!
-//! A *lease* is a time-limited grant to be an item's only holder. Each voter that grants it
-//! *promises* the item and its addresses to that holder. For example, an edit moves 10.0.0.1 from
-//! the `drop` item A to the item B. A server that is cut off misses the edit, and keeps the address
-//! as part of A until its lease ends. Nobody may bring up B before then.
+//! Each voter that grants a lease promises the item and its addresses to the holder. For example,
+//! an edit moves 10.0.0.1 from the `drop` item A to the item B. A server that is cut off misses the
+//! edit, and keeps the address as part of A until its lease ends. Nobody may bring up B before
+//! then.
 //!
 //! An address that has left its `drop` item counts as *vacated* for the length of one lease. Before
 //! this node acquires an item without a lease, it asks `NodeLeases::former_lease_holder`, and waits
@@ -79,16 +79,16 @@ impl NodeLeases {
         })
     }
 
-    /// Returns whether a server may have held a lease, judging by its *facts*: the last list of its
-    /// items that this node has received. If that list is missing, the server is suspected as long
-    /// as this voter has a record of granting leases.
+    /// Returns whether a server may have held a lease, judging by the last facts that this node has
+    /// received from it. If they are missing, the server is suspected as long as this voter has a
+    /// record of granting leases.
     fn may_have_held_lease(&self, cx: &Ctx, members: &Membership, gossip: &Gossip, server: usize) -> bool {
         let record = members.view.get(server);
         let facts = gossip.facts.of(server);
 
         // This node may learn that a server is down before other servers have passed on that
-        // server's facts, so missing facts do not prove that it held nothing. A generation numbers
-        // the runs of a server, and 0 means that none is known.
+        // server's facts, so missing facts do not prove that it held nothing. Generation 0 means
+        // that none is known.
         let has_run = record.life == Liveness::Unknown || record.generation > 0;
         let lacks_facts = facts.generation == 0 && has_run && !members.view.is_up(server);
         let has_granted = !self.longest_promise.lease().is_zero();

@@ -1,12 +1,11 @@
 //! The decisions of the library flip-cluster that need no I/O. flip-cluster and the simulator both
-//! use them. A *member* is a process that embeds the library, and a *system* is a named set of
-//! items, such as shards, that the members share out.
+//! use them. A *member* is a process that embeds the library.
 //!
 //! - `member` generates the config with which a member starts.
 //! - `declaration` turns a program's request for a system into edits of the cluster's config, and
 //!   `turns` keeps all members from making the same edits at once.
 //! - This file answers questions about a system: its items, how many of them a member should hold,
-//!   and which member holds one. A *retired* item was removed, but is not released yet.
+//!   and which member holds one.
 
 mod declaration;
 mod member;

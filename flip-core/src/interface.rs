@@ -1,16 +1,12 @@
 //! The interface between a node and its driver: one [`NodeInput`] goes in, [`NodeOutput`]s come
-//! out. The *node* is the state machine of one server, and does no I/O. The *driver* is the event
-//! loop that owns the sockets, the clock and the disk, and carries out the outputs.
+//! out.
 //!
 //! These types are internal and may grow. They are exhaustive on purpose: a driver that matches
 //! them without `_` stops compiling when the node needs something new. [`Input`](crate::Input) and
 //! [`Output`](crate::Output) are the released subset, and document the variants that both have.
 //!
-//! An *item* is a resource that fails over, such as a floating IP. A *system* is a list of items
-//! with the code that brings them up (`alive`) and down, and a *hook* is one call of that code. The
-//! *catalog* is the cluster's replicated config, and the *voters* are the servers whose majority
-//! grants leases on items. The *program* is the process around the node: flip's daemon, or an
-//! application that embeds flip as a library.
+//! The *program* is the process around the node: flip's daemon, or an application that embeds flip
+//! as a library.
 //!
 //! A `usize` for a server is its position in the present config. Rules such as R7 are in
 //! `docs/internals/guarantees.md`.
@@ -134,8 +130,7 @@ pub enum NodeInput<'a> {
 pub enum HostState<'a> {
     /// Whether the program that embeds flip has declared systems, and has a handler for none.
     OnlyObserves(bool),
-    /// Whether this host has a fence: a mechanism that silences addresses when their lease expires,
-    /// even if this process is dead or stopped.
+    /// Whether this host has a fence.
     Fenced(bool),
     /// Whether the longest lease that this node may grant is stored on disk. Otherwise it grants
     /// none (rule R4).
@@ -174,14 +169,13 @@ pub enum NodeOutput {
 /// Something that the next start must know.
 #[derive(Debug)]
 pub enum StateWrite {
-    /// The generation, the number of this run of the daemon. It is stored before any later output.
+    /// The generation. It is stored before any later output.
     Generation(u64),
     /// The longest lease that this node may have promised. It is stored before any later output.
     LongestLease(Duration),
     /// The key ring. It is stored before any later output.
     Keys(StoredKeys),
-    /// The drained servers, and the *unclean* items, whose `down` hook has failed. They are stored
-    /// soon.
+    /// The drained servers and the unclean items. They are stored soon.
     Flags(StoredFlags),
     /// Replaces the catalog's file if `whole`, or else appends to it. Only one such write is in
     /// progress at a time.
@@ -216,8 +210,8 @@ pub enum Effect {
     StopAnnouncing { item: ItemRef },
     /// Probe with ARP or NDP whether a host still has an item.
     Probe { item: ItemRef },
-    /// Send an ICMP echo request to the witness, a host that must answer for this node's votes
-    /// against other servers to count.
+    /// Send an ICMP echo request to the witness, which must answer for this node's votes against
+    /// other servers to count.
     PingWitness { nonce: u16 },
     /// A message from the same system on another node.
     Message { from: usize, topic: u8, data: Vec<u8> },

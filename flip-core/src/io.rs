@@ -1,17 +1,11 @@
 //! The released interface between a node and its driver: [`Input`] goes in, [`Output`] comes out.
 //!
-//! The *node* is the state machine of one server, and does no I/O. The *driver* is the event loop
-//! that owns the sockets, the clock and the disk. It passes in one input, and carries out all
-//! outputs before the next input. flip's own drivers use a superset of these two enums
-//! (`interface.rs`), and share the other types of this file.
+//! The driver passes in one input, and carries out all outputs before the next input. flip's own
+//! drivers use a superset of these two enums (`interface.rs`), and share the other types of this
+//! file.
 //!
-//! - An *item* is a resource that fails over, such as a floating IP, and a *system* is a list of
-//!   items. A *hook* is a call of the code that brings an item up or takes it down.
-//! - A *position* is an index into the lists of the present config.
-//! - A *lease* is a majority's permission to hold an item for a limited time. A *fence* silences an
-//!   address when its lease ends, even if the daemon is dead.
-//! - The *catalog* is the cluster's replicated config.
-//! - Rules such as R6 are in `docs/internals/guarantees.md`.
+//! A *position* is an index into the lists of the present config. Rules such as R6 are in
+//! `docs/internals/guarantees.md`.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -500,12 +494,12 @@ pub enum Output {
     /// Something happened.
     Event(Event),
     /// The node uses this config from here on. Positions in later inputs and outputs refer to it.
-    /// *Retired* entries were removed from the config but may still be in use, so they still need
-    /// the driver's work. Entries that the previous config does not have are new.
+    /// Retired entries may still be in use, so they still need the driver's work. Entries that the
+    /// previous config does not have are new.
     Config(Arc<Config>),
-    /// Store this *generation* (the number of this run of the daemon) durably, because the next
-    /// start must use a larger one. If that fails, the driver logs the failure and continues: the
-    /// generation of the next start then comes from the clock.
+    /// Store this generation durably, because the next start must use a larger one. If that fails,
+    /// the driver logs the failure and continues: the generation of the next start then comes from
+    /// the clock.
     StoreGeneration(u64),
     /// Store this lease duration durably, before any later output. The next start passes it to
     /// [`Node::set_longest_lease`](crate::node::Node::set_longest_lease), because it has to wait
@@ -549,8 +543,8 @@ pub enum Output {
     /// Give items that are here a new lifetime, at once and before any later output. Answer with
     /// [`Input::Refreshed`] before any other input.
     Refresh(RefreshCall),
-    /// Send one ICMP echo request to the *witness* of the config, an outside address whose replies
-    /// show that this host has a network. Pass its reply on as [`Input::WitnessAnswered`].
+    /// Send one ICMP echo request to the witness of the config. Pass its reply on as
+    /// [`Input::WitnessAnswered`].
     PingWitness {
         /// Repeated in the answer.
         nonce: u16,

@@ -1,9 +1,9 @@
 //! Records which member really serves which shard, as the ground truth for a scenario.
 //!
-//! Every member runs `serve` as its *handler*: the task that flip-cluster starts when the member
-//! gets the lease on a shard. One run of a handler is a *tenure*. Tenures report their start and
-//! end to the shared `Ledger`, which counts moves, gaps and violations of safety. Each lease has a
-//! fencing *token*, a number that must grow whenever the shard goes to another member.
+//! Every member runs `serve` as its handler, which flip-cluster starts when the member gets the
+//! lease on a shard. One run of a handler is a *tenure*. Tenures report their start and end to the
+//! shared `Ledger`, which counts moves, gaps and violations of safety. The fencing token must grow
+//! whenever the shard goes to another member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

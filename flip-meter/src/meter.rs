@@ -3,8 +3,7 @@
 //!
 //! All members run on one thread under tokio's paused clock (*virtual time*), on which work takes
 //! no time. `Meter` wraps each member's task, and charges the thread's real processor time during
-//! each poll to that member. A *turn* is one iteration of the member's event loop, and one poll may
-//! contain several turns.
+//! each poll to that member. One poll may contain several turns of the member's event loop.
 //!
 //! Under a [`CpuLimit`], work does take time. Each member has its own clock, which a poll advances:
 //!

@@ -2,8 +2,7 @@
 //! step measures the cost of an idle cluster (`RestReport`). Any other event, such as a join, gives
 //! an `EventReport`, whose cost is what the event adds to that idle cost.
 //!
-//! A *handler* is the task that serves one shard on one member, so each start of a handler is a
-//! move of a shard.
+//! A handler serves one shard on one member, so each start of a handler is a move of a shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -9,8 +9,7 @@
 //!    time instead.
 //! 4. It reports the difference of the accounts, and the moves that the `Ledger` has recorded.
 //!
-//! A *handler* is the task that serves one shard on one member, and the ledger is the ground truth
-//! about which handlers run.
+//! The ledger is the ground truth about which handlers run.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -93,7 +93,8 @@ pub fn sweep_churn(seeds: Range<u64>, jobs: usize, legacy: bool) -> ChurnSummary
     all.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the timeline of one seed, with the steps that its failure needs, and whether all promises held.
+/// Returns the timeline of one seed, with the steps that its failure needs, and whether all
+/// promises held.
 #[must_use]
 pub fn replay_churn(seed: u64, legacy: bool) -> (String, bool) {
     let mut case = draw(seed, legacy);
@@ -107,7 +108,8 @@ pub fn replay_churn(seed: u64, legacy: bool) -> (String, bool) {
 /// How often the hunt runs each directed case.
 const DIRECTED_SEEDS: u64 = 3;
 
-/// Looks for each planted bug with the directed cases and up to `seeds` seeds. Returns a table, and whether all were caught.
+/// Looks for each planted bug with the directed cases and up to `seeds` seeds. Returns a table, and
+/// whether all were caught.
 #[must_use]
 pub fn hunt_churn(seeds: u64) -> (String, bool) {
     let mut table = String::from("| bug | what is wrong | caught by | after |\n| --- | --- | --- | ---: |\n");

@@ -64,7 +64,8 @@ pub fn sweep_orchestrator(seeds: Range<u64>, jobs: usize, left_out: &[Disruption
     (format!("{text}{excuses}{verdict}: {count} seeds, {failed} failed"), fine)
 }
 
-/// Returns the timeline of one seed, with the steps that its failure needs, and whether all promises held.
+/// Returns the timeline of one seed, with the steps that its failure needs, and whether all
+/// promises held.
 #[must_use]
 pub fn replay_orchestrator(seed: u64, left_out: &[Disruption]) -> (String, bool) {
     let mut case = OrchestratorCase::draw(seed, left_out);

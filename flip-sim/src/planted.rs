@@ -84,8 +84,8 @@ fn catch(bug: Bug, seeds: u64, directed: &[Entry]) -> Option<(String, How)> {
         |protocol| directed.iter().find_map(|entry| try_case(protocol, &entry.name, &entry.case));
     let try_admin = |seed| Some((fails_by_admin(bug, seed)?, How::Admin(seed)));
 
-    // The cheapest searches come first. Some bugs are in code that only another protocol than the default
-    // runs, or only an admin's commands.
+    // The cheapest searches come first. Some bugs are in code that only another protocol than the
+    // default runs, or only an admin's commands.
     let protocols = || SimProtocol::ALL.into_iter();
     let (soon, some_admins) = (seeds.min(50), ADMINS / 4);
     (1..=soon)
@@ -108,8 +108,8 @@ fn fails_by(bug: Bug, protocol: SimProtocol, case: &SimCase) -> Option<String> {
     failure.filter(|_| Failure::of(protocol, case).is_none()).map(|failure| failure.promise)
 }
 
-/// Returns the promise that is broken with the bug where an admin mends the cluster of this seed, if
-/// none is broken without.
+/// Returns the promise that is broken with the bug where an admin mends the cluster of this seed,
+/// if none is broken without.
 fn fails_by_admin(bug: Bug, seed: u64) -> Option<String> {
     let broken = || {
         admin::attempt(&AdminCase::draw(seed))

@@ -1,5 +1,5 @@
-//! Whether a server is fit to hold an item (a floating IP or another resource that fails over), by
-//! the item's health checks and its network link there. Placement avoids unfit servers.
+//! Whether a server is fit to hold an item, by the item's health checks and its network link there.
+//! Placement avoids unfit servers.
 
 /// The state of an item's health checks and its link on one server, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -110,8 +110,7 @@ impl fmt::Debug for ItemId {
 pub struct Peer {
     /// The server.
     pub id: ShortId,
-    /// The generation (like an incarnation in SWIM). It grows at every start of the daemon. Zero
-    /// means "never seen alive".
+    /// The generation. Zero means "never seen alive".
     pub generation: u64,
 }
 

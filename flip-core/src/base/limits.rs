@@ -1,13 +1,10 @@
 //! All limits and fixed times of the core, by subject. A limit that is reached causes an event or a
 //! counted refusal, never silence.
-//!
-//! An *item* is a resource that fails over, such as a floating IP, and a *system* is a list of
-//! items. Each section defines its other terms.
 
 use std::time::Duration;
 
-// Datagrams, sessions and keys. A *session* is one run of a sender, which a receiver accepts after
-// a challenge and its response. The *ring* has the keys that the cluster accepts.
+// Datagrams, sessions and keys. A receiver accepts a session after a challenge and its response.
+// The *ring* has the keys that the cluster accepts.
 
 /// Largest datagram that is sent or accepted, in bytes. It fits every path with an MTU of 1280 or
 /// more.
@@ -77,9 +74,7 @@ pub const MAX_CONCURRENT_LOOKUPS: usize = 8;
 /// Maximum interval between two lookups of the host name of a server that does not answer.
 pub const MAX_LOOKUP_BACKOFF: Duration = Duration::from_secs(60);
 
-// Failure detection. A *case* is the suspicion of one server, during which it is pinged. A
-// *verdict* is the agreement of a quorum that it is down. A *stall* is a pause of this node's own
-// event loop. The *witness* is an outside address that shows whether this node has a network.
+// Failure detection.
 
 /// Minimum interval between two pings to the witness while no other server is in contact.
 pub const MIN_WITNESS_PING_INTERVAL: Duration = Duration::from_millis(100);
@@ -113,8 +108,7 @@ pub const HIGH_LOSS_THRESHOLD: f64 = 0.1;
 /// Time for which a gracefully stopped server counts as planned maintenance.
 pub const PLANNED_STOP_PERIOD: Duration = Duration::from_secs(15 * 60);
 
-// Voters, leases and joining. A *lease* is the permission of a majority of the voters to hold an
-// item for a limited time. A *seed* is an address at which a server looks for its cluster.
+// Voters, leases and joining.
 
 /// Number of voters in a cluster of more than [`MAX_ALL_VOTING_SERVERS`] servers: those with the
 /// lowest rendezvous hashes.
@@ -148,9 +142,7 @@ pub const MAX_KERNEL_EXPIRY_DELAY: Duration = Duration::from_millis(1250);
 /// Interval between two beacons of a member to a seed that is not up.
 pub(crate) const SEED_BEACON_INTERVAL: Duration = Duration::from_millis(250);
 
-// Gossip. A member's *facts* are its report of the items that it holds or is unfit for. *Script
-// facts* are values that scripts publish. *Flags* mark drained servers and items whose release is
-// not confirmed.
+// Gossip.
 
 /// Items in one datagram with facts. A longer list is sent by TCP.
 pub const FACTS_PER_DATAGRAM: usize = 64;
@@ -209,8 +201,7 @@ pub const MAX_ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// items that belong there.
 pub const CHECK_WARM_UP_PERIOD: Duration = Duration::from_secs(1);
 
-// Items and their *hooks*, the calls that bring an item up or take it down. A *turn* is one pass of
-// the event loop.
+// Items and their hooks.
 
 /// Quiet time after which an item's drift count (changes by other programs) is reset.
 pub const DRIFT_WINDOW: Duration = Duration::from_secs(60);
@@ -243,8 +234,7 @@ pub const MAX_HOOK_BACKOFF: Duration = Duration::from_secs(60);
 /// Time for which an item stays `Failing` before this node may get it again.
 pub const FAILING_COOL_DOWN_PERIOD: Duration = Duration::from_secs(30);
 
-// Changes of the config. The *catalog* is the config as the cluster stores and replicates it: a
-// file and all later edits. An *adoption* is the switch of a node to a new config.
+// Changes of the config. An *adoption* is the switch of a node to a new config.
 
 /// Time, or a multiple of it, for which servers with different configs wait before they settle
 /// which of them keeps an item.

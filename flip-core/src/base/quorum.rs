@@ -1,5 +1,4 @@
-//! Quorum arithmetic. A *voter* is a server whose *ballot*, its vote that another server is down,
-//! counts. A *verdict* is a quorum of ballots. This file also chooses the default voters.
+//! Quorum arithmetic, and the choice of the default voters.
 
 use crate::base::id::ShortId;
 use crate::base::limits;

@@ -1,6 +1,5 @@
-//! The voter set: the servers that grant leases and choose the next set. A *lease* is a majority's
-//! permission for one server to hold a resource for a limited time. V1, V3 and so on are the rules
-//! in [`crate::rules::voters`].
+//! The voter set: the servers that grant leases and choose the next set. V1, V3 and so on are the
+//! rules in [`crate::rules::voters`].
 //!
 //! A voter is a server's name together with its disk. A server that has lost its disk has forgotten
 //! the leases that it granted, so it does not count until a later set names its new disk (V3).

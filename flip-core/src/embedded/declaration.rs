@@ -1,6 +1,5 @@
-//! Turns a program's request for a *system* into edits of the cluster's replicated config. A system
-//! is a named set of items, such as shards, that the *members* (the processes that embed
-//! flip-cluster) share out. The entry is `Declaration::edits`, which writes up to three things:
+//! Turns a program's request for a system into edits of the catalog. The entry is
+//! `Declaration::edits`, which writes up to three things:
 //!
 //! 1. The system.
 //! 2. Its items.

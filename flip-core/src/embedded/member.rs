@@ -1,6 +1,5 @@
-//! The config with which a *member* starts: a process that embeds the library flip-cluster. A
-//! member has no config file, so its settings are turned into the text of one, and that text is
-//! loaded as usual. The *seeds* are the addresses at which a member looks for its cluster.
+//! The config with which a member of the library flip-cluster starts. A member has no config file,
+//! so its settings are turned into the text of one, and that text is loaded as usual.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Keeps members of the library that start at once from all writing the same large *system* (a
-//! named set of items, such as shards) into the cluster's config. Each member declares the same
-//! system, and each change of the config costs every member a pass through all items. So if
-//! `Declaration::needs_turns` is true, the writes come in this order:
+//! Keeps members of the library that start at once from all writing the same large system into the
+//! cluster's config. Each member declares the same system, and each change of the config costs
+//! every member a pass through all items. So if `Declaration::needs_turns` is true, the writes come
+//! in this order:
 //!
 //! 1. The first member writes the system, without items. The others wait (`system_delay`).
 //! 2. Each member adds the system to its own entry in the list of servers.
@@ -109,7 +109,8 @@ mod tests {
 
     const STEP: Duration = Duration::from_millis(100);
 
-    /// Returns for how many steps a member waits for 4,000 items. `config_at` gets the number of the step.
+    /// Returns for how many steps a member waits for 4,000 items. `config_at` gets the number of
+    /// the step.
     fn steps_waited(config_at: impl Fn(u32) -> Config, is_up: impl Fn(&str) -> bool) -> u32 {
         let items = vec![String::new(); 4000];
         let declaration =

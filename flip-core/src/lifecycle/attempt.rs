@@ -1,5 +1,5 @@
-//! One attempt to get the catalog (the cluster's config) from one member. `join`, `bootstrap` and
-//! `blocked` run such attempts, and decide whom to ask next.
+//! One attempt to get the catalog from one member. `join`, `bootstrap` and `blocked` run such
+//! attempts, and decide whom to ask next.
 //!
 //! `Joiner` has the protocol: `question` gives the next request, and `answer` reads the response.
 //! This file sends each request over TCP, pauses when the member says "wait", and turns the outcome

@@ -2,8 +2,8 @@
 //! address. Until an operator has repaired that, the server does two things in a loop:
 //!
 //! - It checks whether the host has got one of its addresses.
-//! - It fetches the catalog (the cluster's config) from one member after the other, because the
-//!   operator may add the server again or correct its address there.
+//! - It fetches the catalog from one member after the other, because the operator may add the
+//!   server again or correct its address there.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -152,10 +152,9 @@ impl Blocked {
 
 /// Merges a member's catalog with the stored one.
 ///
-/// A catalog's *floor* is the stamp up to which it has purged the tombstones of removed entries.
-/// The catalog with the higher floor is the base, so that the other one cannot bring such an entry
-/// back. No other entry is dropped, because this server may be part of the majority that
-/// acknowledged it.
+/// The catalog with the higher floor is the base, so that the other one cannot bring back an entry
+/// whose tombstone was purged. No other entry is dropped, because this server may be part of the
+/// majority that acknowledged it.
 pub(super) fn merge_catalogs(stored: &Catalog, fetched: &Catalog) -> Catalog {
     let (base, other) = if fetched.floor() > stored.floor() { (fetched, stored) } else { (stored, fetched) };
     let file = if fetched.file().rank() > stored.file().rank() { fetched.file() } else { stored.file() };

@@ -1,7 +1,6 @@
 //! Runs the rounds of a [`Bootstrap`], until this server has joined a cluster or is one of the
-//! *founders* (initial voters) of a new one. The *seeds*, the servers that its file says to ask,
-//! choose the founders by Paxos. `Bootstrap` has those rules, and this file adds lookups and
-//! timing.
+//! founders of a new one. The seeds choose the founders by Paxos. `Bootstrap` has those rules, and
+//! this file adds lookups and timing.
 //!
 //! 1. `Resolving`: look up the addresses of the seeds.
 //! 2. `Querying`: send each seed a request, and collect all answers. This repeats for each phase of
@@ -96,8 +95,8 @@ impl BootstrapRounds {
     /// has voted for and is a founder of. Only the first founder starts by itself: the others learn
     /// of the choice by joining it.
     ///
-    /// DNS that was late for this server may be late for the members of an existing cluster too. The
-    /// node then needs its whole quarantine to find them, so this returns none.
+    /// DNS that was late for this server may be late for the members of an existing cluster too.
+    /// The node then needs its whole quarantine to find them, so this returns none.
     pub(super) fn founder_since(&self, catalog: &Catalog) -> Option<Time> {
         self.bound_at.filter(|_| !self.is_dns_late && self.bootstrap.is_founder_of(catalog))
     }
@@ -116,8 +115,7 @@ impl BootstrapRounds {
         [state, self.deadline].into_iter().flatten().min()
     }
 
-    /// Handles one input. Returns the catalog (the cluster's config) or an error once the rounds
-    /// have ended.
+    /// Handles one input. Returns the catalog or an error once the rounds have ended.
     pub(super) fn handle(&mut self, cx: &mut Context, input: LifecycleInput) -> Option<JoinResult> {
         self.bound_at.get_or_insert(cx.now);
         if self.deadline.is_some_and(|deadline| deadline <= cx.now) {

@@ -1,9 +1,7 @@
 //! The interface between a [`Lifecycle`](super::Lifecycle) and its driver.
 //!
-//! The *driver* is the code that does the I/O: the daemon, the library or the simulator. *Seeds*
-//! are the addresses at which a server looks for its cluster, the *catalog* is the cluster's
-//! replicated config, and the *founders* are the initial voters of a new cluster. An input answers
-//! the output with the same `id`.
+//! The driver is the daemon, the library or the simulator. An input answers the output with the
+//! same `id`.
 
 use std::collections::VecDeque;
 use std::fmt;

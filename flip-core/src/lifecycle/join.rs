@@ -1,9 +1,9 @@
 //! Joins an existing cluster: asks one member after the other to admit this server and to send the
-//! *catalog*, the cluster's config. A server that is listed already only fetches the catalog.
+//! catalog. A server that is listed already only fetches the catalog.
 //!
-//! A *round* asks each *seed* (an address from the server's file), then each other known member,
-//! with a pause after each failure. The seeds are resolved again for each round, because their
-//! addresses may have changed. The rounds end with a catalog, a final refusal, or the deadline.
+//! A *round* asks each seed, then each other known member, with a pause after each failure. The
+//! seeds are resolved again for each round, because their addresses may have changed. The rounds
+//! end with a catalog, a final refusal, or the deadline.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

@@ -1,7 +1,6 @@
-//! Listens for an existing cluster before this server bootstraps a new one. The *seeds*, the
-//! servers that may bootstrap, may all have lost their state while the other members go on. Those
-//! members send a *beacon* to each seed that is not up, so `bootstrap` waits until no beacon has
-//! come for a while.
+//! Listens for an existing cluster before this server bootstraps a new one. The seeds may all have
+//! lost their state while the other members go on. Those members send a *beacon* to each seed that
+//! is not up, so `bootstrap` waits until no beacon has come for a while.
 //!
 //! ```text
 //!  any datagram ─► ask its sender to admit this server ─┬─► admitted: no bootstrap

@@ -1,9 +1,8 @@
 //! Takes a server from its config file and its disk to the start of its node, as a state machine
 //! without I/O. The daemon, the library and the simulator all start their nodes this way.
 //!
-//! A node needs a *catalog*, the cluster's replicated config. Either the file lists the servers
-//! itself, or it is a *file for joining*, which has only this server's entry and the *seeds*:
-//! addresses at which to look for the cluster.
+//! A node needs a catalog. Either the file lists the servers itself, or it is a *file for joining*,
+//! which has only this server's entry and the seeds.
 //!
 //! 1. `decide` checks whether the server has to get a catalog from others
 //!    (`Server::needs_catalog`).

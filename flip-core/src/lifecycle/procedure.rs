@@ -1,6 +1,5 @@
-//! Gets a catalog (the cluster's config), by joining a cluster or by bootstrapping one. `Rounds`
-//! gives `Lifecycle` one interface for both ways, and `JoinProcedure` offers them to callers that
-//! start no node.
+//! Gets a catalog, by joining a cluster or by bootstrapping one. `Rounds` gives `Lifecycle` one
+//! interface for both ways, and `JoinProcedure` offers them to callers that start no node.
 
 use super::bootstrap::BootstrapRounds;
 use super::interface::{Context, LifecycleInput, LifecycleOutput};

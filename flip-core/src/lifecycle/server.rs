@@ -2,10 +2,9 @@
 //! these alone. `Lifecycle` asks `needs_catalog` and `blocker`. The driver then calls `startup` and
 //! `node_setup` to build the node.
 //!
-//! The *catalog* is the cluster's replicated config, of which the disk has a copy. A *file for
-//! joining* does not list the servers. It has only this server's entry and the *seeds*, the
-//! addresses at which to look for the cluster. A server is *forgotten* if `forget_after` has
-//! removed it for being away too long.
+//! The disk has a copy of the catalog. A *file for joining* does not list the servers. It has only
+//! this server's entry and the seeds. A server is *forgotten* if `forget_after` has removed it for
+//! being away too long.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -286,7 +285,8 @@ impl Server {
             seed: entropy,
             generation,
             wall_clock_ms,
-            // A disk that names a lease is that of an earlier voter, for which rule R4 holds in full.
+            // A disk that names a lease is that of an earlier voter, for which rule R4 holds in
+            // full.
             founder_since: self.founder_since.filter(|_| longest_lease.is_none()),
             protocol: Protocol::Agreement { catalog: startup.catalog, local, voter_state },
             keys,

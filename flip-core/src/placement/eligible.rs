@@ -1,9 +1,8 @@
-//! The rules for which servers may hold an item (a resource that fails over, such as a floating
-//! IP). Placement uses them, and so do [`crate::placement::plan`], which predicts it, and
-//! [`crate::report::why`], which explains it. `SystemRules` is the entry.
+//! The rules for which servers may hold an item. Placement uses them, and so do
+//! [`crate::placement::plan`], which predicts it, and [`crate::report::why`], which explains it.
+//! `SystemRules` is the entry.
 //!
-//! A server is *ready* if it is not down, drained (kept empty by an operator), inactive or leaving.
-//! It is in its *hold-down* for a while after its start or recovery. For each item, the first of
+//! A server is *ready* if it is not down, drained, inactive or leaving. For each item, the first of
 //! these groups that has a server is eligible:
 //!
 //! 1. Ready servers past their hold-down, on which the item's checks, link and hooks work.
@@ -11,8 +10,8 @@
 //! 3. Drained servers on which the item works, if the config allows them as a last resort.
 //! 4. Servers on which the item does not work, in the cases of `ItemEligibility::fallback`.
 //!
-//! A *system* is a group of items. A *sharded* system puts each item on one server, preferably the
-//! item's *home*. A *replicated* system puts each item on all eligible servers.
+//! A *sharded* system puts each item on one server, preferably the item's home. A *replicated*
+//! system puts each item on all eligible servers.
 //!
 //! A set of servers is a `Vec<bool>` with an entry for each server of the config.
 

@@ -1,10 +1,8 @@
-//! Gives each item (a resource that fails over, such as a floating IP) its *home*: the server that
-//! holds it while all servers are up. Homes follow from the config alone, so all servers compute
-//! the same. The entry is `homes`.
+//! Gives each item its *home*: the server that holds it while all servers are up. Homes follow from
+//! the config alone, so all servers compute the same. The entry is `homes`.
 //!
-//! A *system* is a list of items. The *catalog* is the config as the running cluster stores it,
-//! and may have remembered a home for an item. A *retired* item was removed from the config, but
-//! is not released yet. Servers and items are given by their positions in the config.
+//! The catalog may have remembered a home for an item. Servers and items are given by their
+//! positions in the config.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,7 +11,7 @@ use super::anti_affinity::AntiAffinity;
 use super::members;
 use crate::config::{Config, Item, SystemKind};
 
-/// Returns the home of each item of `system`: the server to which it belongs while all are up.
+/// Returns the home of each item of `system`.
 ///
 /// 1. An item is at home on the server that it prefers, or else on the one that the catalog names.
 /// 2. Each other item with constraints gets the allowed server with the fewest items so far.

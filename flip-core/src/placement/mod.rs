@@ -4,12 +4,11 @@
 //! It needs no messages: two nodes with the same config and the same live members compute the same
 //! holders. The present holder only decides whether an item stays there ([`place_sticky`]).
 //!
-//! An *item* is a resource that fails over, such as a floating IP, and a *system* is a list of
-//! items. The items of a *sharded* system have one holder each, which `place` finds in three steps:
+//! The items of a *sharded* system have one holder each, which `place` finds in three steps:
 //!
-//! 1. `homes` gives each item a *home*, from the config alone: its server while all are up.
-//! 2. Each item goes to its first eligible preferred server: its *stay* (where the catalog says
-//!    that it remains after a failover), its home, or a further server that it names.
+//! 1. `homes` gives each item a home, from the config alone.
+//! 2. Each item goes to its first eligible preferred server: its stay in the catalog, its home, or
+//!    a further server that it names.
 //! 3. The remaining items, the *orphans*, go to the eligible servers with the fewest items.
 //!
 //! An item of a *replicated* system is on every eligible server. `eligible` decides which servers

@@ -1,5 +1,5 @@
-//! Plans: which items (resources that fail over, such as floating IPs) would move if some events
-//! happened, such as the death of a server. `flip plan` shows the result.
+//! Plans: which items would move if some events happened, such as the death of a server.
+//! `flip plan` shows the result.
 //!
 //! [`plan`] applies the events to a copy of a node's present knowledge ([`ClusterState`]), places
 //! all items before and after by the rules that nodes themselves follow, and lists the differences.

@@ -7,8 +7,8 @@
 //! gives it, which does not depend on who holds what. So nodes that learn of a move at different
 //! times never send one item to two new servers.
 //!
-//! An item's *home* is its server while all are up, and an *orphan* is an item that neither its
-//! home nor another preferred server may hold. Only orphans are sticky. The steps are:
+//! An *orphan* is an item that neither its home nor another preferred server may hold. Only orphans
+//! are sticky. The steps are:
 //!
 //! 1. Compute the plain placement, which gives each orphan a *target*.
 //! 2. Leave each orphan without constraints with its present holder instead, if that is eligible.

@@ -1,9 +1,6 @@
 //! Numbers for metrics, about things that only the node itself sees: the messages inside encrypted
 //! datagrams, round-trip times, and leases. The `Counters` only grow, whereas `QueueDepths` and
 //! `VoterCount` are snapshots.
-//!
-//! A *lease* is the permission to hold an item for a limited time. The holder of an item, or a
-//! server that wants it, sends a *claim* to the voters, and each voter grants or refuses the claim.
 
 use std::time::Duration;
 
@@ -147,8 +144,8 @@ pub struct VoterCount {
     pub all: usize,
     /// Those that answer.
     pub up: usize,
-    /// True if a majority of the voters answers. A voter counts only if it still has the disk (its
-    /// state directory) with which it became a voter.
+    /// True if a majority of the voters answers. A voter counts only if it still has the disk with
+    /// which it became a voter.
     pub has_quorum: bool,
     /// True if no majority answers, although this member has had the time to hear it.
     pub is_isolated: bool,

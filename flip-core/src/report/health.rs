@@ -1,11 +1,9 @@
 //! Judges the health of a whole cluster from a `Status`, one node's view of it. `Status::problems`
 //! lists what is wrong, and the cluster is healthy if that list is empty.
 //!
-//! - *Placement* is the function that says which servers should hold an item (`wanted`). The
-//!   `holders` are the servers that report a state for the item.
-//! - A *standby* is a server that could take an item over. An item without one is *exposed*.
-//! - *Hold-down* is the time after a server's return during which it gets no items.
-//! - A server is *drained* while an operator keeps items away from it.
+//! - `wanted` are the servers that should hold an item according to placement. The `holders` are
+//!   the servers that report a state for the item.
+//! - An item without a standby is *exposed*.
 //! - An item is `silent_on` a server that held it last and does not answer, and `unclean_on` one
 //!   that failed to release it.
 //! - A member's `troubles` are the problems that its daemon has published about its host.

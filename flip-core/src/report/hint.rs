@@ -30,8 +30,7 @@ pub struct OperatorHint {
     pub cost: Option<String>,
     /// The time after which the problem resolves itself; none if it does not.
     pub ends: Option<Duration>,
-    /// True if the commands are not for this cluster, but for its *federation*: a group of clusters
-    /// that fail items over between each other.
+    /// True if the commands are not for this cluster, but for its federation.
     pub global: bool,
 }
 

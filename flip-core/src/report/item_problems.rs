@@ -1,5 +1,5 @@
-//! Describes the problems that one item (a resource that fails over, such as a floating IP) has on
-//! the *answering node*: the server whose status contains this `ItemStatus`.
+//! Describes the problems that one item has on the *answering node*: the server whose status
+//! contains this `ItemStatus`.
 
 use crate::base::event::ItemState;
 use crate::report::status::{CheckHealth, CheckStatus, ItemStatus};

@@ -1,7 +1,7 @@
 //! Grades a cluster's `Status` as monitoring systems do: ok, warning or critical.
 //!
-//! A *standby* is a server that could take an item over if its holder died. `Status::exposed` lists
-//! the items without one, and is `None` if that is unknown, as without a quorum.
+//! `Status::exposed` lists the items without a standby, and is `None` if that is unknown, as
+//! without a quorum.
 
 use crate::base::event::ItemState;
 use crate::report::status::{ExposureCause, HealthLevel, ItemStatus, Status};

@@ -1,4 +1,4 @@
-//! Translates the state of an item (a floating IP) into the four states of LINK
+//! Translates the state of an item into the four states of LINK
 //! (<https://github.com/Scalingo/link>), another failover tool. The status has both, for users who
 //! come from LINK.
 //!

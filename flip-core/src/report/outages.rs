@@ -21,8 +21,7 @@
 //! Real outages rely on kernel state and on responses to pings (*probes*), never on flip's item
 //! states. A missing response does not count while the probing server has no quorum.
 //!
-//! In a *trial*, another failover tool manages the addresses, and flip only works out what it would
-//! do. Then the same rules also show which outages there would have been with flip.
+//! In a trial, the same rules also show which outages there would have been with flip.
 //!
 //! The time of a server's death is known to within a `gossip_interval`. If only the daemon has
 //! died, its host keeps the addresses for a while, so the time until the takeover counts as

@@ -1,18 +1,8 @@
 //! The answer to `flip status`: one node's view of the cluster, as plain serialisable data.
 //!
 //! The node fills in a `Status`, and the daemon adds what it knows about its host. The doc comments
-//! below are also the descriptions in the schema of the HTTP API. They use these terms:
-//!
-//! - An *item* is a resource that fails over, such as a floating IP, and a *system* is a list of
-//!   items. *Placement* computes which server should hold each item.
-//! - A *case* is the open question whether a silent server is alive. A *ballot* is a voter's vote
-//!   that it is down, and a quorum of ballots is a *verdict*.
-//! - A *generation* is the number of one run of a server's daemon.
-//! - *Hold-down* is the time after a recovery during which a server gets no items.
-//! - A *standby* is a server that could take an item over.
-//! - The *catalog* is the cluster's stored config: a file and all later edits.
-//! - A *federation* is a group of clusters (*sites*) that fail items over between each other.
-//! - *LINK* is another failover tool, whose item states are reported for users who come from it.
+//! below are also the descriptions in the schema of the HTTP API. *LINK* is another failover tool,
+//! whose item states are reported for users who come from it.
 
 use serde::{Deserialize, Serialize};
 

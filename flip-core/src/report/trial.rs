@@ -1,9 +1,9 @@
 //! The preconditions and catalog edits of `flip trial end` and `flip trial begin`, computed from a
 //! status.
 //!
-//! In a trial, another failover tool (such as keepalived) manages the addresses, and flip only
-//! reports what it would do. The switchover passes through `"both"`, in which both tools have each
-//! address on the same server. The `against_*` methods return the reasons not to switch.
+//! The switchover from the other failover tool (such as keepalived) passes through `"both"`, in
+//! which both tools have each address on the same server. The `against_*` methods return the
+//! reasons not to switch.
 //!
 //! ```text
 //!                     flip trial end                 the other tool is stopped

@@ -3,12 +3,6 @@
 //! This is one node's view, step by step: the item's home, each server as a place for it, the
 //! choice of placement, the reasons for a delay, and the last moves.
 //!
-//! An *item* is a resource that fails over, such as a floating IP. *Placement* computes which
-//! server should hold it, and its *home* is that server when all is well. After a failover, an item
-//! may *stay* on another server instead of returning home (*failback*). A *case* is the open
-//! question whether a silent server is alive, and a *ballot* is a vote that it is down. A *lease*
-//! is a majority's permission to hold an item for a limited time.
-//!
 //! This file has only the types; `node::explain` fills them in.
 
 use serde::{Deserialize, Serialize};

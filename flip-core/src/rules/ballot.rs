@@ -2,8 +2,8 @@
 //! subject) is up or down. A quorum of recent `Down` ballots about one generation of the subject is
 //! a verdict.
 //!
-//! A *generation* is the number of one run of a server's daemon. `node::membership` records the
-//! ballots that it casts and receives here, and counts those that `standing` returns.
+//! `node::membership` records the ballots that it casts and receives here, and counts those that
+//! `standing` returns.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,10 +2,10 @@
 //! the items that it holds and the items whose health checks fail there. `node::gossip` fills this
 //! store, and placement reads it.
 //!
-//! A member's facts are versioned by its *generation* (the number of the daemon's run) and a
-//! sequence number. A newer version replaces the older one as a whole, or follows from it by
-//! a *delta*, which lists only the items whose states have changed. *Standby* is the state of an
-//! item that is not on that member, and is normally left out.
+//! A member's facts are versioned by its generation and a sequence number. A newer version replaces
+//! the older one as a whole, or follows from it by a *delta*, which lists only the items whose
+//! states have changed. *Standby* is the state of an item that is not on that member, and is
+//! normally left out.
 
 mod state_byte;
 

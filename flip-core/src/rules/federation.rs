@@ -1,9 +1,8 @@
 //! The rules by which a site joins or leaves a federation. The daemon's `federation` module does
 //! the I/O.
 //!
-//! A *site* is a cluster of flip. A *federation* is a cluster as well, whose servers are sites.
-//! A *global item* is held by one site of the federation at a time. Each site has a
-//! `SiteMembership`:
+//! A federation is itself a cluster, whose servers are sites. A global item is held by one site at
+//! a time. Each site has a `SiteMembership`:
 //!
 //! | state | transition | next state |
 //! | --- | --- | --- |
@@ -30,7 +29,7 @@ pub use self::addition::{ADDITION_TIMEOUT_MS, AdditionAction, SiteAddition};
 use crate::catalog::Edit;
 
 /// The state of one site. Times are in milliseconds since 1970, because the state outlives the site
-/// leader, the server that acts for the site in the federation.
+/// leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "kebab-case")]
 pub enum SiteMembership {

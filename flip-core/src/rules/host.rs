@@ -1,5 +1,5 @@
-//! Checks of a host's network configuration against the *items* (floating addresses, or groups of
-//! them) that it may hold. The config groups items into *systems*. The checks are pure functions.
+//! Checks of a host's network configuration against the items that it may hold. The checks are pure
+//! functions.
 //!
 //! A program reads the [`HostNetwork`] (`flip_systems::internal::host`) and shows the [`findings`],
 //! as `flip check`, the daemon's log and `flip status` do.

@@ -1,8 +1,8 @@
 //! The client side of joining: a server that is not in the cluster asks any member to admit it, and
-//! gets the catalog, the cluster's replicated config. After that it starts like every other server.
+//! gets the catalog. After that it starts like every other server.
 //!
-//! 1. The first request gets a *challenge*, which all later requests repeat to prove that they are
-//!    no replay.
+//! 1. The first request gets a challenge, which all later requests repeat to prove that they are no
+//!    replay.
 //! 2. The server asks to enter, and repeats that while the member answers `Wait`. After a refusal
 //!    it may begin another attempt.
 //! 3. Once admitted, it fetches the catalog page by page.
@@ -160,8 +160,6 @@ impl Joiner {
         for (key, record) in page.entries {
             self.catalog.merge_from_snapshot(key, record);
         }
-        // A removed entry leaves a record of its removal, which is purged later. Records are
-        // ordered by a counter, and the *floor* is the counter up to which removals are purged.
         // Only the first page's floor is adopted. An entry may be removed after its page was sent,
         // and a later floor could make this server miss that removal.
         if is_first_page {

@@ -3,10 +3,10 @@
 //! probes, and passes the answers back.
 //!
 //! A carrier only shows that the next switch is on. Behind it the VLAN may be missing, or a cloud
-//! may drop the packets of an address that it does not know. So this server periodically asks
-//! a *neighbour*, any other host on that network, for its MAC address. The probes that are sent
-//! together are a *round*. The items (floating addresses) that this server holds take turns as the
-//! source address, because clients use those addresses.
+//! may drop the packets of an address that it does not know. So this server periodically asks a
+//! *neighbour*, any other host on that network, for its MAC address. The probes that are sent
+//! together are a *round*. The items that this server holds take turns as the source address,
+//! because clients use those addresses.
 //!
 //! Silence alone proves nothing: all hosts may be off, or never answer, or the whole network may be
 //! down. So there are two findings, each with its own proof:

@@ -1,10 +1,10 @@
 //! Tracks the pings in flight, and estimates from them the packet loss and the round-trip time to
 //! each peer. `node::membership` reports each ping and each pong here.
 //!
-//! A case (the probing of a suspect member) must last long enough to tell a failure from random
-//! packet loss. With a round-trip loss of `p`, `m` pings in a row are lost with probability `p^m`.
-//! So a node estimates the loss to each peer from its own pings, and a case sends as many as bring
-//! that probability below one in a million.
+//! A case must last long enough to tell a failure from random packet loss. With a round-trip loss
+//! of `p`, `m` pings in a row are lost with probability `p^m`. So a node estimates the loss to each
+//! peer from its own pings, and a case sends as many as bring that probability below one in a
+//! million.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

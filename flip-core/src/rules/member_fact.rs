@@ -1,5 +1,4 @@
-//! The fact by which a *member*, a program that embeds flip as a library, announces itself. A
-//! *fact* is a named value that a server publishes to all others.
+//! The fact by which a *member*, a program that embeds flip as a library, announces itself.
 //!
 //! The value is the member's longest *warm-up*: the time that its handlers may take to prepare an
 //! item before they serve it. `node::replica::balancer` reads it to pace its moves.

@@ -1,6 +1,5 @@
 //! Decides which sd_notify(3) messages to send to the service manager. This is a pure state machine
-//! beside the node. The daemon calls `Supervisor::turn` once in each *turn* (iteration) of the
-//! event loop.
+//! beside the node. The daemon calls `Supervisor::turn` once in each turn of the event loop.
 //!
 //! | message | is sent |
 //! | --- | --- |

@@ -2,8 +2,8 @@
 //! `node::membership` feeds it datagrams and timeouts, and takes its outputs.
 //!
 //! foca disseminates updates and probes members, but never decides. For foca, one accuser is
-//! enough. In flip, a suspicion only opens a *case*, in which each voter pings the suspect itself,
-//! and it takes a quorum of them to declare a member down (a *verdict*). Three things ensure that:
+//! enough. In flip, a suspicion only opens a case, in which each voter pings the suspect itself,
+//! and it takes a quorum of them to declare a member down. Three things ensure that:
 //!
 //! - `Timer::ChangeSuspectToDown` never reaches foca. Instead, the failed probe behind it opens a
 //!   case. (foca 2.0.0 also fires this timer for a suspicion that was refuted in time. With
@@ -13,7 +13,7 @@
 //!   it is down.
 //! - A `Down` on which a quorum has agreed comes from the node, by [`Swim::declare_down`].
 //!
-//! A member's identity includes its *generation*, the number of its daemon's run.
+//! A member's identity includes its generation.
 
 mod runtime;
 

@@ -8,10 +8,9 @@
 //! Down, Left  ──► Up     a sign of life of a newer generation
 //! ```
 //!
-//! A *generation* is the number of one run of a server's daemon. A verdict and a leave message are
-//! irrevocable for their generation, so knowledge only grows, and all views converge by exchanging
-//! them. A server of which nothing is known yet counts as live: no other server takes its items
-//! before a quorum has agreed that it is not there.
+//! A verdict and a leave message are irrevocable for their generation, so knowledge only grows, and
+//! all views converge by exchanging them. A server of which nothing is known yet counts as live: no
+//! other server takes its items before a quorum has agreed that it is not there.
 
 use std::sync::OnceLock;
 
@@ -103,8 +102,8 @@ impl MembershipView {
         *digest = OnceLock::new();
     }
 
-    /// Translates the *short ids* (the 16-bit ids of servers on the wire) in the stored verdicts to
-    /// those of a new config, because this node may have to send these verdicts again.
+    /// Translates the short ids in the stored verdicts to those of a new config, because this node
+    /// may have to send these verdicts again.
     pub(crate) fn renumber(&mut self, to: &IndexMap) {
         for verdict in self.records.iter_mut().filter_map(|record| record.verdict.as_mut()) {
             for member in std::iter::once(&mut verdict.about).chain(&mut verdict.ballots) {

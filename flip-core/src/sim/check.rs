@@ -74,7 +74,8 @@ pub(super) struct InvariantChecker {
     /// Items that somebody deleted at a host whose daemon has not acted on it yet. Until then, the
     /// daemon says that it has them.
     pub(super) deleted: BTreeSet<(usize, usize)>,
-    /// When a daemon last acted on such an item. Its earlier reports may still be on their way then.
+    /// When a daemon last acted on such an item. Its earlier reports may still be on their way
+    /// then.
     deletion_noticed: BTreeMap<(usize, usize), Time>,
     /// When each item belonged last to a host that had it by itself.
     pub(super) left_to_hosts: BTreeMap<usize, Time>,

@@ -193,7 +193,8 @@ impl SimWorld {
         let node = self.hosts[host].node.as_ref();
         let is_taken = node.is_some_and(|node| node.parts.base.cx.server_at(second.addr).is_some());
         if is_taken && !knows_first && !std::mem::replace(&mut second.accepted, true) {
-            // Voters promise an item to a server, so it can take over and release the first one's leases.
+            // Voters promise an item to a server, so it can take over and release the first one's
+            // leases.
             let lease = max_requested_lease(&self.hosts[server].config);
             self.excuse(server, OBSERVATION_PERIOD + quarantine_duration(lease), "X8");
         }
@@ -277,7 +278,8 @@ impl SimWorld {
             NodeOutput::Store(StateWrite::Catalog { id, .. }) => {
                 self.feed_second(number, NodeInput::CatalogStored { id, result: Ok(()) });
             }
-            // It never starts again. Its streams and its witness do not matter, and it holds nothing to refresh.
+            // It never starts again. Its streams and its witness do not matter, and it holds
+            // nothing to refresh.
             NodeOutput::Stream { .. }
             | NodeOutput::Poll { .. }
             | NodeOutput::StreamReply { .. }
@@ -353,8 +355,8 @@ impl SimWorld {
 
     /// Returns from when a server must have been well and in reach, to be accepted from `since` on.
     ///
-    /// A second daemon that starts while the first one is away takes its place (A4 is broken). The first
-    /// one is then refused, until the second one has been silent for [`DUPLICATE_ID_WINDOW`].
+    /// A second daemon that starts while the first one is away takes its place (A4 is broken). The
+    /// first one is then refused, until the second one has been silent for [`DUPLICATE_ID_WINDOW`].
     pub(super) fn undisputed_since(&self, server: usize, mut since: Time) -> Time {
         for second in self.seconds_of(server).rev() {
             if second.was_heard(since - DUPLICATE_ID_WINDOW) {
@@ -364,9 +366,9 @@ impl SimWorld {
         since
     }
 
-    /// A4: the daemon of a host is refused only for one that is older. That is so if it was restarted
-    /// while a second one ran, or has been cut off since its start. If some server has accepted the second
-    /// one, the lower address stays (X8).
+    /// A4: the daemon of a host is refused only for one that is older. That is so if it was
+    /// restarted while a second one ran, or has been cut off since its start. If some server has
+    /// accepted the second one, the lower address stays (X8).
     pub(super) fn refuse_first(&mut self, index: usize, other: SocketAddr) {
         self.note(Some(index), || format!("is refused: {other} has its id"));
         let started = self.checker.runs_since(index).unwrap_or(self.now);

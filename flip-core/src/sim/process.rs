@@ -142,7 +142,8 @@ impl SimWorld {
         true
     }
 
-    /// Returns what the node of a server starts with. All files here list their servers, so none has to join.
+    /// Returns what the node of a server starts with. All files here list their servers, so none
+    /// has to join.
     pub(super) fn setup_with_catalog(
         &self,
         server: &Server,

@@ -158,8 +158,9 @@ impl SimWorld {
         }
     }
 
-    /// Returns whether one of these servers has started too recently to take a `keep` address. A server
-    /// that is gone may have had that address under a lease, by a config that the new one never saw (R13).
+    /// Returns whether one of these servers has started too recently to take a `keep` address. A
+    /// server that is gone may have had that address under a lease, by a config that the new one
+    /// never saw (R13).
     fn may_await_former_lease(&self, item: usize, hosts: &[usize]) -> bool {
         let thing = &self.things[item];
         let is_leased = |other: &WorldItem| other.policy == IsolationPolicy::Drop;

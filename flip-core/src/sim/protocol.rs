@@ -1,4 +1,5 @@
-//! The protocol that simulated daemons run. The one that ships is the default; the others are asked for by name.
+//! The protocol that simulated daemons run. The one that ships is the default; the others are asked
+//! for by name.
 
 use std::fmt;
 
@@ -27,8 +28,8 @@ impl SimProtocol {
         if faults.any(Self::needs_fixed_config) { Self::FixedConfig } else { self }
     }
 
-    /// Returns whether a fault hands whole configs to the nodes. With a catalog, a config changes by
-    /// [`Fault::Edits`] and [`Fault::File`] instead.
+    /// Returns whether a fault hands whole configs to the nodes. With a catalog, a config changes
+    /// by [`Fault::Edits`] and [`Fault::File`] instead.
     pub(super) const fn needs_fixed_config(fault: &Fault) -> bool {
         matches!(fault, Fault::Edit { .. } | Fault::Adopt { .. })
     }

@@ -55,7 +55,8 @@ pub(super) fn draw(case: &mut SimCase) {
     case.plan.names = case.plan.catalog.is_none() && case.plan.servers <= 9 && rng.random_bool(0.1);
 }
 
-/// Returns a config in which each host name has resolved. To what does not matter in a simulated network.
+/// Returns a config in which each host name has resolved. To what does not matter in a simulated
+/// network.
 pub(super) fn with_addresses(config: &Config) -> Config {
     let first_literal = config.servers.iter().find(|server| server.host.is_none());
     let is_v6 = first_literal.is_some_and(|server| server.addr.is_ipv6());

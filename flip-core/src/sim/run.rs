@@ -42,8 +42,8 @@ pub struct SimOutcome {
     pub simulated: Duration,
     /// Situations reached, one bit per name of `coverage::NAMES`. Always zero without the harness.
     pub marks: u128,
-    /// The exceptions and assumptions that have excused something, each with the longest overlap of a
-    /// `drop` item that it covered.
+    /// The exceptions and assumptions that have excused something, each with the longest overlap of
+    /// a `drop` item that it covered.
     pub excused: BTreeMap<&'static str, Duration>,
     /// The measurements of each item while the faults were on.
     pub tallies: Vec<ItemTally>,

@@ -29,8 +29,8 @@ const OBSERVATION_MS: u64 = 15_000;
 /// The largest cluster that is simulated with faults on single links.
 pub const MAX_LINK_FAULT_SERVERS: usize = 128;
 
-/// Runs a cluster of this file through one fault of this kind (a name of `FAMILIES`), and measures its
-/// items from the beginning of the fault to a while after its end. None if the kind is unknown.
+/// Runs a cluster of this file through one fault of this kind (a name of `FAMILIES`), and measures
+/// its items from the beginning of the fault to a while after its end. None if the kind is unknown.
 #[doc(hidden)]
 #[must_use]
 pub fn simulate_file(file: &ServerFile, kind: &str, seed: u64) -> Option<SimOutcome> {
@@ -50,7 +50,8 @@ pub fn simulate(config: &Config, kind: &str, seed: u64) -> Option<SimOutcome> {
     draw(config, kind, seed).map(|case| run_config(&case, config, config, false))
 }
 
-/// Returns a file whose servers keep their addresses and are never forgotten, as the hosts of this world.
+/// Returns a file whose servers keep their addresses and are never forgotten, as the hosts of this
+/// world.
 fn with_fixed_members(file: &ServerFile) -> ServerFile {
     let mut root: Map<String, Value> = serde_json::from_str(&file.layer.text).expect("a JSON object");
     root.remove("forget_after");
@@ -61,7 +62,8 @@ fn with_fixed_members(file: &ServerFile) -> ServerFile {
     ServerFile { config, layer, ..file.clone() }
 }
 
-/// Gives the site its global items. A catalog leaves those to the federation, which is not simulated.
+/// Gives the site its global items. A catalog leaves those to the federation, which is not
+/// simulated.
 fn make_items_local(root: &mut Map<String, Value>) {
     let Some(cluster) = root.get_mut("cluster").and_then(Value::as_object_mut) else { return };
     let spellings = cluster.iter_mut().filter(|(key, _)| ["system", "systems"].contains(&key.as_str()));

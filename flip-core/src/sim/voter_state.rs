@@ -11,8 +11,8 @@ use crate::wire::stored::StoredVoterState;
 impl SimWorld {
     /// Returns whether an item needs a lease that these hosts cannot grant among themselves.
     ///
-    /// A server that has lost its disk grants none until a change seats it (V3). That change needs a
-    /// majority with their disks too, or all names of the set (V8).
+    /// A server that has lost its disk grants none until a change seats it (V3). That change needs
+    /// a majority with their disks too, or all names of the set (V8).
     pub(super) fn lacks_granters(&self, item: usize, hosts: &[usize]) -> bool {
         let thing = &self.things[item];
         if thing.policy != IsolationPolicy::Drop || thing.kind == SystemKind::Replicate {

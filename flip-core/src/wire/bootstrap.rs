@@ -1,5 +1,5 @@
-//! The messages by which *seeds*, the servers that may bootstrap a new cluster, choose its
-//! *founders* (initial voters) by Paxos. `rules::join::bootstrap` has the rules.
+//! The messages by which the seeds choose the founders of a new cluster by Paxos.
+//! `rules::join::bootstrap` has the rules.
 //!
 //! They travel in the frames of [`super::join`], behind a prefix that decodes as neither a join
 //! request nor a response. So a running node closes the connection, whatever its release.

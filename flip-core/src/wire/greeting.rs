@@ -8,8 +8,7 @@
 //! A greeting may be a replay, so its receiver does no more than reply and greet the sender in
 //! return. A node acts only on a reply that repeats the nonce of its own greeting.
 //!
-//! A *voter set* is the numbered list of the servers that count for a cluster's quorum. The two
-//! sides compare their sets to find out whether they are in the same cluster.
+//! The two sides compare their voter sets to find out whether they are in the same cluster.
 
 use std::net::SocketAddr;
 
@@ -53,8 +52,7 @@ pub(crate) struct MemberSummary {
     pub(crate) has_majority: bool,
     /// True if its config names the sender of the greeting.
     pub(crate) knows_sender: bool,
-    /// The highest Lamport stamp in its catalog (the cluster's replicated config), which tells
-    /// whose catalog is newer.
+    /// The highest Lamport stamp in its catalog, which tells whose catalog is newer.
     pub(crate) catalog_count: u64,
     /// True if it has lost its quorum and takes the missing voters for gone, so that it agrees to
     /// bootstrap the cluster anew without them (`node::discovery::gate`).

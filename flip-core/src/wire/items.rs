@@ -20,8 +20,7 @@ pub(crate) enum ItemMessage {
     HandoverRequest(Vec<u64>),
 }
 
-/// The changes of a member's facts (its report of the items that it holds) from sequence number
-/// `seq - 1` to `seq`.
+/// The changes of a member's facts from sequence number `seq - 1` to `seq`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct FactsDelta {
     pub(crate) generation: u64,

@@ -63,8 +63,8 @@ pub enum JoinRequest {
         /// Its entry for `servers`, as JSON.
         entry: String,
     },
-    /// Get one page of the catalog, the cluster's config: the first page, or the one after this
-    /// position. The catalog is sorted by hash bucket, then by key.
+    /// Get one page of the catalog: the first page, or the one after this position. The catalog is
+    /// sorted by hash bucket, then by key.
     Page(Option<(u16, Option<crate::catalog::CatalogKey>)>),
     /// Find out whether the cluster still has a server, asked by that server itself.
     Known {

@@ -3,16 +3,8 @@
 //! their length, so that newer releases can add kinds. `message_kinds!` below lists kinds 1 to 37.
 //! `wire::voters` and `wire::items` define the later ones.
 //!
-//! The glossary in `docs/internals/protocol.md` has all terms. The most frequent are:
-//!
-//! - *short id*: 16 bits of a hash of a server's id
-//! - *generation*: a server's incarnation number, and *session*: the random number of its process
-//! - *ballot*: a voter's vote that a server is down, and *verdict*: a quorum of ballots
-//! - *facts*: a server's report of the items that it holds
-//! - *claim*: a request for leases. Its *epoch* is the session and a counter, and is never reused.
-//! - *catalog*: the cluster's replicated config
-//!
-//! Numbers such as R1 are the rules in `docs/internals/guarantees.md`.
+//! A claim's epoch is the session and a counter, and is never reused. Numbers such as R1 are the
+//! rules in `docs/internals/guarantees.md`.
 
 use std::net::SocketAddr;
 
@@ -176,8 +168,7 @@ impl Drop for NewRing {
 /// Reports that two daemons have the receiver's id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DuplicateNotice {
-    /// The receiver's session, a random number from its start. It proves that the sender has
-    /// received from this very process.
+    /// The receiver's session. It proves that the sender has received from this very process.
     pub session: u64,
     /// Time for which the sender has known the other daemon, in milliseconds; 0 if that daemon came
     /// after the receiver.

@@ -1,6 +1,5 @@
-//! Detects replayed packets. Each *session* (sending process) numbers its packets, and the receiver
-//! remembers which of the newest 1,024 counters it has seen, after RFC 4303 section 3.4.3. Older
-//! counters are refused.
+//! Detects replayed packets. Each session numbers its packets, and the receiver remembers which of
+//! the newest 1,024 counters it has seen, after RFC 4303 section 3.4.3. Older counters are refused.
 //!
 //! The caller asks `is_new` before it decrypts a packet, and calls `mark` only afterwards, so that
 //! a forged packet cannot move the window.

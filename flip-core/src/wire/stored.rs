@@ -1,9 +1,7 @@
 //! The formats of the state files: generation, key ring and flags. The driver reads and writes the
 //! files, so their content is untrusted.
 //!
-//! The *generation* is the server's incarnation number, the *key ring* holds the cluster's
-//! encryption keys, and *flags* say which servers are drained and which items could not be
-//! released.
+//! The *key ring* holds the cluster's encryption keys.
 
 use std::fmt;
 

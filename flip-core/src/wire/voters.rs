@@ -1,17 +1,11 @@
 //! The messages with which servers agree on the voter set, and a server's stored state in that
 //! agreement. Releases before feature version 4 skip both kinds of messages.
 //!
-//! The *voters* are the servers whose majority grants leases. `node::voters` sends and handles
-//! these messages, and `rules::voters` has the rules (V1 to V19).
+//! `node::voters` sends and handles these messages, and `rules::voters` has the rules (V1 to V19).
 //!
-//! Voter sets are numbered. The first set is chosen in a bootstrap, the *founding*, and the voters
-//! of set n choose set n+1 by Paxos. A voter is identified by its name and its *disk*, the random
-//! id of its state dir, so a server that has lost its state does not count as the same voter.
-//!
-//! A server asks for the leases of items with a *claim*. A voter that grants a lease makes a
-//! *promise* to grant it to nobody else for a time. A new set is *settled* when the promises under
-//! the former set are over. Each new holder of a lease also gets a *fencing token*, a number that
-//! is higher than those of all earlier holders.
+//! The first set is chosen in a bootstrap, and the voters of set n choose set n+1 by Paxos. A voter
+//! is identified by its name and its disk, so a server that has lost its state does not count as
+//! the same voter.
 
 use bincode::{Decode, Encode};
 
@@ -48,8 +42,7 @@ pub(crate) enum VoterMessage {
     Claim(SetId, DiskId, Option<u64>, Claim),
     /// A renewal under this set, for the voter with this disk.
     Renew(SetId, DiskId, RenewRequest),
-    /// Acknowledges entries of the catalog, the cluster's replicated config. It counts only for a
-    /// receiver that knows this set.
+    /// Acknowledges entries of the catalog. It counts only for a receiver that knows this set.
     Ack(SetId, EntriesAck),
     /// Follows the grant of a claim that proposes a token.
     TokenVote(TokenVote),
@@ -138,7 +131,7 @@ pub(crate) enum Instance {
     After(SetId),
 }
 
-/// The number of a proposal. `session`, the random id of the proposer's process, makes it unique.
+/// The number of a proposal. The proposer's `session` makes it unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(crate) struct ProposalNumber {
     pub(crate) round: u64,

@@ -3,7 +3,8 @@
 
 use flip_meter::{EventReport, Report, RestReport, Scenario};
 
-/// Takes steps, and returns the report of the last one. No step may lose a lease or give a shard two owners.
+/// Takes steps, and returns the report of the last one. No step may lose a lease or give a shard
+/// two owners.
 async fn take(scenario: &mut Scenario, steps: &str) -> Report {
     let mut last = None;
     for step in steps.split(' ') {
@@ -52,7 +53,8 @@ async fn members_that_start_at_once_get_each_shard_and_its_home_once() {
     let empty = event(&mut Scenario::new(1, 1), "join:24").await;
     let start = event(&mut Scenario::new(1_200, 1), "join:24").await;
 
-    // The catalog has an entry for the shard and one for its home. The rest is its claim and its facts.
+    // The catalog has an entry for the shard and one for its home. The rest is its claim and its
+    // facts.
     let bytes_per_shard = (start.cost.kb - empty.cost.kb) * 1e3 / 24.0 / 1_200.0;
     assert!(bytes_per_shard <= 160.0, "{bytes_per_shard}: {start:?}");
     assert_eq!(start.moved, start.minimum);

@@ -84,8 +84,8 @@ fn a_member_without_a_quorum_lets_no_new_server_in() {
     assert_unbroken(&world);
 }
 
-/// Takes the votes of both founders while the third voter, s3, is down without its disk. That one then
-/// gets a catalog that lists only itself, and is cut off before it hears of the voter set.
+/// Takes the votes of both founders while the third voter, s3, is down without its disk. That one
+/// then gets a catalog that lists only itself, and is cut off before it hears of the voter set.
 fn assert_no_second_founding(take_vote: impl Fn(&str) -> (Edit, Request)) {
     let mut world = ChurnWorld::new(&ChurnPlan { founders: 2, ..three_founders() }, true);
     world.begin();
@@ -279,7 +279,8 @@ fn the_founding_that_prevails_raises_its_number_above_the_other() {
     assert!(move_first_item(&mut world).0 >> 30 > other);
 }
 
-/// Otherwise the former holder leaves it to the plain placement, and the others to the former holder.
+/// Otherwise the former holder leaves it to the plain placement, and the others to the former
+/// holder.
 #[test]
 fn an_item_that_stayed_away_from_home_is_placed_anew_when_its_lease_ends() {
     let mut world = at_rest();

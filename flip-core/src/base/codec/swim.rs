@@ -1,8 +1,8 @@
 //! The codec for `foca`, the crate that implements the membership protocol SWIM. foca calls it to
 //! encode and decode each header and each update about a member.
 //!
-//! foca would mark a member as down on the word of one server, but flip requires a *verdict*: the
-//! agreement of a quorum. So this codec also filters what foca gets to see:
+//! foca would mark a member as down on the word of one server, but flip requires a verdict. So this
+//! codec also filters what foca gets to see:
 //!
 //! ```text
 //! received update     verdict on that member?     foca sees
@@ -13,7 +13,7 @@
 //! ```
 //!
 //! The node tells the codec of verdicts through the `VerdictGate`. A member is a server in one
-//! *generation*, a number that grows at each start of its daemon.
+//! generation.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

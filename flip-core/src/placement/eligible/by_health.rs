@@ -1,9 +1,7 @@
-//! Chooses the servers that may hold one item (a resource that fails over), by the item's health on
-//! each of them. `SystemRules` calls `ItemEligibility::fit`. The first of these groups that has a
-//! server is chosen:
+//! Chooses the servers that may hold one item, by the item's health on each of them. `SystemRules`
+//! calls `ItemEligibility::fit`. The first of these groups that has a server is chosen:
 //!
-//! 1. The servers on which the item works, and which are past their *hold-down*: the time after a
-//!    start or recovery in which a server should get no items.
+//! 1. The servers on which the item works, and which are past their hold-down.
 //! 2. The servers on which the item works, even in their hold-down.
 //! 3. A `fallback`, such as the unhealthy holder with `"when_all_fail": "keep"`.
 //!

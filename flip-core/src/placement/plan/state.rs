@@ -1,9 +1,8 @@
-//! The input of a plan: a copy of what one node knows about servers and items (resources that fail
-//! over). A plan changes this copy to simulate events, and evaluates the rules of placement on it
-//! through `HypotheticalCluster`.
+//! The input of a plan: a copy of what one node knows about servers and items. A plan changes this
+//! copy to simulate events, and evaluates the rules of placement on it through
+//! `HypotheticalCluster`.
 //!
-//! A server's *hold-down* is the time after its start or recovery in which it gets no items, and a
-//! *mature* server is past it. Servers are given by their positions in the config.
+//! A *mature* server is past its hold-down. Servers are given by their positions in the config.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,7 +5,7 @@
 //! that the config allows, working checks on that server, and a quorum without the holder.
 //!
 //! The item's policy `isolated` changes the need for a quorum. With `Take`, none is needed. With
-//! `Drop`, even the holder keeps the item only while a quorum renews its *lease*.
+//! `Drop`, even the holder keeps the item only while a quorum renews its lease.
 
 use std::collections::BTreeMap;
 

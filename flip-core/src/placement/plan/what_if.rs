@@ -1,8 +1,5 @@
 //! The hypothetical events that an operator can ask `flip plan` about. `apply_what_if` changes a
 //! copy of the config and of the cluster's state as if an event had happened.
-//!
-//! An *item* is a resource that fails over, and a *system* is a list of items. A *drained* server
-//! is kept empty by an operator.
 
 use serde::{Deserialize, Serialize};
 
@@ -59,8 +56,8 @@ pub(super) fn apply_what_if(
                 present.clear_reports_of(server);
                 let drained = present.servers[server].drained;
                 present.servers[server] = ServerCondition { drained, ..ServerCondition::WELL };
-                // A server that returns gets no items for a while (its hold-down), until the time
-                // in `mature`. The plan shows the final state, in which that time is over.
+                // A server that returns is in its hold-down until the time in `mature`. The plan
+                // shows the final state, in which that time is over.
                 state.mature[server] = state.now;
                 if drained {
                     notes.push(format!("{id} is drained until flip undrain {id}"));

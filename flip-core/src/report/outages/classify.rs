@@ -1,6 +1,6 @@
-//! The second step of an outage report: finds the intervals in which one floating IP (the *item*)
-//! was unreachable, or was on two hosts. The input is *evidence*: spans of time in which something
-//! was true for a server, such as "has the address" or "was declared down".
+//! The second step of an outage report: finds the intervals in which one item was unreachable, or
+//! was on two hosts. The input is *evidence*: spans of time in which something was true for a
+//! server, such as "has the address" or "was declared down".
 //!
 //! `ItemEvidence::intervals` is a sweep line. It visits the beginnings and ends of all spans in
 //! order. Between two of them the evidence is constant, and `classify` judges that *slice*:
@@ -14,9 +14,8 @@
 //!
 //! Adjacent slices of the same kind form one interval, and very short intervals are dropped.
 //!
-//! A server is *recording* while its daemon runs and logs what it sees. In a *trial*, another tool
-//! manages the addresses, and flip only records where it would hold them. Each slice is then judged
-//! in two *views*: what really happened, and what would have happened with flip. A server is
+//! A server is *recording* while its daemon runs and logs what it sees. In a trial, each slice is
+//! judged in two *views*: what really happened, and what would have happened with flip. A server is
 //! *trusted* while it has a quorum and is not declared down. All times are in milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};

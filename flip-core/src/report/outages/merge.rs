@@ -1,6 +1,6 @@
-//! The third step of an outage report: joins the intervals in which one item (a floating IP) had a
-//! problem into outages. A failover often has several such intervals, for example one without a
-//! holder and then one with two, and the operator sees them as one event.
+//! The third step of an outage report: joins the intervals in which one item had a problem into
+//! outages. A failover often has several such intervals, for example one without a holder and then
+//! one with two, and the operator sees them as one event.
 
 use super::classify::{OutageInterval, OutageKind, OutageView};
 use super::{Outage, OutageDurations};

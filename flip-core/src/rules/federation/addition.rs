@@ -1,5 +1,5 @@
-//! Adds a site (a cluster of flip) to a federation (a cluster of sites). The new site is
-//! the *candidate*, and the sites that belong to the federation are its *members*.
+//! Adds a site to a federation. The new site is the *candidate*, and the sites that belong to the
+//! federation are its *members*.
 //!
 //! `SiteAddition` does no I/O. The daemon calls `next`, carries out that action, and passes the
 //! result to `done`, until the action is `End`. The phases are:

@@ -1,8 +1,8 @@
-//! Bootstraps a new cluster from seeds (rule V9 in `rules::voters`). The *seeds* are the addresses
-//! in the key `join` of a config file. If none of them is in a cluster yet, they choose
-//! the *founders*, the first members, by single-decree Paxos. Each founder then starts with a
-//! catalog (the cluster's replicated config) that names all founders, as if it had a file with
-//! `servers`. Everybody else joins, and so does a founder that learns of the choice late.
+//! Bootstraps a new cluster from seeds (rule V9 in `rules::voters`). The seeds are the addresses in
+//! the key `join` of a config file. If none of them is in a cluster yet, they choose the founders
+//! by single-decree Paxos. Each founder then starts with a catalog that names all founders, as if
+//! it had a file with `servers`. Everybody else joins, and so does a founder that learns of the
+//! choice late.
 //!
 //! `lifecycle::bootstrap` runs rounds of these steps:
 //!

@@ -3,8 +3,8 @@
 //! member.
 //!
 //! This module does no I/O. The caller sends [`ProgramQuery::question`] and passes the response to
-//! [`ProgramQuery::answer`], until that has a result. The first response is a *challenge*, which
-//! the later requests repeat to prove that they are no replay.
+//! [`ProgramQuery::answer`], until that has a result. The first response is a challenge, which the
+//! later requests repeat to prove that they are no replay.
 
 use super::{InvalidResponse, JoinSession};
 use crate::config::ClusterKey;

@@ -1,6 +1,6 @@
-//! Decides whether the network drops the packets of one item (a floating address), as a cloud does
-//! with an address that it does not know. `LanWatch` keeps this state for each item whose ARP or
-//! NDP probes get no answer, although those from another address of this server do.
+//! Decides whether the network drops the packets of one item, as a cloud does with an address that
+//! it does not know. `LanWatch` keeps this state for each item whose ARP or NDP probes get no
+//! answer, although those from another address of this server do.
 //!
 //! 1. After 15 s of such rounds of probes, the item counts as *dropped*, unless another server
 //!    reaches it. A dropped item has to leave this server.

@@ -1,4 +1,4 @@
-//! The holder's side of leases. A node *claims* an item, and each voter answers with a *grant* or a
+//! The holder's side of leases. A node claims an item, and each voter answers with a *grant* or a
 //! refusal. The node may hold the item while a quorum of grants is valid. One renewal extends all
 //! grants of a voter, and identifies them by a digest. The rules R1 to R10 are in
 //! `docs/internals/guarantees.md`, and the rules V4 and V7 are in `rules::voters`.
@@ -14,8 +14,7 @@
 //!  c        7.0                                  11.0
 //! ```
 //!
-//! A claim is identified by its *epoch*: the random session of this process and a counter. In all
-//! methods, `at` is the position of an item, and `id` is the same item's name on the wire.
+//! In all methods, `at` is the position of an item, and `id` is the same item's name on the wire.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

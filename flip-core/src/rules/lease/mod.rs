@@ -14,8 +14,7 @@
 //! After Gray and Cheriton, "Leases" (1989), granted by a quorum instead of one server. A verdict
 //! says who should hold an item, a lease who may hold it: nothing here knows which servers are up.
 //!
-//! An *epoch* identifies one claim, and a *digest* is a checksum of all claims that one voter has
-//! granted. A *verdict* is a quorum's finding that a server is down. This file has the lengths and
+//! A *digest* is a checksum of all claims that one voter has granted. This file has the lengths and
 //! margins, and the lifetimes that make the kernel remove an address before its lease ends.
 //! `holder` and `voter` have the two sides, and `node::leases` connects them to messages and
 //! timers.
@@ -53,8 +52,7 @@ const CLOCK_DRIFT_ALLOWANCE: f64 = 2.0 * MAX_CLOCK_DRIFT / (1.0 - MAX_CLOCK_DRIF
 
 /// Time reserved between the decision and the system call.
 const SYSCALL_MARGIN: Duration = Duration::from_millis(100);
-/// The same margin if a fence (a packet filter rule with a timeout) cuts the address off. A fence
-/// is as exact as a timer.
+/// The same margin if a fence cuts the address off. A fence is as exact as a timer.
 const FENCED_SYSCALL_MARGIN: Duration = Duration::from_millis(20);
 /// The shortest lease that the kernel's address lifetimes can enforce without a fence: a lifetime
 /// is at least one second, expires up to 1.25 s late, and must be refreshed before that (rule R5:

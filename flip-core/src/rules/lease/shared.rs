@@ -1,9 +1,8 @@
 //! One deadline for many leases of a node, so that a renewal costs the same however many items the
 //! node holds. It is what a session is in Chubby, ZooKeeper and etcd. `node::leases` uses it.
 //!
-//! A *claim* is this node's request for the lease of one item, and `at` is that item's position.
-//! The *voters* are the servers that grant and renew leases, and the `LeaseHolder` keeps their
-//! answers, from which each claim's own deadline follows. Each claim is in one of two states:
+//! `at` is the position of a claim's item. The `LeaseHolder` keeps the voters' answers, from which
+//! each claim's own deadline follows. Each claim is in one of two states:
 //!
 //! - *Detached*: the lease timer checks the claim's own deadline. A new claim begins here.
 //! - *Attached*: the shared deadline stands in for its own, so the timer skips the claim.

@@ -6,8 +6,8 @@
 //!  token:  0 │ number of the claimant's voter set, 33 bits │ counter, 30 bits
 //! ```
 //!
-//! The *voters* are the servers that grant leases. Each change of them makes a new *voter set* with
-//! a higher `number`. A *claimant* is a node that asks them for the lease of an item.
+//! Each change of the voters makes a new voter set with a higher `number`. A *claimant* is a node
+//! that asks for the lease of an item.
 //!
 //! 1. The claimant draws a token above all that it knows, and sends it with its claim for the
 //!    lease.

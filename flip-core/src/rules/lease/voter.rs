@@ -1,11 +1,10 @@
 //! The voter's side of leases. A node may hold an item only while a majority of the voters has
-//! granted its *claim*. A voter that grants a claim *promises* the item to that node until the
-//! lease ends, and refuses all other nodes meanwhile.
+//! granted its claim. A voter that grants a claim *promises* the item to that node until the lease
+//! ends, and refuses all other nodes meanwhile.
 //!
 //! `LeaseVoter` only keeps the books: `node::leases` passes it each message, and sends the answers.
 //!
-//! - `claim` makes a promise. A claim is identified by its *epoch*: the random session of the
-//!   claimant's process and a counter.
+//! - `claim` makes a promise.
 //! - `renew` extends all promises to one node at once. The renewal names the claims by
 //!   one *digest*, the sum of their hashes.
 //! - `release` ends a promise early.

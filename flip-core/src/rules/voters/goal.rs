@@ -1,7 +1,5 @@
-//! The *goal*: the voters that the catalog (the cluster's replicated config) asks for, and the next
-//! step from the present voters towards them (rule V12 in the parent module). `node::voters`
-//! proposes that step. A *spare* is a server that votes only if it is needed, and a *seat* is a
-//! place in the voter set.
+//! The *goal*: the voters that the catalog asks for, and the next step from the present voters
+//! towards them (rule V12 in the parent module). `node::voters` proposes that step.
 //!
 //! The safety of leases does not depend on anything here: a step takes effect only if the voters
 //! agree on it.
@@ -146,7 +144,8 @@ pub(super) mod tests {
 
     #[test]
     fn observers_vote_only_to_make_up_three_and_abstainers_never() {
-        // The voters, the observers, the abstainers, the voters after the step. All of a to e are ready.
+        // The voters, the observers, the abstainers, the voters after the step. All of a to e are
+        // ready.
         let table = [
             ("ab", "cd", "", Some("abe")),
             ("ab", "cde", "cd", Some("abe")),

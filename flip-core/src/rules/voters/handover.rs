@@ -1,6 +1,5 @@
-//! Replaces the voters that stop or are down (rule V13 in the parent module). The *voters* are the
-//! servers whose majority grants leases. A *seat* is a place among them, and a *spare* is a server
-//! that may get one. `node::voters` proposes the result of `hand_over`, which has these steps:
+//! Replaces the voters that stop or are down (rule V13 in the parent module). `node::voters`
+//! proposes the result of `hand_over`, which has these steps:
 //!
 //! 1. Each vacant seat goes to a server that is ready and has no seat, if there is one.
 //! 2. If the number of voters follows that of the members, unfilled seats above three are given up.
@@ -73,8 +72,8 @@ impl VoterGoal {
         }
         next.retain(|voter| !matches!(presence(&voter.name), Presence::LeavingForGood | Presence::Left));
 
-        // `is_majority` counts a voter only if the closure returns the disk (the id of the state
-        // dir) with which that voter got its seat.
+        // `is_majority` counts a voter only if the closure returns the disk with which that voter
+        // got its seat.
         let is_viable =
             next != current && is_majority(&next, |name| if stays(name) { ready(name)?.disk } else { None });
         is_viable.then_some(next)
@@ -160,9 +159,9 @@ mod tests {
 
     #[test]
     fn seats_go_to_spares_and_only_a_planned_stop_gives_them_up() {
-        // The voters, the spares, who must vote, the presence of a, b, c and so on, the voters afterwards.
-        // Presence: staying (.), and not ready (?), leaving (l), for good (g), left (L),
-        // down (d), dead (D).
+        // The voters, the spares, who must vote, the presence of a, b, c and so on, the voters
+        // afterwards. Presence: staying (.), and not ready (?), leaving (l), for good (g),
+        // left (L), down (d), dead (D).
         let table = [
             ("abc", "d", "", "....", None),
             ("abc", "d", "", "l...", Some("dbc")),

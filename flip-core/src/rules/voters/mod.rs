@@ -1,20 +1,12 @@
-//! The rules by which the voter set changes. The *voters* are the servers whose majority grants
-//! leases and declares servers down. Their sets are numbered. There is no leader and no log: the
-//! voters of set n choose set n+1 by single-decree Paxos. `node::voters` sends the messages, and
-//! `docs/internals/guarantees.md` has the assumptions.
+//! The rules by which the voter set changes. The sets are numbered. There is no leader and no log:
+//! the voters of set n choose set n+1 by single-decree Paxos. `node::voters` sends the messages,
+//! and `docs/internals/guarantees.md` has the assumptions.
 //!
-//! - A *founding* is the sequence of sets that began with one bootstrap. The *founders* are the
-//!   voters of its first set.
-//! - A *seat* is a voter's place in a set, and a *spare* is a server that may get one.
-//! - A server *claims* the lease of an item, and each voter that grants it makes a *promise* to
-//!   grant it to nobody else for a time.
-//! - A new set is *joint* with the previous set, whose majority is needed as well, until it
-//!   is *settled*.
-//! - A voter is a server's name together with its *disk*, a random id of its stored state. A server
-//!   that loses that state has forgotten its promises, and gets a new id.
+//! A new set is *joint* with the previous set, whose majority is needed as well, until it is
+//! settled. A server that loses its stored state has forgotten its promises, and gets a new disk
+//! id.
 //!
-//! The *catalog*, the cluster's replicated config, yields the *goal*: the servers that should vote.
-//! Each change of the voters towards that goal takes these steps:
+//! Each change of the voters towards the goal takes these steps:
 //!
 //! ```text
 //!  catalog ─► goal ─► next voters ─► paxos ─► set n+1, joint with n ─► settlement ─► set n+1

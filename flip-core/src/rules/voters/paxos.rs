@@ -101,8 +101,8 @@ mod tests {
         Vote(DiskId, Acceptor),
     }
 
-    /// Lets three proposers compete for the acceptors `names`. Any packet may arrive at any time, and
-    /// again. Up to `losses` acceptors lose their disks. Returns every set that was chosen.
+    /// Lets three proposers compete for the acceptors `names`. Any packet may arrive at any time,
+    /// and again. Up to `losses` acceptors lose their disks. Returns every set that was chosen.
     fn compete(names: &str, mut losses: usize, seed: u64) -> Vec<VoterSet> {
         let mut rng = StdRng::seed_from_u64(seed);
         let current = set(names);

@@ -6,8 +6,8 @@
 //!    more under the former set, and reports when its last grant ends. That time must have passed
 //!    for a quorum of the former voters.
 //! 2. No edit that the former set has acknowledged can be lost. A quorum of the new voters must
-//!    have *caught up*: fetched the catalogs (the replicated config) of a quorum of the former
-//!    voters, after these had stored the new set.
+//!    have *caught up*: fetched the catalogs of a quorum of the former voters, after these had
+//!    stored the new set.
 //!
 //! Each report names the reporter's disk, because a voter that has lost its disk does not count
 //! towards a majority.

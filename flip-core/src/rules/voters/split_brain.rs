@@ -3,9 +3,7 @@
 //! a *stranger*, a server that may belong to another cluster. The cluster that *yields* adopts the
 //! other cluster's voter set, and its members join that cluster.
 //!
-//! Voter sets are numbered, and each chooses the next. A *founding* is the sequence of sets that
-//! began with one bootstrap. Both sides compare the same two sets by the same order, so at most one
-//! of them yields.
+//! Both sides compare the same two sets by the same order, so at most one of them yields.
 
 use crate::base::voter_set::{VoterSet, names};
 
@@ -73,7 +71,6 @@ impl Side<'_> {
         } else if is_newer {
             Encounter::Outdated
         } else if self.set.is_settled() {
-            // A set is *settled* when the leases that were granted under the former set are over.
             Encounter::Yields
         } else {
             // This set is still new, so the other side may just not have heard of it yet.

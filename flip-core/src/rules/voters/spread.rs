@@ -1,7 +1,6 @@
 //! Chooses the spares that vote, so that one failure takes as few voters as possible (rule V12 in
-//! the parent module). A *spare* is a server that votes only if it is needed, and a *seat* is a
-//! place in the voter set. A *failure domain* is a group of servers that may fail together: the
-//! zone that a member names, or else its subnet.
+//! the parent module). A *failure domain* is a group of servers that may fail together: the zone
+//! that a member names, or else its subnet.
 //!
 //! A free seat goes to a spare that serves items, in the domain that has the fewest seats. Within a
 //! domain, the servers are ordered by a hash of their names, not alphabetically. If the set is
@@ -119,7 +118,7 @@ impl VoterGoal {
             next = self.rebalance(current, &ready);
         }
         // The new set must be able to work at once: a majority of it has to be ready, each voter
-        // with the disk (the identity of its stored state) that the set names for it.
+        // with the disk that the set names for it.
         next.filter(|next| is_majority(next, |name| ready(name)?.disk))
     }
 

@@ -1,4 +1,5 @@
-//! The admin's small fleet. Its network has no faults: an accident is something that happens to a machine.
+//! The admin's small fleet. Its network has no faults: an accident is something that happens to a
+//! machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

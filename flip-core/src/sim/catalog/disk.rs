@@ -70,7 +70,8 @@ fn parsed(bytes: &[u8], whole: bool) -> Option<Catalog> {
 }
 
 impl SimWorld {
-    /// Reads the config file and the stored catalog for a daemon that starts. None without catalogs.
+    /// Reads the config file and the stored catalog for a daemon that starts. None without
+    /// catalogs.
     pub(in crate::sim) fn load_server(&mut self, index: usize, hosts: ResolvedHosts) -> Option<Server> {
         let catalogs = self.catalogs.as_mut()?;
         let file = catalogs.server_file(index, &self.hosts[index].config.key);

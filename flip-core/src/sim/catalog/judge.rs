@@ -228,8 +228,9 @@ impl SimWorld {
         None
     }
 
-    /// Returns whether a majority of the disks was lost beside edits. A server may then start as if it were
-    /// new, and the others may take its records for removed ones for good (not covered by P9).
+    /// Returns whether a majority of the disks was lost beside edits. A server may then start as if
+    /// it were new, and the others may take its records for removed ones for good (not covered by
+    /// P9).
     pub(in crate::sim) fn is_beyond_p9(&self) -> bool {
         self.has_edited() && self.lost_since(Time::ZERO).len() > self.hosts.len() / 2
     }

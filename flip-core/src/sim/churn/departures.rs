@@ -2,8 +2,8 @@
 //!
 //! - **V13:** A daemon that is told to stop ends within its bound. Those that stay, or all that are
 //!   started again, have a quorum without an operator. Three vote, if three members may.
-//! - **V14:** A member is forgotten only if it was off or unreachable for `forget_after`, and never with
-//!   an unclean item. At rest, the config names exactly the machines that run.
+//! - **V14:** A member is forgotten only if it was off or unreachable for `forget_after`, and never
+//!   with an unclean item. At rest, the config names exactly the machines that run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,7 +48,8 @@ pub enum Departure {
 /// The ground truth for rule V14.
 #[derive(Default)]
 pub(super) struct Absences {
-    /// By machine, the beginning and the end of the last time in which it may have been unreachable.
+    /// By machine, the beginning and the end of the last time in which it may have been
+    /// unreachable.
     last: BTreeMap<usize, (Time, Time)>,
     pub(super) forgotten: BTreeSet<String>,
 }
@@ -105,7 +106,8 @@ impl ChurnWorld {
         self.end();
     }
 
-    /// Returns whether the other voters are a majority (Q). An operator may have left only two with a vote.
+    /// Returns whether the other voters are a majority (Q). An operator may have left only two with
+    /// a vote.
     fn has_majority_without(&self, at: usize) -> bool {
         !self.is_voter(at) || self.fleet.machines[at].voter_set().is_some_and(|set| set.voters.len() >= 3)
     }

@@ -26,7 +26,8 @@ enum Scenario {
     Duel,
     /// With `forget_after` and no operator, members stop, die and return, among other faults.
     Departures,
-    /// With `forget_after` and no faults, all servers are restarted or replaced. No lease may be lost.
+    /// With `forget_after` and no faults, all servers are restarted or replaced. No lease may be
+    /// lost.
     RollingUpdate,
 }
 
@@ -73,7 +74,8 @@ pub enum ChurnStep {
         writes: u32,
         crash: bool,
     },
-    /// The machines with a bit in the mask are cut off from the others; if `one_way`, they still hear.
+    /// The machines with a bit in the mask are cut off from the others; if `one_way`, they still
+    /// hear.
     Partition {
         mask: u32,
         one_way: bool,
@@ -93,7 +95,8 @@ pub enum ChurnStep {
     },
     /// Everything is repaired, and the cluster must come to rest.
     Rest,
-    /// A new server joins and the oldest one is removed, each as soon as the step before is answered.
+    /// A new server joins and the oldest one is removed, each as soon as the step before is
+    /// answered.
     Replace,
     /// A daemon that runs another release restarts with this one.
     Install {
@@ -201,7 +204,8 @@ fn depart(rng: &mut StdRng, steps: &mut Vec<(ChurnStep, u64)>) {
     steps.push((ChurnStep::Depart(departure), 0));
 }
 
-/// Appends up to `most` changes and faults. Some kinds are left out, so that they do not hide others.
+/// Appends up to `most` changes and faults. Some kinds are left out, so that they do not hide
+/// others.
 fn mix(rng: &mut StdRng, steps: &mut Vec<(ChurnStep, u64)>, most: usize) {
     let mut kinds = vec![0, 1, 2, 2, 9, 10];
     kinds.extend((0..13).filter(|_| rng.random_ratio(2, 3)));

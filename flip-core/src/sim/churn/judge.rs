@@ -199,8 +199,8 @@ impl ChurnWorld {
         }
     }
 
-    /// Returns whether a machine can lose its disk without breaking assumption A7: that no majority of
-    /// the founders, or of a set that some server still knows, is without its disks.
+    /// Returns whether a machine can lose its disk without breaking assumption A7: that no majority
+    /// of the founders, or of a set that some server still knows, is without its disks.
     pub(super) fn may_lose_disk(&self, at: usize) -> bool {
         let present = || self.fleet.machines.iter().filter(|machine| !machine.is_gone);
         let keeps_disk = |voter: &Voter| {
@@ -233,8 +233,8 @@ impl ChurnWorld {
         stays && is_founder_safe && sets.iter().all(|set| holds(&set.voters) && set.former.iter().all(holds))
     }
 
-    /// Returns whether the cluster has ended, outside A7: an operator has removed the last server that
-    /// had its disk.
+    /// Returns whether the cluster has ended, outside A7: an operator has removed the last server
+    /// that had its disk.
     pub(super) fn has_no_disk_left(&self) -> bool {
         let is_removed = |machine: &Machine| self.judge.has_removal_request(&machine.name);
         self.fleet.machines.iter().any(|machine| machine.is_gone && is_removed(machine))
@@ -359,7 +359,8 @@ impl ChurnWorld {
             _ if record.succeeded != Some(true) => false,
             Request::AddItem(name) => config.systems[0].items.iter().all(|item| item.name != *name),
             Request::Remove(id) => {
-                // A later file names the founders again, and a server that is still joining asks again.
+                // A later file names the founders again, and a server that is still joining asks
+                // again.
                 let may_return =
                     has_reloaded || (self.founders..self.fleet.machines.len()).any(|at| name_of(at) == *id);
                 !may_return

@@ -5,8 +5,8 @@
 //!  draw ─► ChurnCase ─► operator: one step after the other ─► fleet ─► judge
 //! ```
 //!
-//! These cases stay within the assumptions, and check the rules of the protocol one by one. Those of the
-//! [orchestrator](super::orchestrator) do not.
+//! These cases stay within the assumptions, and check the rules of the protocol one by one. Those
+//! of the [orchestrator](super::orchestrator) do not.
 
 mod departures;
 mod directed;

@@ -190,8 +190,8 @@ impl ChurnWorld {
         }
     }
 
-    /// Takes the step that a hint names for servers that are gone, as an operator does. That is needed
-    /// if a removed server has stopped before the others had its removal, or its vote.
+    /// Takes the step that a hint names for servers that are gone, as an operator does. That is
+    /// needed if a removed server has stopped before the others had its removal, or its vote.
     fn remove_gone_servers(&mut self) {
         let is_gone =
             |id: &String| self.fleet.machines.iter().any(|machine| machine.name == *id && machine.is_gone);
@@ -220,9 +220,9 @@ impl ChurnWorld {
         std::iter::once(at).chain(self.members()).find(is_complete).unwrap_or(at)
     }
 
-    /// Removes servers again that have stopped for a removal which P9 does not keep: a file of a higher
-    /// version took its place, their request to join arrived after it, or it was never acknowledged and
-    /// no member has it. If they cost no quorum, no hint asks for it.
+    /// Removes servers again that have stopped for a removal which P9 does not keep: a file of a
+    /// higher version took its place, their request to join arrived after it, or it was never
+    /// acknowledged and no member has it. If they cost no quorum, no hint asks for it.
     fn repeat_lost_removals(&mut self) {
         let Some(at) = self.members().first().map(|at| self.editor(*at)) else { return };
         let named = self.fleet.machines[at].members();

@@ -1,5 +1,6 @@
-//! A directed attack on one lease. Two holders need rare things at the right moments: the holder is cut
-//! off with a lease that rests on few voters, and the others change those voters before it ends.
+//! A directed attack on one lease. Two holders need rare things at the right moments: the holder is
+//! cut off with a lease that rests on few voters, and the others change those voters before it
+//! ends.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

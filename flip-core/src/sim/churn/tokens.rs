@@ -1,4 +1,5 @@
-//! Checks P14: a machine takes an item only with a fencing token above those of all earlier holders.
+//! Checks P14: a machine takes an item only with a fencing token above those of all earlier
+//! holders.
 
 use super::world::ChurnWorld;
 use crate::sim::fleet::ObservedHook;

@@ -1,7 +1,7 @@
 //! Knows what the admin has asked for, and nothing of how files are merged.
 //!
-//! Each key is a register. A write that was confirmed ends all writes that were confirmed before it began.
-//! Any other one may still be the last, because nobody knows when it takes effect.
+//! Each key is a register. A write that was confirmed ends all writes that were confirmed before it
+//! began. Any other one may still be the last, because nobody knows when it takes effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -42,7 +42,8 @@ pub(super) struct Load {
     own_writes: Vec<WriteId>,
     /// True if flip is expected to take the file for an old copy.
     pub(super) is_backup: bool,
-    /// The start that had not merged its file when this reload began. It goes on if the reload fails.
+    /// The start that had not merged its file when this reload began. It goes on if the reload
+    /// fails.
     pending_start: Option<Box<Self>>,
 }
 
@@ -162,7 +163,8 @@ impl Admin {
 
         match result {
             Ok(_) => {
-                // Another load may have made the same change meanwhile, which this one has only pulled.
+                // Another load may have made the same change meanwhile, which this one has only
+                // pulled.
                 let is_sole =
                     |id: &WriteId| self.file_writes.iter().any(|it| it.id == *id && it.load_count == 1);
                 let is_spread = !self.has_fault && self.has_one_catalog();
@@ -182,7 +184,8 @@ impl Admin {
         }
     }
 
-    /// Returns whether a server has loaded the file of a load. Its disk may have a later one by now.
+    /// Returns whether a server has loaded the file of a load. Its disk may have a later one by
+    /// now.
     fn has_loaded(&self, at: usize, load: &Load) -> bool {
         let catalog = self.fleet.machines[at].node.as_ref().and_then(|node| node.catalog());
         catalog.is_some_and(|catalog| catalog.has_loaded(&load.layer))
@@ -205,7 +208,8 @@ impl Admin {
         }
     }
 
-    /// Handles a file that flip has called an old copy. The admin believes that only if it can be one.
+    /// Handles a file that flip has called an old copy. The admin believes that only if it can be
+    /// one.
     fn on_old_copy(&mut self, at: usize, load: &Load) {
         if load.is_backup {
             return;

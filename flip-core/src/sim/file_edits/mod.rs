@@ -1,8 +1,9 @@
-//! An admin edits config files of edition 2028, rolls them out, types commands and restores backups, with
-//! crashes and cuts in between. Whenever the cluster is at rest, all servers must run what was asked for.
+//! An admin edits config files of edition 2028, rolls them out, types commands and restores
+//! backups, with crashes and cuts in between. Whenever the cluster is at rest, all servers must run
+//! what was asked for.
 //!
-//! In half of the seeds, one template goes to all servers, as with Ansible. In the others, the admin edits
-//! the file of whichever server is at hand, and never copies it.
+//! In half of the seeds, one template goes to all servers, as with Ansible. In the others, the
+//! admin edits the file of whichever server is at hand, and never copies it.
 
 mod document;
 mod judge;
@@ -25,7 +26,8 @@ use crate::io::HookAction;
 
 const STEPS: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a cluster may take to be healthy. A server that has crashed several times is in hold-down.
+/// How long a cluster may take to be healthy. A server that has crashed several times is in
+/// hold-down.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(330);
 
 /// How a seed ended.
@@ -33,7 +35,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(330);
 pub struct FileEditOutcome {
     /// How often the config was compared with what was asked for.
     pub comparisons: usize,
-    /// How often flip refused an earlier file of the template, and the admin had to use `--replace`.
+    /// How often flip refused an earlier file of the template, and the admin had to use
+    /// `--replace`.
     pub refusals: usize,
     /// The first failure, if there was one.
     pub failure: Option<String>,
@@ -79,7 +82,8 @@ struct Admin {
     loads: BTreeMap<usize, Load>,
     /// The commands that have no answer yet, by request.
     commands: BTreeMap<u64, WriteId>,
-    /// True if, since the last rest, a file may have come after a later one, or was an earlier one again.
+    /// True if, since the last rest, a file may have come after a later one, or was an earlier one
+    /// again.
     may_refuse_template: bool,
     needs_replace: bool,
     /// True from a crash or a cut until the next rest.

@@ -125,8 +125,8 @@ impl Admin {
         Some((item, Some(1)))
     }
 
-    /// Draws a key to delete from a file. If two files lose the same key, that is one change, so the admin
-    /// cannot mean it twice.
+    /// Draws a key to delete from a file. If two files lose the same key, that is one change, so
+    /// the admin cannot mean it twice.
     fn draw_removal(&mut self, file: &Document) -> Option<(Key, Option<u64>)> {
         let is_free = |key: &Key| match key {
             Key::Server(_) => false,
@@ -158,7 +158,8 @@ impl Admin {
         self.fleet.feed(at, NodeInput::Command { request, command: Command::from_edits(vec![edit], false) });
     }
 
-    /// Brings the template to some servers at once. Without a template, they load their own files again.
+    /// Brings the template to some servers at once. Without a template, they load their own files
+    /// again.
     fn roll_out(&mut self, machines: &[usize]) {
         for at in machines.iter().copied() {
             if let Some(template) = self.template.clone() {

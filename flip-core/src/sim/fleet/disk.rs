@@ -81,8 +81,8 @@ impl Disk {
 }
 
 impl Fleet {
-    /// Stores the generation and the address of a node that starts. If the disk is full, it must have the
-    /// length of the node's leases already, or the node grants none.
+    /// Stores the generation and the address of a node that starts. If the disk is full, it must
+    /// have the length of the node's leases already, or the node grants none.
     pub(super) fn store_start(&mut self, at: usize, generation: u64) {
         let machine = &mut self.machines[at];
         let Some(config) = machine.config.clone() else { return };

@@ -1,5 +1,5 @@
-//! The operator's answer to a force that was refused because seeds are silent. The error names them. If none
-//! of those runs, the operator vouches for them, and repeats the force.
+//! The operator's answer to a force that was refused because seeds are silent. The error names
+//! them. If none of those runs, the operator vouches for them, and repeats the force.
 
 use std::time::Duration;
 

@@ -38,7 +38,8 @@ pub struct Machine {
     pub(in crate::sim) has_state_dir: bool,
     /// The longest time that a write takes; none if writes fail.
     pub write_time: Option<Duration>,
-    /// True if writes fail only for lack of space, so that a voter's state can still be overwritten.
+    /// True if writes fail only for lack of space, so that a voter's state can still be
+    /// overwritten.
     pub(in crate::sim) can_overwrite: bool,
     /// True if a voter's state still fits on the disk, but no change of the catalog.
     pub is_catalog_full: bool,
@@ -164,7 +165,8 @@ impl Machine {
         servers.filter(|server| !server.retired).map(|server| server.id.clone()).collect()
     }
 
-    /// Returns all items of its node's config, each with the fencing token that the node has for it.
+    /// Returns all items of its node's config, each with the fencing token that the node has for
+    /// it.
     pub(in crate::sim) fn tokens(&self) -> BTreeMap<String, Option<u64>> {
         let Some(node) = &self.node else { return BTreeMap::new() };
         let mut tokens = BTreeMap::new();

@@ -1,14 +1,15 @@
-//! Machines that come and go, and the network and the DNS between them, under virtual time. Each one starts
-//! its node by the [`Lifecycle`](crate::lifecycle::Lifecycle), as a daemon or as a program with the library.
+//! Machines that come and go, and the network and the DNS between them, under virtual time. Each
+//! one starts its node by the [`Lifecycle`](crate::lifecycle::Lifecycle), as a daemon or as a
+//! program with the library.
 //!
 //! ```text
 //!  churn, orchestrator, ─ start, stop, cut, commands ─► Fleet ─ Observation ─► their judges
 //!  admin, survival, file_edits
 //! ```
 //!
-//! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot do. In
-//! return there is no kernel: a machine holds an item from the beginning of its `alive` hook to the end of
-//! its `down` hook, or of its process.
+//! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot
+//! do. In return there is no kernel: a machine holds an item from the beginning of its `alive` hook
+//! to the end of its `down` hook, or of its process.
 
 #![cfg_attr(not(feature = "sweeps"), expect(dead_code, reason = "only the admin uses the fleet"))]
 
@@ -231,7 +232,8 @@ impl Fleet {
         self.observations.pop_front()
     }
 
-    /// Lets time pass up to the next event, and handles that. Returns false if there is none until `end`.
+    /// Lets time pass up to the next event, and handles that. Returns false if there is none until
+    /// `end`.
     pub(super) fn advance(&mut self, end: Time) -> bool {
         let Some((due, (at, event))) = self.queue.pop(end) else {
             self.now = self.now.max(end);

@@ -55,8 +55,8 @@ pub(super) enum ConnectionPurpose {
 }
 
 impl Fleet {
-    /// Cuts the machines that `is_inside` selects off from all others, also from later ones. If the cut is
-    /// `one_way`, they still hear.
+    /// Cuts the machines that `is_inside` selects off from all others, also from later ones. If the
+    /// cut is `one_way`, they still hear.
     pub fn partition(&mut self, is_inside: impl Fn(usize) -> bool, one_way: bool) {
         let all = 0..self.machines.len() + FUTURE_MACHINES;
         let (inside, outside): (Vec<_>, Vec<_>) = all.partition(|at| is_inside(*at));

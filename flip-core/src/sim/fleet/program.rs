@@ -1,5 +1,5 @@
-//! A program that embeds the library. It joins, declares a singleton and a spread system, and serves their
-//! items. This is the counterpart of the agent in flip-cluster.
+//! A program that embeds the library. It joins, declares a singleton and a spread system, and
+//! serves their items. This is the counterpart of the agent in flip-cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,8 @@ pub(in crate::sim) struct Program {
     deadline: Option<Time>,
     /// By item, the member that `owner` returns.
     owners: BTreeMap<String, String>,
-    /// The node's revision of facts when the owners were published; none if an event has happened since.
+    /// The node's revision of facts when the owners were published; none if an event has happened
+    /// since.
     published_revision: Option<u64>,
 }
 
@@ -149,8 +150,8 @@ impl Machine {
 }
 
 impl Fleet {
-    /// Tells the node of an observer that it has no handler. Its entry may list the systems of an earlier
-    /// process with its id.
+    /// Tells the node of an observer that it has no handler. Its entry may list the systems of an
+    /// earlier process with its id.
     pub(super) fn report_missing_handlers(&mut self, at: usize) {
         let Machine { program: Some(program), config: Some(config), .. } = &self.machines[at] else { return };
         if program.role == Role::Worker {

@@ -1,4 +1,5 @@
-//! The beginning and the end of a process. This is the counterpart of `lifecycle.rs` in flip-runtime.
+//! The beginning and the end of a process. This is the counterpart of `lifecycle.rs` in
+//! flip-runtime.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -103,8 +103,8 @@ impl Orchestrator {
         self.fleet.start(original);
     }
 
-    /// Restarts a daemon behind a cut, with the next version of its file. That lists all founders as `voters`,
-    /// or the last three if it `swaps`.
+    /// Restarts a daemon behind a cut, with the next version of its file. That lists all founders
+    /// as `voters`, or the last three if it `swaps`.
     pub(super) fn edit_voters_behind_cut(&mut self, at: usize, swaps: bool, span: Duration) {
         // The new file would bring back the servers that an operator has removed.
         let has_all_founders = (0..self.first_replicas).all(|founder| self.replicas.contains(&founder));

@@ -9,9 +9,11 @@ use super::{OrchestratorCase, OrchestratorPlan};
 /// How a cluster is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Workload {
-    /// The library in pods without disks. Each pod has another address and id. The seeds are a DNS name.
+    /// The library in pods without disks. Each pod has another address and id. The seeds are a DNS
+    /// name.
     Deployment { has_recover_after: bool },
-    /// The library in pods that keep name and disk, but not their address. The seeds are a DNS name.
+    /// The library in pods that keep name and disk, but not their address. The seeds are a DNS
+    /// name.
     StatefulSet,
     /// The library on machines with fixed addresses. The first three are listed as seeds.
     ListedSeeds { has_state_dir: bool },
@@ -157,7 +159,8 @@ impl Disruption {
         Self::NoRest,
     ];
 
-    /// Returns whether it lasts to the end of a case, so that it happens once and before the others.
+    /// Returns whether it lasts to the end of a case, so that it happens once and before the
+    /// others.
     const fn is_lasting(self) -> bool {
         matches!(
             self,
@@ -196,8 +199,8 @@ pub enum Stop {
     Kill,
 }
 
-/// Some of the replicas. Numbers count modulo what there is, so that a step stays possible when others are
-/// left out.
+/// Some of the replicas. Numbers count modulo what there is, so that a step stays possible when
+/// others are left out.
 #[derive(Clone, Copy, Debug)]
 pub enum Group {
     One(usize),

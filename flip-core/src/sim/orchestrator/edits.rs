@@ -122,8 +122,8 @@ impl Orchestrator {
         }
     }
 
-    /// Returns the acknowledged edits, but for those whose copies are all on machines that are stopped, or
-    /// that an operator has removed by force.
+    /// Returns the acknowledged edits, but for those whose copies are all on machines that are
+    /// stopped, or that an operator has removed by force.
     fn available_edits(&self) -> impl Iterator<Item = (&str, ItemEdit)> {
         let machines = &self.fleet.machines;
         self.edits.acknowledged.iter().map(|(item, edit)| (item.as_str(), *edit)).filter(

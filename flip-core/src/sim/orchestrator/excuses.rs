@@ -1,5 +1,6 @@
-//! Records why each founding was made, and whether an assumption covers that cause. The judge checks this by
-//! what really runs, and not by what the founder has concluded. A second cluster of any other cause fails.
+//! Records why each founding was made, and whether an assumption covers that cause. The judge
+//! checks this by what really runs, and not by what the founder has concluded. A second cluster of
+//! any other cause fails.
 
 use std::time::Duration;
 

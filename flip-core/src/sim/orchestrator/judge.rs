@@ -1,8 +1,8 @@
 //! Checks what users were promised. `flip-sim/README.md` has the table of these promises.
 //!
-//! An assumption excuses a second holder or a lower token only while a cut lasts between two clusters, and
-//! only if it covers the cause of the later one (`excuses`). It excuses nothing that remains after the heal,
-//! unless one of the two has ended before they could meet.
+//! An assumption excuses a second holder or a lower token only while a cut lasts between two
+//! clusters, and only if it covers the cause of the later one (`excuses`). It excuses nothing that
+//! remains after the heal, unless one of the two has ended before they could meet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::sim::fleet::{Exit, Machine, ObservedHook, Program, Role, describe};
 
 /// How long after a heal two clusters may take to become one.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many seconds a cluster may take to come to rest. That is more than twice any timeout of flip.
+/// How many seconds a cluster may take to come to rest. That is more than twice any timeout of
+/// flip.
 const REST_TIMEOUT_S: u32 = 120;
 /// For how many seconds in a row it must be at rest.
 const REST_PERIOD_S: u32 = 3;
@@ -87,8 +88,8 @@ impl Orchestrator {
         &self.fleet.machines[at].name
     }
 
-    /// Returns the assumption that excuses a second holder or a low token: a cut hides another cluster or a
-    /// copy of a voter from this machine, or did so until just now.
+    /// Returns the assumption that excuses a second holder or a low token: a cut hides another
+    /// cluster or a copy of a voter from this machine, or did so until just now.
     fn excuse_of_cut(&self, at: usize, hook: &ObservedHook) -> Option<&'static str> {
         if self.judge.cut == Cut::None {
             return None;
@@ -178,8 +179,8 @@ impl Orchestrator {
         }
     }
 
-    /// Forgets the tokens of a second cluster that stops before it can have met the first. Nobody is left to
-    /// tell of them.
+    /// Forgets the tokens of a second cluster that stops before it can have met the first. Nobody
+    /// is left to tell of them.
     pub(super) fn excuse_unknown_tokens(&mut self, stopping: &[usize]) {
         let machines = &self.fleet.machines;
         let ending: BTreeSet<_> = stopping.iter().filter_map(|at| founding(&machines[*at])).collect();

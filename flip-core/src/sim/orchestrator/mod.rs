@@ -1,11 +1,12 @@
-//! Runs a cluster as Kubernetes, an autoscaler and an ordinary week do, with flip's default settings.
+//! Runs a cluster as Kubernetes, an autoscaler and an ordinary week do, with flip's default
+//! settings.
 //!
 //! ```text
 //!  draw ─► OrchestratorCase ─► steps ─► replicas: start, stop, replace ─► fleet ─► judge
 //! ```
 //!
-//! No assumption keeps a fault from being drawn here, and nobody helps unless a hint of flip asks for it.
-//! The [judge] checks what users were promised.
+//! No assumption keeps a fault from being drawn here, and nobody helps unless a hint of flip asks
+//! for it. The [judge] checks what users were promised.
 
 mod cuts;
 mod draw;
@@ -82,7 +83,8 @@ impl OrchestratorCase {
     #[must_use]
     pub fn shrink(mut self, still_fails: impl Fn(&Self) -> bool) -> Self {
         for at in (0..self.steps.len()).rev() {
-            // Without its rest, a step would meet a cluster that is still busy, which is another case.
+            // Without its rest, a step would meet a cluster that is still busy, which is another
+            // case.
             let is_rest = |at: usize| self.steps.get(at).is_none_or(|(step, _)| matches!(step, Step::Rest));
             if is_rest(at) && !is_rest(at + 1) {
                 continue;

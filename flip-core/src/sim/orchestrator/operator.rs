@@ -19,7 +19,8 @@ impl Orchestrator {
         }
     }
 
-    /// Calls `force_quorum` on the first member whose log names it, if the voters that it names are gone.
+    /// Calls `force_quorum` on the first member whose log names it, if the voters that it names are
+    /// gone.
     fn force_quorum(&mut self) {
         let machines = &self.fleet.machines;
         let asking = self.replicas.iter().filter(|at| self.waits_for_gone_voters(**at));
@@ -34,8 +35,8 @@ impl Orchestrator {
     fn waits_for_gone_voters(&self, at: usize) -> bool {
         let member = &self.fleet.machines[at];
         let Some(Alert::NoQuorum { missing, .. }) = &member.last_alert else { return false };
-        // A new process under a voter's id is no longer that voter, but only if the member has heard it can the
-        // operator tell.
+        // A new process under a voter's id is no longer that voter, but only if the member has
+        // heard it can the operator tell.
         let disk_of = |name: &str| member.voter_set()?.all_voters().find(|voter| voter.name == name)?.disk;
         !self.fleet.running().into_iter().any(|other| {
             let machine = &self.fleet.machines[other];
@@ -62,7 +63,8 @@ impl Orchestrator {
         !named.is_empty()
     }
 
-    /// Makes room on the full disks about which flip complains, because they lack edits or fail a start.
+    /// Makes room on the full disks about which flip complains, because they lack edits or fail a
+    /// start.
     pub(super) fn free_disks(&mut self) {
         for at in self.replicas.iter().copied() {
             let machine = &mut self.fleet.machines[at];
@@ -115,7 +117,8 @@ impl Orchestrator {
     }
 
     fn type_hinted_command(&mut self) {
-        // A server that was removed by force has stopped for good, even if a snapshot still names it.
+        // A server that was removed by force has stopped for good, even if a snapshot still names
+        // it.
         let stopped = self.forced_out.iter().filter(|at| self.fleet.machines[**at].node.is_none());
         let gone: Vec<_> = self.lost.iter().chain(stopped).map(|at| &self.fleet.machines[*at].name).collect();
         let is_gone = |id: &String| gone.contains(&id);

@@ -55,7 +55,8 @@ impl Orchestrator {
         at
     }
 
-    /// Brings back a replica that has stopped. A Deployment makes a new pod instead. Returns the machine.
+    /// Brings back a replica that has stopped. A Deployment makes a new pod instead. Returns the
+    /// machine.
     pub(super) fn recreate(&mut self, at: usize, role: Role) -> usize {
         if self.workload.is_deployment() {
             return self.add_replica(role);

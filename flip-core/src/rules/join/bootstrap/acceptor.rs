@@ -1,5 +1,5 @@
-//! The acceptor's side of bootstrapping a cluster: answers the requests of the other *seeds*, the
-//! servers that choose the first members (the *founders*) by single-decree Paxos.
+//! The acceptor's side of bootstrapping a cluster: answers the requests of the other seeds, which
+//! choose the founders by single-decree Paxos.
 //!
 //! A proposer first sends a *query*, which only asks for the state of each seed, and then the
 //! prepare and the accept of Paxos. All three have the form of a `SeedMessage`, and all get the
@@ -59,8 +59,8 @@ impl<'a> Bootstrap<'a> {
 
     /// Returns whether this server adopts the vote that a proposer asks for.
     fn may_vote_for(&self, requested: &SeedVote, session: u64) -> bool {
-        // A request for a vote names the session (the random id of this process) that the proposer
-        // has learned from its query. A query has session 0, and so changes nothing.
+        // A request for a vote names the session that the proposer has learned from its query. A
+        // query has session 0, and so changes nothing.
         let is_for_this_process = session == self.own_state.session;
         let founders = requested.accepted.as_ref().map(|(_, founders)| founders);
         // This server has withdrawn its vote for the `rejected_founders`, because they are missing.

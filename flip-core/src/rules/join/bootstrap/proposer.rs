@@ -1,5 +1,5 @@
-//! The proposer's side of bootstrapping a cluster: one round of single-decree Paxos, in which
-//! the *seeds* (the addresses in the config's `join`) choose the *founders*, the first members.
+//! The proposer's side of bootstrapping a cluster: one round of single-decree Paxos, in which the
+//! seeds choose the founders.
 //!
 //! The caller sends the requests of each `BootstrapStep::Ask`, and passes the responses back:
 //!
@@ -11,8 +11,7 @@
 //! ```
 //!
 //! The *query* asks for no vote. It finds the *waiting* seeds, which are in no cluster either, and
-//! learns the *session* of each: the random id of its process, which a request for a vote must
-//! name.
+//! learns the session of each, which a request for a vote must name.
 //!
 //! Each seed is also an acceptor, and this server sends its requests to itself like to the others.
 //! `own_state` is its identity and its vote as an acceptor. `proposal` is the vote that its latest
@@ -200,8 +199,8 @@ impl<'a> Bootstrap<'a> {
         founders
     }
 
-    /// Ends the round after these founders were chosen. A founder starts with a catalog (the
-    /// cluster's replicated config) that names them all, and any other server waits to join them.
+    /// Ends the round after these founders were chosen. A founder starts with a catalog that names
+    /// them all, and any other server waits to join them.
     fn start_if_founder(&self, founders: &[Founder]) -> BootstrapStep {
         if let Some(file) = self.first_file_as_founder(founders) {
             return BootstrapStep::Found(Catalog::new(file).into());

@@ -1,4 +1,5 @@
-//! Seeds in a small world of their own, in which each exchange is delivered, lost or repeated by chance.
+//! Seeds in a small world of their own, in which each exchange is delivered, lost or repeated by
+//! chance.
 
 use std::ops::Range;
 
@@ -48,7 +49,8 @@ struct Machine<'a> {
     vote: Vec<u8>,
     catalog: Option<FileLayer>,
     is_up: bool,
-    /// The requests of its present phase that are still to be sent, and the responses to the others.
+    /// The requests of its present phase that are still to be sent, and the responses to the
+    /// others.
     unsent: Vec<(SocketAddr, Vec<u8>)>,
     responses: Vec<(SocketAddr, Vec<u8>)>,
     reason: String,
@@ -153,8 +155,9 @@ impl<'a> World<'a> {
     }
 }
 
-/// Five seeds and a server that is none. Disks are lost within assumption A7: before their server has
-/// voted, or when each quorum has another seed with a catalog. All lookups of the name have server 2.
+/// Five seeds and a server that is none. Disks are lost within assumption A7: before their server
+/// has voted, or when each quorum has another seed with a catalog. All lookups of the name have
+/// server 2.
 fn play(files: &[File], seed: u64, by_name: bool) -> String {
     let mut world = World::new(files, seed);
     world.loss = *[0.0, 0.05, 0.3].choose(&mut world.rng).unwrap();

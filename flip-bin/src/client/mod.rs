@@ -1,8 +1,8 @@
 //! Sends requests to a daemon for the command line, over its Unix socket or by TCP. All methods
 //! block; each client has a small async runtime inside.
 //!
-//! With `--global`, requests go to the federation (the cluster of clusters) that the daemon's
-//! cluster belongs to. They use the same paths with a prefix.
+//! With `--global`, requests go to the federation that the daemon's cluster belongs to. They use
+//! the same paths with a prefix.
 
 mod sse;
 mod tcp;

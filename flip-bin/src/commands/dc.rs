@@ -1,5 +1,5 @@
-//! `flip dc`: adds, removes and lists the sites of a federation. A site is a cluster, typically in
-//! one data centre, and global items can move between the sites.
+//! `flip dc`: adds, removes and lists the sites of a federation. A site is typically in one data
+//! centre.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! `flip drain` and `flip undrain`. A drained server stays in the cluster, but gets no items. The
-//! exit code of `flip drain` promises that the server can be stopped, so it takes these steps:
+//! `flip drain` and `flip undrain`. The exit code of `flip drain` promises that the server can be
+//! stopped, so it takes these steps:
 //!
 //! 1. Ask the daemon whether any item would be without a holder if the server stopped.
 //! 2. Mark the server as drained, so that its items move away.

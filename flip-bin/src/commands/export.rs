@@ -1,7 +1,7 @@
 //! `flip export`: prints the running config as a file.
 //!
-//! The daemon supplies the catalog, the part of the config that all servers share. Per-server
-//! settings such as `key_file` are not in the catalog, and are copied from the local config file.
+//! The daemon supplies the catalog. Per-server settings such as `key_file` are not in the catalog,
+//! and are copied from the local config file.
 
 use std::io::{self, Write};
 

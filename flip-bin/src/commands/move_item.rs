@@ -1,4 +1,4 @@
-//! `flip move`: changes an item's home, the server that holds the item when all is well.
+//! `flip move`: changes an item's home.
 //!
 //! It posts an edit of the running config to the daemon, and then watches the daemon's status until
 //! the item has arrived. The exit code is `EXIT_PENDING` if the new home is set, but the item

@@ -86,7 +86,7 @@ fn read_config(args: &ReleaseArgs) -> Option<ConfigBundle> {
 }
 
 /// Returns whether the daemon leaves all addresses up when it exits. A command may have changed
-/// `on_exit`, so this also reads the catalog (the stored config of the cluster) in `dir`.
+/// `on_exit`, so this also reads the catalog in `dir`.
 fn keeps_addresses_on_exit(bundle: &ConfigBundle, dir: &Path) -> bool {
     let stored = config::stored_catalog(dir);
     let startup =

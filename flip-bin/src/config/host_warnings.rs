@@ -1,6 +1,5 @@
 //! Warns about what in a config does not fit this host, such as a missing interface. Each warning
-//! points to a place in the file by its key path, such as `["servers", "web1", "ip"]`. A system is
-//! a list of items (here, floating addresses) with common settings.
+//! points to a place in the file by its key path, such as `["servers", "web1", "ip"]`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

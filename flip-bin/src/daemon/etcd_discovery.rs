@@ -2,7 +2,7 @@
 //! an older failover tool that keeps its addresses in etcd, and its file names no other server.
 //!
 //! The daemon calls `discover` before it reads its config, and `register` once it is a member. Both
-//! use two kinds of entries below the etcd folder of the pool (the list of addresses):
+//! use two kinds of entries below the etcd folder of the pool:
 //!
 //! | entry | content |
 //! | --- | --- |
@@ -10,8 +10,8 @@
 //! | `flip/servers/ID` | the address of a server that joined |
 //!
 //! Every server tries to create `flip/cluster` with a new random key. The server that succeeds
-//! bootstraps (founds) the cluster, and the others read its key and join it. The result is stored
-//! in the state dir, so that later starts need no etcd.
+//! bootstraps the cluster, and the others read its key and join it. The result is stored in the
+//! state dir, so that later starts need no etcd.
 
 use std::io::Write;
 use std::net::SocketAddr;

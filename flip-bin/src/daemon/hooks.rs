@@ -8,7 +8,7 @@
 //! | `told` | for each event that the daemon itself has reported |
 //! | `asked` | for a request from another server, such as one for the outage log |
 //! | `picture` | to complete a status |
-//! | `turn` | at the end of each turn (iteration) |
+//! | `turn` | at the end of each turn |
 //! | `due` | to learn when the next turn is needed at the latest |
 //! | `left` | after the node has left the cluster |
 
@@ -73,7 +73,7 @@ pub struct OutdatedConfig {
     pub cluster_version: u64,
 }
 
-/// State that the hooks keep from one turn (iteration) of the event loop to the next.
+/// State that the hooks keep from one turn of the event loop to the next.
 #[derive(Default)]
 pub struct TurnState {
     last_published: Option<StableStatus>,

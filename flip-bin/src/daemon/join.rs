@@ -2,8 +2,8 @@
 //! this module tells the operator what the server waits for, and completes the config.
 //!
 //! There are two kinds of config files. One lists all `servers`. The other is a file for joining
-//! (`bundle.joining`): it has only this server's settings, and the server gets the catalog (the
-//! cluster's replicated config) from a seed, which is any running member.
+//! (`bundle.joining`): it has only this server's settings, and the server gets the catalog from a
+//! seed, which may be any running member.
 
 use std::io::Write;
 use std::net::SocketAddr;

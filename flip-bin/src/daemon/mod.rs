@@ -1,12 +1,11 @@
-//! The daemon: `flip` without a command. [`Flip`] runs the event loop of the node (this server's
-//! state machine) on one thread; this module adds signals, the HTTP API and the log.
+//! The daemon: `flip` without a command. [`Flip`] runs the event loop of the node on one thread;
+//! this module adds signals, the HTTP API and the log.
 //!
 //! `run` takes these steps:
 //!
 //! 1. Read the config file. The file of yaim, an older tool, is converted first (`etcd_discovery`).
 //! 2. Lock the state dir, and join the cluster if this server is not a member yet (`join`).
-//! 3. Merge the file with the stored catalog, which is this server's copy of the cluster's config,
-//!    and drop privileges.
+//! 3. Merge the file with the stored catalog, and drop privileges.
 //! 4. Start the log. Its thread must not exist before step 3, or it would keep the privileges.
 //! 5. Choose the listen address, if the config gives this server a host name (`own_name`).
 //! 6. Start the node, the API and the background tasks, and run until the node stops.

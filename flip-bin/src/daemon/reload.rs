@@ -5,8 +5,8 @@
 //! 3. Restart the plugins (long-running scripts) that have changed.
 //! 4. Replace all scripts at once, so that scripts that belong together change together. Calls that
 //!    are running keep their old script.
-//! 5. Pass the file to the node, which applies it to the catalog (the cluster's replicated config).
-//!    If the node refuses the file, restore the previous scripts and plugins.
+//! 5. Pass the file to the node, which applies it to the catalog. If the node refuses the file,
+//!    restore the previous scripts and plugins.
 //!
 //! A file's key `reload` selects how step 5 works. With `"merge"`, only what the author has changed
 //! in the file is applied. With `"replace"`, the file with the highest `version` wins as a whole.

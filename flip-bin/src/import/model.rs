@@ -1,8 +1,6 @@
 //! The config that `flip import` builds from the files of another failover tool. Each tool's reader
 //! returns an `ImportedCluster`, and `write.rs` renders it. Each part carries the comments that are
 //! written above it.
-//!
-//! An *item* is what fails over, such as an address. A *system* is a list of items of one kind.
 
 use std::net::IpAddr;
 

@@ -1,11 +1,7 @@
 //! The text of `flip why`: explains why an item is where it is.
 //!
 //! The node supplies the facts as an [`ItemExplanation`]. Each `describe_` function turns one part
-//! of it into the lines of one section. An item's home is the server on which it runs while all are
-//! healthy.
-//!
-//! A case is an open vote on whether a server is down, and a ballot is one voter's vote in it. A
-//! lease is a majority's permission to hold the item for a limited time.
+//! of it into the lines of one section.
 
 use std::fmt::Write;
 

@@ -1,7 +1,6 @@
 //! The settings for announcements of addresses in `ip` systems: `announce`, `announce_rate`,
 //! `arp_cache` and `notify` in a `config`, and `announce` of one item. An announcement is a
-//! gratuitous ARP or an unsolicited neighbour advertisement, by which the network learns which
-//! server has a floating IP now.
+//! gratuitous ARP or an unsolicited neighbour advertisement.
 //!
 //! These keys are read twice:
 //!

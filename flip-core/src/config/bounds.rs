@@ -75,8 +75,7 @@ pub const PARALLEL: RangeInclusive<u64> = 1..=1000;
 pub const PROBE: RangeInclusive<u64> = 0..=500;
 /// `finish` of an `ip` system, in milliseconds; 0 for never.
 pub const FINISH: RangeInclusive<u64> = 0..=86_400_000;
-/// `mature` (the hold-down of a server that has returned) and `start_delay`, in milliseconds; 0 for
-/// no wait.
+/// `mature` (a server's hold-down) and `start_delay`, in milliseconds; 0 for no wait.
 pub const MATURE: RangeInclusive<u64> = 0..=600_000;
 /// `announce.count`.
 pub const ANNOUNCE_COUNT: RangeInclusive<u64> = 1..=50;

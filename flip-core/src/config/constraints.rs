@@ -1,7 +1,6 @@
-//! The keys that restrict on which servers an item (such as a floating IP) is placed:
+//! The keys that restrict on which servers an item is placed:
 //!
-//! - `prefer`: servers in order of preference. The first is the item's *home*, the server that
-//!   holds it when all is well.
+//! - `prefer`: servers in order of preference. The first is the item's home.
 //! - `servers`: the only servers that may hold the item. An item without this key inherits it from
 //!   its system.
 //! - `apart`: items that must not share a server with this item (anti-affinity).

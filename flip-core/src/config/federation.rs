@@ -1,9 +1,8 @@
-//! The key `federation`, which makes this cluster a *site* in a federation, a group of clusters
-//! that fail items over between each other.
+//! The key `federation`, which makes this cluster a site in a federation.
 //!
-//! The key names one floating IP of this cluster. The server that holds this address is the *site
-//! leader*, and talks to the other sites. Each server has the key in its own file, because any
-//! server may become the site leader. `rows.rs` explains the syntax of `settings!`.
+//! The key names one floating IP of this cluster. The server that holds this address is the site
+//! leader. Each server has the key in its own file, because any server may become the site leader.
+//! `rows.rs` explains the syntax of `settings!`.
 
 use std::net::{IpAddr, SocketAddr};
 

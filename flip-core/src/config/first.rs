@@ -5,9 +5,8 @@
 //! "first": [{"start": "mount /srv/db", "stop": "umount /srv/db"}, {"start": "systemctl start db", …}]
 //! ```
 //!
-//! The key affects two others. `isolated` defaults to `drop`, which means that a server holds the
-//! item only while a majority grants it a lease. And `lease` must then leave time for the `stop`
-//! commands. `rows.rs` explains the syntax of `settings!`.
+//! The key affects two others. `isolated` defaults to `drop`. And `lease` must then leave time for
+//! the `stop` commands. `rows.rs` explains the syntax of `settings!`.
 
 use std::sync::Arc;
 

@@ -1,6 +1,5 @@
-//! Validates the handlers of a system. `alive` names the handler that brings an item up, and `down`
-//! the handler that takes it down. Both must be of one kind: a built-in (native) pair such as
-//! `ip_up` and `ip_down`, Lua scripts, or paths of programs.
+//! Validates the handlers of a system. `alive` and `down` must be of one kind: a built-in (native)
+//! pair such as `ip_up` and `ip_down`, Lua scripts, or paths of programs.
 //!
 //! A system that omits these keys gets the handlers `<name>_up` and `<name>_down`, so a system
 //! named `ip` needs neither key. While the config is loaded, `resolve` calls `check` for each

@@ -6,9 +6,8 @@
 //! old servers [a, b, c], new servers [a, c, d]:   0 -> Some(0)   1 -> None   2 -> Some(1)
 //! ```
 //!
-//! A server's *short id*, the 16-bit hash of its id that messages carry, can change too. If two
-//! servers have the same hash, the later server in the list gets another short id, so the result
-//! depends on the list.
+//! A server's short id can change too. If two servers have the same hash, the later server in the
+//! list gets another short id, so the result depends on the list.
 //!
 //! By convention, the `reindex` function of each part destructures its type and names every field,
 //! also those without a position. So a new field does not compile before somebody has decided how
@@ -34,8 +33,8 @@ pub struct IndexMap {
     displaced: Vec<usize>,
     /// Number of servers in the new config.
     server_count: usize,
-    /// Number of servers in the new config that are not *retired*. A retired server was removed
-    /// from the config, but the node still keeps it at the end of the list.
+    /// Number of servers in the new config that are not retired. The node keeps retired servers at
+    /// the end of the list.
     named_server_count: usize,
 }
 

@@ -1,14 +1,13 @@
-//! Parses the entries of `data` of a system other than `ip`. Each entry is one item (a resource
-//! that fails over), written as a name or as an object with a name:
+//! Parses the entries of `data` of a system other than `ip`. Each entry is one item, written as a
+//! name or as an object with a name:
 //!
 //! ```text
 //! "backup"
 //! {"name": "backup", "isolated": "drop", "path": "/srv"}
 //! ```
 //!
-//! Keys that flip does not know, such as `path` here, are settings for the item's hooks: the
-//! scripts or programs that bring it up and down. If there is such a key, the hooks get the whole
-//! object.
+//! Keys that flip does not know, such as `path` here, are settings for the item's hooks. If there
+//! is such a key, the hooks get the whole object.
 
 use jsonc_parser::ast::Value;
 

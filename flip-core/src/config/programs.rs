@@ -1,7 +1,7 @@
-//! Reads the external programs that a config names under `alive` and `down` (which bring an item up
-//! and take it down) and under `notify`. A program is written as an absolute path, or as an array
-//! of the path and its first arguments: `["/etc/flip/up.sh", "fast"]`. The leading slash tells a
-//! program from a Lua script or a built-in handler.
+//! Reads the external programs that a config names under `alive` and `down` and under `notify`. A
+//! program is written as an absolute path, or as an array of the path and its first arguments:
+//! `["/etc/flip/up.sh", "fast"]`. The leading slash tells a program from a Lua script or a built-in
+//! handler.
 
 use std::sync::Arc;
 

@@ -49,8 +49,7 @@ pub fn load(source: &ConfigSource, overrides: &ConfigOverrides) -> Result<Loaded
 }
 
 /// Like `load`, for a caller that has the cluster's key already; a key in the text is ignored. The
-/// text may be longer than a file, because it can be composed from the catalog, the config that a
-/// running cluster stores with all its edits.
+/// text may be longer than a file, because it can be composed from the catalog.
 ///
 /// # Errors
 /// As [`load`].

@@ -1,6 +1,6 @@
-//! Finds the systems (named sets of items) that replace each other. A program that uses the library
-//! flip-cluster cannot change the number of shards of a system. Instead it declares a new system
-//! that `replaces` the old one:
+//! Finds the systems that replace each other. A program that uses the library flip-cluster cannot
+//! change the number of shards of a system. Instead it declares a new system that `replaces` the
+//! old one:
 //!
 //! ```text
 //! orders (16 shards)  <--replaces--  orders-2 (32 shards)  <--replaces--  orders-3 (64 shards)

@@ -6,9 +6,9 @@
 //! |------------------------------ ping_timeout -----------------------------|
 //! ```
 //!
-//! A server that leaves pings unanswered for a quarter of `ping_timeout` is suspected: the code
-//! says that a *case* is opened. During the rest of that time, the *suspicion window*, the server
-//! is pinged repeatedly. If it stays silent, each voter casts a *ballot*, a vote that it is down.
+//! A server that leaves pings unanswered for a quarter of `ping_timeout` is suspected, and a case
+//! is opened. During the rest of that time, the suspicion window, the server is pinged repeatedly.
+//! If it stays silent, each voter casts a ballot.
 //!
 //! In `settings!`, the quoted number of a row is an example for the reference, and not the default,
 //! which comes from the profile. `rows.rs` explains the rest of the syntax.

@@ -23,8 +23,7 @@ pub(super) struct NameReport {
     pub problems: Vec<HostProblem>,
 }
 
-/// Resolves the names of servers and of seeds (the members through which a new server joins), and
-/// sets the addresses of the servers in the config.
+/// Resolves the names of servers and of seeds, and sets the addresses of the servers in the config.
 pub(super) fn resolve_hosts(bundle: &mut ConfigBundle) -> std::io::Result<NameReport> {
     // `flip check` may run on a host that is none of the config's servers. `config.me` is then the
     // first server, whose name need not resolve to this host.

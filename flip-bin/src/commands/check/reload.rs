@@ -4,9 +4,9 @@
 //! has changed in the file is applied. With `"replace"`, the file replaces the previous one as a
 //! whole.
 //!
-//! There are two sources for the comparison. The *catalog* in the state dir has the cluster's
-//! config: the previous file, and the changes that commands have made since. The *listing* is the
-//! resulting config, as the running daemon reports it.
+//! There are two sources for the comparison. The catalog in the state dir has the previous file,
+//! and the changes that commands have made since. The *listing* is the resulting config, as the
+//! running daemon reports it.
 
 use flip_core::catalog::{self, Catalog, FileRefusal, Listing, MergePreview, MergeScope, ReplaceWarning};
 use flip_core::config::{ConfigProblem, Severity};

@@ -1,9 +1,9 @@
 //! `flip hook run`: runs one hook by hand, outside any cluster, so that an operator can test it.
 //!
-//! A hook is an action on an item, such as `alive` (bring it up) or `down`. It is either native
-//! (built in, or an external program) or a function of a Lua script, which runs in the same sandbox
-//! as in the daemon. Hooks really act on this host. Only with `--answers` does a script get the
-//! results of its HTTP requests and programs from a recording, which `--record` makes.
+//! A hook is either native (built in, or an external program) or a function of a Lua script, which
+//! runs in the same sandbox as in the daemon. Hooks really act on this host. Only with `--answers`
+//! does a script get the results of its HTTP requests and programs from a recording, which
+//! `--record` makes.
 
 mod standalone;
 
@@ -83,8 +83,8 @@ pub fn run(args: &HookRunArgs) -> Outcome {
 
     let spec = &config.systems[system];
     let item = spec.items.iter().position(|item| args.item.as_ref().is_some_and(|name| item.is_called(name)));
-    // Two hooks need no item, because they belong to the system's pool (the script that lists its
-    // items): `items`, and `preflight` if no item is named.
+    // Two hooks need no item, because they belong to the system's pool script: `items`, and
+    // `preflight` if no item is named.
     let code = match item {
         _ if args.hook == HookArg::Items => print_pool(&engine, spec)?,
         None if args.hook == HookArg::Preflight && args.item.is_none() => {

@@ -1,6 +1,6 @@
 //! Stands in for the daemon while `flip hook run` runs a Lua script outside any cluster. The
-//! script's log goes to standard output, and so do its requests to the node, such as setting a fact
-//! (a key and value that gossip would spread).
+//! script's log goes to standard output, and so do its requests to the node, such as setting a
+//! fact.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

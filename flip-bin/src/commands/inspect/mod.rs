@@ -66,7 +66,7 @@ pub fn explain_item(client: &ApiClient, item: &str) -> Result<ItemExplanation, C
 
 pub fn holds(args: &HoldsArgs) -> Outcome {
     let why = explain_item(&ApiClient::from_args(&args.daemon)?, &args.item)?;
-    // In a trial, another tool has the item, and flip only reports where it would put it.
+    // In a trial, flip only reports where it would put the item.
     let is_held = !why.trial && active_servers(&why.holders).contains(&why.node.as_str());
     Ok(if is_held { ExitCode::SUCCESS } else { ExitCode::from(EXIT_NOT_HELD) })
 }

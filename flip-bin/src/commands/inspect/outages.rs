@@ -1,7 +1,7 @@
 //! Formats the report of `flip outages`: how long each address was on no server, or on two.
 //!
-//! In a trial, another tool holds the addresses. The report then compares the measured outages
-//! (NOW) with those that flip would have had (FLIP).
+//! In a trial, the report compares the measured outages (NOW) with those that flip would have had
+//! (FLIP).
 //!
 //! An outage has up to three durations: `nobody` (no client reached the address), `two` (two
 //! servers had it) and `partly` (it was partly unreachable). The field `had` has the measured ones.

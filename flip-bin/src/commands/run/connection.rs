@@ -35,8 +35,8 @@ pub struct RunConnection {
 pub enum RunEvent {
     /// Whether the command may run, and the fencing token of the lease.
     LeaseStatus(LeaseStatus, Option<u64>),
-    /// The item's prerequisites (its key `first`): commands that must succeed before the daemon
-    /// adds the item's address to this host.
+    /// The item's prerequisites, which must succeed before the daemon adds the item's address to
+    /// this host.
     First(Vec<StartStopCommands>),
     /// The daemon refuses the request.
     Refused {

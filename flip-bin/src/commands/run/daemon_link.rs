@@ -1,8 +1,7 @@
 //! Keeps `flip run` connected to the local daemon, which reports whether the command may run.
 //!
-//! `flip run` runs a command (the *job*) only while this server holds an item, such as a floating
-//! IP. Without a command, the job is the item's *prerequisites*: the commands under its config key
-//! `first`, which must succeed before its address is added.
+//! `flip run` runs a command (the *job*) only while this server holds an item. Without a command,
+//! the job is the item's prerequisites, which must succeed before its address is added.
 //!
 //! The daemon may start later, or restart. So a lost connection is opened again, and each request
 //! tells the daemon whether the job runs already, and under which lease.

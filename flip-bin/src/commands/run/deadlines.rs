@@ -1,8 +1,6 @@
 //! Stops the command of `flip run` in time: before this server's lease on the item ends.
 //!
-//! A lease is the permission of a majority of the voters to hold the item until a deadline. Only
-//! items with `"isolated": "drop"` have one. Each renewal moves the deadline, and with it these
-//! times of `KillSchedule`:
+//! Each renewal moves the lease's deadline, and with it these times of `KillSchedule`:
 //!
 //! | name | time | effect |
 //! | --- | --- | --- |
@@ -14,8 +12,7 @@
 //! So the command ends in time even if this process hangs. At the deadline, an `EgressFence` also
 //! blocks the command's outgoing traffic.
 //!
-//! The running *job* is either the user's command, or the *prerequisites* of a floating IP: pairs
-//! of `start` and `stop` commands for services that must run before the address is added.
+//! The running *job* is either the user's command, or the prerequisites of a floating IP.
 
 use std::time::Duration;
 

@@ -6,13 +6,11 @@
 //!    is about to end.
 //! 3. It sends SIGTERM, later SIGKILL, and exits when all processes of the command have exited.
 //!
-//! A lease is the permission of a majority of the voters to hold the item until a deadline. Only
-//! items with `"isolated": "drop"` have one, and `deadlines` enforces it. The command gets the
-//! lease's fencing token, a number that grows with each new holder.
+//! If the item has a lease, `deadlines` enforces it. The command gets the lease's fencing token.
 //!
-//! There are two variants. Without a command, `flip run` runs the item's prerequisites: the
-//! commands under its key `first`, which must succeed before its address is added. With
-//! `--no-wait`, it exits if another server holds the item (`remote_holder`).
+//! There are two variants. Without a command, `flip run` runs the item's prerequisites, which must
+//! succeed before its address is added. With `--no-wait`, it exits if another server holds the item
+//! (`remote_holder`).
 
 mod connection;
 mod daemon_link;

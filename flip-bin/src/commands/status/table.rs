@@ -131,7 +131,7 @@ pub enum SiteDetail {
     WithItems,
 }
 
-/// Appends the sites (clusters) of a federation as a table.
+/// Appends the sites of a federation as a table.
 pub fn write_sites(out: &mut String, sites: &FederationStatus, detail: SiteDetail, colour: bool) {
     let with_items = detail == SiteDetail::WithItems;
     let titles: &[&str] = &["SITE", "ADDRESS", "STATE", "GLOBAL ITEMS"];

@@ -237,7 +237,6 @@ const fn state_rank(state: ItemState) -> u8 {
 
 /// Returns the row of an item, with its holder or the server that is closest to holding it.
 fn item_row(item: &ItemStatus) -> Row<'static> {
-    // In a *trial*, another tool manages the item, and flip only reports what it would do.
     // `outside` names the host that has an item without flip.
     if item.trial {
         let holder = item.outside.as_deref().unwrap_or("-");

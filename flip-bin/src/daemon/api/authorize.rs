@@ -1,5 +1,5 @@
 //! Decides whether a client may send a request. The guard (the middleware around all routes) calls
-//! `authorize`. A client is an admin, who has full rights, or a reader, who may only look.
+//! `authorize`. A client is an admin, who has full rights, or a reader.
 //!
 //! | request | who may send it |
 //! | --- | --- |

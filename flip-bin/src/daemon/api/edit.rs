@@ -1,5 +1,4 @@
-//! Routes that show and change the catalog: the replicated config of the cluster, with its servers,
-//! systems and items.
+//! Routes that show and change the catalog, with its servers, systems and items.
 
 use std::collections::BTreeSet;
 use std::fs::File;

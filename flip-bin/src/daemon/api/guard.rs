@@ -1,5 +1,5 @@
-//! The middleware around all routes. A client is an admin, who has full rights, or a reader, who
-//! may only look. `guard` takes these steps for each request:
+//! The middleware around all routes. A client is an admin, who has full rights, or a reader.
+//! `guard` takes these steps for each request:
 //!
 //! 1. Check the client's rights (`authorize`). A refused request is logged, but not audited.
 //! 2. Run the handler. A reader's request first waits in a queue, so that it cannot overload flip.
@@ -119,8 +119,7 @@ async fn revocation(access: Arc<AccessControl>, headers: HeaderMap, role: Client
 /// admins may send it.
 fn reader_cost(method: &Method, path: &str) -> Option<RequestCost> {
     match path.strip_prefix(FEDERATION_PREFIX) {
-        // A request for the federation (the cluster of clusters) may be forwarded to another
-        // server.
+        // A request for the federation may be forwarded to another server.
         Some(path) => readers::cost_if_allowed(method, path).map(|_| RequestCost::Peers),
         None => readers::cost_if_allowed(method, path),
     }

@@ -1,8 +1,7 @@
 //! The HTTP API: on two Unix sockets, and over TCP if it is configured. `docs/api.md` is generated
 //! from the OpenAPI document, and so from the doc comments of the handlers and their types.
 //!
-//! A client is an admin, who has full rights, or a reader, who may only look. A request takes this
-//! way:
+//! A client is an admin, who has full rights, or a reader. A request takes this way:
 //!
 //! 1. `listen` accepts the connection.
 //! 2. `guard` authenticates the client and checks its rights.
@@ -13,8 +12,8 @@
 //! Admin requests run on the event loop's thread: handlers only wait for its replies, and slow work
 //! (files, large responses) goes to other threads. Readers' requests have their own thread.
 //!
-//! In a federation (a cluster of clusters, called sites), the leader of a site runs a second node.
-//! That node gets the same routes, with sites in the place of servers.
+//! In a federation, the leader of a site runs a second node. That node gets the same routes, with
+//! sites in the place of servers.
 
 mod access;
 mod authorize;

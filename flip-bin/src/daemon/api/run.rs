@@ -10,14 +10,14 @@
 //! | `unknown` | there is no such item any more | |
 //!
 //! `until_ns` is the end of the item's lease, in nanoseconds of CLOCK_BOOTTIME, so only this host
-//! can use it. `token` is the fencing token, a number that grows with each new holder.
+//! can use it. `token` is the fencing token.
 //!
 //! The client sends `gone` when its command has exited. If the connection closes without that, the
 //! command counts as running until the last `until_ns`.
 //!
-//! With `first=true`, the client runs the prerequisites of an address: the commands under the
-//! item's key `first`, which must succeed before the address is added. Then the event `first` lists
-//! the commands before `here`, and the client also sends progress lines:
+//! With `first=true`, the client runs the prerequisites of an address, which must succeed before
+//! the address is added. Then the event `first` lists the commands before `here`, and the client
+//! also sends progress lines:
 //!
 //! ```text
 //!  starts COMMAND    failed REASON    ready    stuck REASON    clean

@@ -1,4 +1,4 @@
-//! Routes for a federation, which is a cluster of clusters (sites).
+//! Routes for a federation.
 //!
 //! Only the site leader, the server that holds the site's address, runs a node in the federation.
 //! So any daemon checks the client's rights, and then forwards the request to that leader. On the

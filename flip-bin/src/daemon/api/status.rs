@@ -1,8 +1,7 @@
 //! Routes for the status, whole and in parts: this server's view of the servers, items and keys.
 //!
-//! Admins get everything. Readers (clients that may only look) get a redacted copy, without the
-//! texts that may quote a setting. A pool is a list of a system's items that etcd or a script
-//! supplies, and watchers are the clients of `/v1/status/watch`.
+//! Admins get everything. Readers get a redacted copy, without the texts that may quote a setting.
+//! Watchers are the clients of `/v1/status/watch`.
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};

@@ -1,6 +1,5 @@
-//! Adds and removes the sites (clusters) of a federation, and prepares edits of global items, which
-//! can move between sites. All of this runs on the site leader, the server that speaks for its
-//! site. In the federation's catalog (its replicated config), each site is a server with a vote.
+//! Adds and removes the sites of a federation, and prepares edits of global items. All of this runs
+//! on the site leader. In the federation's catalog, each site is a server with a vote.
 //!
 //! [`SiteAddition`] decides the steps of an addition and their rollback, and `add_site` carries
 //! them out:
@@ -17,8 +16,8 @@
 //! and then removes it from the catalog.
 //!
 //! A *transition* is a step in a site's own record of its membership, which the leader of that site
-//! applies. A `retired` site or item has been removed already, and only lingers in the running
-//! config, so the lists of members and the checks below skip it.
+//! applies. A `retired` site or item only lingers in the running config, so the lists of members
+//! and the checks below skip it.
 
 use std::net::SocketAddr;
 use std::time::Duration;

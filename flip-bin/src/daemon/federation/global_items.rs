@@ -1,8 +1,8 @@
-//! The hooks for global items, which can move between the sites (clusters) of a federation.
+//! The hooks for global items.
 //!
 //! The leader of a site runs a node in the federation, and that node calls these hooks when the
-//! site gains or loses an item. The hooks do not touch the host. They edit the catalog (the
-//! replicated config) of the site's own cluster:
+//! site gains or loses an item. The hooks do not touch the host. They edit the catalog of the
+//! site's own cluster:
 //!
 //! - `alive` adds the item, and waits until a server of the cluster has it active.
 //! - `down` removes the item, and waits until all servers have released it.

@@ -1,6 +1,6 @@
 //! The work of a site leader: the server that speaks for its cluster (a site) in a federation of
-//! clusters. It runs a second node, `site_node`, whose members are sites, and whose catalog
-//! (replicated config) lists the global items, which can move between sites.
+//! clusters. It runs a second node, `site_node`, whose members are sites, and whose catalog lists
+//! the global items.
 //!
 //! `leadership` calls `handle_message` for each request, and `tick` twice a second. A tick acts on
 //! the site's membership state:

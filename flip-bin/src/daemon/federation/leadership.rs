@@ -1,10 +1,9 @@
-//! Makes this server the leader of its site for as long as it holds the site's floating address. A
-//! site is a cluster that belongs to a federation (a cluster of clusters).
+//! Makes this server the leader of its site for as long as it holds the site's floating address.
 //!
-//! Two nodes (state machines) appear here:
+//! Two nodes appear here:
 //!
-//! - The cluster node, whose members are servers, runs on every server. Its catalog (replicated
-//!   config) also stores the site's state, so that the next leader can resume from it.
+//! - The cluster node, whose members are servers, runs on every server. Its catalog also stores the
+//!   site's state, so that the next leader can resume from it.
 //! - The site's node, whose members are sites, runs only on the leader. This file starts it.
 //!
 //! Every daemon of a site runs `run`, which has three nested loops:
@@ -39,8 +38,7 @@ use crate::shared::status_queries::is_active_on;
 
 /// How often the site's state and the leadership are checked.
 const LEADER_TICK_INTERVAL: Duration = Duration::from_millis(500);
-/// The lease duration for global items, which move between sites. It is longer than a failover of
-/// the site leader takes.
+/// The lease duration for global items. It is longer than a failover of the site leader takes.
 const LEASE_MS: u64 = 15_000;
 
 /// Acts as site leader whenever this server holds the site's address.

@@ -1,5 +1,4 @@
-//! The messages that the leader of a site receives, and its responses. A site is a cluster in a
-//! federation of clusters, and its leader is the server that speaks for it. All travel as JSON.
+//! The messages that the leader of a site receives, and its responses. All travel as JSON.
 
 use flip_core::internal::federation::SiteTransition;
 use serde::{Deserialize, Serialize};

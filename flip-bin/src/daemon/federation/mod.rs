@@ -3,8 +3,7 @@
 //!
 //! Each site has one floating address (`federation.ip`), and the server that holds it is the site
 //! leader. Besides its normal node, the leader runs a second node with the federation's key. The
-//! catalog (replicated config) of that second node lists sites as its servers, and the global
-//! items.
+//! catalog of that second node lists sites as its servers, and the global items.
 //!
 //! 1. Every daemon of the site has a `FederationHandle`, which forwards API requests such as those
 //!    of `flip dc` to the site leader, and polls the leader for `flip status`.

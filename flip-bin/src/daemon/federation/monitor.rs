@@ -1,6 +1,5 @@
-//! Watches the sites (clusters) of a federation from any server of this site. It polls the site
-//! leader, the one server that talks to the other sites, and keeps the last result for
-//! `flip status` and the metrics.
+//! Watches the sites of a federation from any server of this site. It polls the site leader and
+//! keeps the last result for `flip status` and the metrics.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! Carries out each request to a federation (a cluster of clusters) only once. A server that gets
-//! no response from the leader of a site sends its request again with the same id, and the leader
-//! then returns the response to the original.
+//! Carries out each request to a federation only once. A server that gets no response from the
+//! leader of a site sends its request again with the same id, and the leader then returns the
+//! response to the original.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;

@@ -1,6 +1,5 @@
-//! Builds the list of sites for `flip dc status`. A site is a cluster in a federation, and the site
-//! leader is the server that runs the site's node there. In the status of that node, each member is
-//! a site, and each item is a global item: one that can move between sites.
+//! Builds the list of sites for `flip dc status`. The site leader runs the site's node in the
+//! federation. In the status of that node, each member is a site, and each item is a global item.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,8 @@
-//! Holds the state of a *site* (this cluster as a member of a federation of clusters) while this
-//! server is the *site leader*, the server that speaks for its site.
+//! Holds the state of a site while this server is the site leader.
 //!
 //! The leader runs a second node, the site's node, whose members are sites. That node has no disk
 //! of its own, because the next leader must resume from its state. So `SiteNodeHooks` takes the
-//! node's writes, and `SiteStore` saves them in the catalog (the replicated config) of this
-//! cluster.
+//! node's writes, and `SiteStore` saves them in the catalog of this cluster.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,9 +1,7 @@
-//! Saves and loads what the leader of a site must hand on to the next leader. A site is a cluster
-//! in a federation, and its leader is the server that runs the site's node in that federation.
+//! Saves and loads what the leader of a site must hand on to the next leader.
 //!
-//! The state is stored in the catalog (the replicated config) of the site's own cluster, as notes.
-//! A note is a named text that the catalog copies to all servers. The state is one JSON text, split
-//! over the notes `federation`, `federation 1`, `federation 2` and so on.
+//! The state is stored in the catalog of the site's own cluster, as notes. It is one JSON text,
+//! split over the notes `federation`, `federation 1`, `federation 2` and so on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +33,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StoredSiteState {
     pub site: SiteMembership,
-    /// The largest generation (run number) that the site's node has used.
+    /// The largest generation that the site's node has used.
     #[serde(default)]
     pub generation: u64,
     /// Counts the writes, so that the newest of several copies can be told.
@@ -47,7 +45,7 @@ pub struct StoredSiteState {
     /// The federation's encryption keys, in their disk format.
     #[serde(default)]
     pub keys: Base64Bytes,
-    /// The flags (drained sites and unclean items), in their disk format.
+    /// The flags of sites and items, in their disk format.
     #[serde(default)]
     pub marks: Base64Bytes,
     /// The longest lease that the node may have promised.

@@ -15,8 +15,7 @@
 //! | `Watched` | empty | the daemon was running |
 //! | `Watched` | a `PeerObservation` | a fact about a server, such as that it left |
 //!
-//! Only the addresses of a trial are pinged. In a trial, another tool still moves the addresses,
-//! and flip only observes.
+//! Only the addresses of a trial are pinged.
 
 mod log;
 mod probes;

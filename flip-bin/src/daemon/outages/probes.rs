@@ -1,9 +1,9 @@
 //! Probes the network for the outage log, which consists of spans: periods in which an observation
 //! held.
 //!
-//! - `probe_address` pings a floating address in a trial, in which another tool still moves the
-//!   addresses. The span `Asks` begins with the first reply, because until then pings may simply be
-//!   filtered. After that, a span `Silent` lasts while no reply comes.
+//! - `probe_address` pings a floating address in a trial. The span `Asks` begins with the first
+//!   reply, because until then pings may simply be filtered. After that, a span `Silent` lasts
+//!   while no reply comes.
 //! - `probe_host` tests whether the host of a dead daemon is still up.
 
 use std::io;

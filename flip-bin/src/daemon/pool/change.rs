@@ -1,5 +1,5 @@
-//! Compares a pool (the addresses that etcd lists for a system) with the items of that system, and
-//! returns the edits that make the items match.
+//! Compares a system's pool in etcd with the items of that system, and returns the edits that make
+//! the items match.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

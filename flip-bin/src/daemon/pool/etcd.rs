@@ -1,13 +1,13 @@
-//! Keeps the items of a system in line with its pool: a list of addresses in etcd. An item comes
-//! and goes with its entry there.
+//! Keeps the items of a system in line with its pool in etcd. An item comes and goes with its entry
+//! there.
 //!
 //! Every server of the system polls etcd, and each poll has these steps:
 //!
 //! 1. List the entries, and compare them with the items (`change`).
 //! 2. Stop if entries are missing and etcd seems to have lost its data. All items then stay, as
 //!    they do while etcd does not answer.
-//! 3. On the first server of the system that is up: submit the differences as edits of the catalog
-//!    (the replicated config), from which all servers learn them.
+//! 3. On the first server of the system that is up: submit the differences as edits of the catalog,
+//!    from which all servers learn them.
 //! 4. In every fourth poll, renew this server's marks: expiring entries that say that it is healthy
 //!    and which addresses it holds. yaim, the tool whose layout the pool has, uses such marks. They
 //!    exist only in version 2 of etcd's API.

@@ -1,9 +1,9 @@
-//! Keeps the items of each system in line with its pool, if it has one. A pool is a list of items
-//! that is kept outside of flip's config: in etcd (`etcd`), or by a Lua script (`script`).
+//! Keeps the items of each system in line with its pool, if it has one. The pool is kept in etcd
+//! (`etcd`), or by a Lua script (`script`).
 //!
 //! The daemon runs `watch`, which starts one task for each pool, and restarts all of them when the
-//! pools in the config change. The tasks submit differences as edits of the catalog (the replicated
-//! config). Only the first live server of a system does that, and the others learn the edits.
+//! pools in the config change. The tasks submit differences as edits of the catalog. Only the first
+//! live server of a system does that, and the others learn the edits.
 
 mod change;
 mod etcd;

@@ -1,5 +1,5 @@
-//! Tracks which pools are failing, for the log and for `flip status`. A pool is the list of a
-//! system's items that etcd or a script supplies. The tasks that poll the pools call `record`.
+//! Tracks which pools are failing, for the log and for `flip status`. The tasks that poll the pools
+//! call `record`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -2,9 +2,8 @@
 //! returns.
 //!
 //! One server is in charge: the first server of the system that is up, provided that it has a
-//! quorum. It calls the script, and edits the catalog (the replicated config) to match the list.
-//! After an error all items stay as they are. The other servers call the script's `preflight`,
-//! which tests whether they could take over.
+//! quorum. It calls the script, and edits the catalog to match the list. After an error all items
+//! stay as they are. The other servers call the script's `preflight`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,12 +1,11 @@
 //! Collects and publishes this server's problems: short texts that say why an item, a program or a
-//! pool (a script's list of items) fails here. They are keyed by their subject:
+//! pool fails here. They are keyed by their subject:
 //!
 //! ```text
 //! {"ip/web": "tcp 127.0.0.1:80: Connection refused"}
 //! ```
 //!
-//! All problems travel as one fact, a small key and value that gossip spreads, so that
-//! `flip status` can show them on any server.
+//! All problems travel as one fact, so that `flip status` can show them on any server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -32,8 +32,7 @@ const BACKOFF_FACTOR: u32 = 30;
 /// How long a condition must last to be reported. A normal handover is shorter.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 
-/// Checks the status after events, until the node stops. `pools` has the errors of the *pools*:
-/// lists of items that are read from outside the config, such as from etcd.
+/// Checks the status after events, until the node stops. `pools` has the errors of the pools.
 pub async fn watch(node: Handle, pools: PoolProblems) {
     let mut events = node.events();
     let mut published = BTreeMap::new();

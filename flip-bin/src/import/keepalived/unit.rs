@@ -1,6 +1,6 @@
 //! A *unit* is the part of one host's keepalived.conf that fails over as a whole: a
 //! `vrrp_instance`, or a `vrrp_sync_group` with all its instances. The matching units of all hosts
-//! later become one *item*, which is flip's word for the same thing.
+//! later become one item.
 
 use std::net::IpAddr;
 

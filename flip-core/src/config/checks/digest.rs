@@ -1,6 +1,5 @@
-//! Adds health checks to the digest of a config, the hash by which servers detect that their
-//! configs differ (see `config/hash.rs`). The hashed bytes must never change for an existing
-//! config, because nodes of different releases compare the digest.
+//! Adds health checks to the digest of a config (see `config/hash.rs`). The hashed bytes must never
+//! change for an existing config, because nodes of different releases compare the digest.
 
 use super::{
     Check, CheckEndpoint, CheckKind, DatabaseLogin, DatabaseTlsMode, HttpCheck, PassesOn, PostgresRole,

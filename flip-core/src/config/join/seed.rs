@@ -1,5 +1,4 @@
-//! Parses the key `join`, which lists the *seeds*: the addresses at which a server looks for its
-//! cluster.
+//! Parses the key `join`, which lists the seeds.
 
 use std::net::IpAddr;
 use std::str::FromStr;

@@ -1,6 +1,6 @@
 //! The key `join_systems`, which lets a server start from the cluster's common config file although
 //! `servers` does not list it. The file is rewritten into a file for joining, in which the listed
-//! servers are the *seeds*, the addresses at which the new server looks for the cluster:
+//! servers are the seeds:
 //!
 //! ```text
 //! {"servers": {"web1": {"ip": "10.0.0.1"}}, "join_systems": ["ip"], "cluster": …}

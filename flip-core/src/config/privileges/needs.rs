@@ -2,9 +2,9 @@
 //! runs scripts or external programs. `Config::privilege_plan_of` decides from these answers which
 //! privileges the daemon drops after its start.
 //!
-//! A `server` is a position in the config. Only the *systems* (groups of resources that fail over)
-//! in which that server takes part count. The key `alive` of a system names its *handler*, which
-//! brings these resources up: a built-in one such as `IP_UP`, or else a script or a program.
+//! A `server` is a position in the config. Only the systems in which that server takes part count.
+//! The key `alive` of a system names its handler: a built-in one such as `IP_UP`, or else a script
+//! or a program.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
-//! Turns the parsed entries of each system's `data` into `Item`s: the resources that fail over,
-//! such as floating IPs. The entry is `resolve_items`.
+//! Turns the parsed entries of each system's `data` into `Item`s. The entry is `resolve_items`.
 //!
 //! This step drops duplicates, replaces the names of servers by their positions, fills in the
 //! settings that an item inherits, and assigns virtual MAC addresses.
@@ -118,8 +117,7 @@ fn resolve_item(
         name: item.name.value.clone(),
         id: ItemId::of(&system.name.value, &item.name.value),
         prefer: preferred_home,
-        // `home` and `stay` never come from a file. The catalog, the running cluster's stored
-        // config, fills them in later.
+        // `home` and `stay` never come from a file. The catalog fills them in later.
         home: None,
         placing: constraints,
         policy: ItemPolicy { failback: failback::for_item(item, system), ..item.policy },

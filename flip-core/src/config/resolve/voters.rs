@@ -1,5 +1,4 @@
-//! Resolves the keys `voters` and `quorum` while a config is loaded. The *voters* are the servers
-//! that vote on whether a server is down, and the *quorum* is how many of them must agree.
+//! Resolves the keys `voters` and `quorum` while a config is loaded.
 //!
 //! Removing a server can leave these keys out of date. That is only a warning (`warn_dangling`),
 //! and a usable value takes their place.

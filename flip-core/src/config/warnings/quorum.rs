@@ -1,11 +1,7 @@
 //! Warnings about voters and a quorum that prevent failover, or allow split brain.
 //!
-//! The *voters* are the servers that vote on whether a server is down, and the *quorum* is how many
-//! of them must agree. If the quorum needs all voters, no failure can be agreed on. If it is half
-//! of them or less, both sides of a network partition can take the same items.
-//!
-//! An item's `isolated` says what a server without quorum does with it: `keep` it, also `take` it
-//! over, or `drop` it. An *arbiter* is a server that only votes.
+//! If the quorum needs all voters, no failure can be agreed on. If it is half of them or less, both
+//! sides of a network partition can take the same items.
 
 use crate::base::quorum::majority;
 use crate::config::parsed::ParsedConfig;

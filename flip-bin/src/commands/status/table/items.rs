@@ -7,7 +7,7 @@
 //! The status comes from one daemon, the answering node (`me`), which knows details only about
 //! itself. `age` is the time since the status was fetched. In the status, `wanted` lists the
 //! servers on which placement puts an item, and `outside` names a host that has the address without
-//! flip, as in a trial, where another tool still holds the addresses.
+//! flip, as in a trial.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -62,7 +62,6 @@ fn member_notes(member: &MemberStatus, age: Duration) -> Vec<String> {
         notes.push("CONFIG MISMATCH: placement may differ".to_owned());
     }
 
-    // A case is an open vote on whether the member is down.
     if member.state == MemberState::Suspect
         && let Some(case) = &member.case
     {

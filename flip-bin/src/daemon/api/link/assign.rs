@@ -1,8 +1,8 @@
 //! Adds an IP to this server, for the API of LINK (a virtual IP manager that flip can replace).
 //!
-//! In LINK, hosts share an IP by each adding it. In flip, an IP is one item of the catalog (the
-//! replicated config). So the first request creates the item, and a request on a further server
-//! adds that server to the item's `servers`: the list of those that may hold it.
+//! In LINK, hosts share an IP by each adding it. In flip, an IP is one item of the catalog. So the
+//! first request creates the item, and a request on a further server adds that server to the item's
+//! `servers`: the list of those that may hold it.
 
 use std::net::IpAddr;
 

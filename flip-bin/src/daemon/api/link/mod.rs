@@ -3,12 +3,11 @@
 //! even where flip's own API differs. [`endpoints`] implements version 3.
 //!
 //! In LINK, each host has its own list of IPs, and hosts that list the same IP share it. In flip,
-//! an IP is an item of the cluster's ip system, and requests become edits of the catalog (the
-//! replicated config):
+//! an IP is an item of the cluster's ip system, and requests become edits of the catalog:
 //!
 //! | request on server S | edit |
 //! | --- | --- |
-//! | add a new IP | create an item with S as its home (preferred server) |
+//! | add a new IP | create an item with S as its home |
 //! | add an IP that other servers have added | restrict the item's `servers` to those and S |
 //! | remove an IP | remove S from `servers`; remove the item if no server is left |
 //! | failover | make another server the item's home |

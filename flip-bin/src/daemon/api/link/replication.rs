@@ -1,5 +1,5 @@
-//! Submits edits of the catalog (the replicated config) for the API of LINK, a virtual IP manager
-//! that flip can replace, and waits until they have taken effect on the other servers.
+//! Submits edits of the catalog for the API of LINK, a virtual IP manager that flip can replace,
+//! and waits until they have taken effect on the other servers.
 
 use std::time::Duration;
 

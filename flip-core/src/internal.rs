@@ -3,6 +3,7 @@
 pub use crate::base::{codec, limits};
 pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
+pub use crate::config::reference::editions::{EDITIONS, sections_of};
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberOptions, MemberSettings,
     MemberTiming, fair_share, is_shard_of, item_names, item_owner, shard_count,
@@ -19,6 +20,7 @@ pub use crate::node::gossip::script_facts::{check_fact_limits, check_fact_name};
 pub use crate::node::released::{internal_input, released_output};
 pub use crate::node::replica::validation::SystemValidator;
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};
+pub use crate::report::shell::shell_quote;
 pub use crate::report::{counters, link_compat, outages, trial};
 pub use crate::rules::member_fact::{MEMBER_FACT, format_warm_up};
 pub use crate::rules::voters::spread::ZONE_FACT;

@@ -39,11 +39,11 @@ settings! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct PrivilegeSettings {
         /// The user that the daemon becomes when it was started as root. It keeps the
-        /// [privileges](install.md#privileges) that it needs.
+        /// [privileges](security.md#privileges) that it needs.
         user: Option<String> = "user", Optional(Custom("a user name or UID", read_user)),
             r#""flip""#, default_text "the user that starts the daemon";
         /// The privileges kept by a daemon started as root. `least`: only the
-        /// [privileges](install.md#privileges) that it needs. `keep`: all of them. `auto`: all if it
+        /// [privileges](security.md#privileges) that it needs. `keep`: all of them. `auto`: all if it
         /// runs scripts or programs and has no `user`, else `least`.
         keep: PrivilegeMode = "privileges", OneOf(&PrivilegeMode::NAMES), r#""least""#;
     }

@@ -71,6 +71,6 @@ fn warn_if_target_is_floating_ip(check: &Check, item: &ParsedItem, problems: &mu
         check.kind
     );
     let help = "use 127.0.0.1 as the target; if the service listens only on the floating IP, test its port \
-        with an `exec` check (docs/checks.md)";
+        with an `exec` check (docs/addresses.md)";
     problems.warning(&address.text.at, message, help);
 }

@@ -67,7 +67,7 @@ settings! {
         /// The name in the certificate, with `"tls": "verify"`.
         tls_name: Option<String> = "tls_name", Optional(TLS_NAME), r#""db1.example.org", "tls": "verify""#,
             default_text "`host`";
-        /// The [certificates](checks.md#certificates) to trust, in PEM format, with `"tls":
+        /// The [certificates](security.md#certificates) to trust, in PEM format, with `"tls":
         /// "verify"`.
         ca_file: Option<String> = "ca_file", Optional(CA_FILE), r#""/etc/flip/ca.pem", "tls": "verify""#,
             default_text "the system's CA certificates";

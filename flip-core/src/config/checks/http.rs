@@ -41,7 +41,7 @@ settings! {
         /// The name in the certificate.
         tls_name: Option<String> = "tls_name", Optional(TLS_NAME), r#""shop.example.org""#,
             default_text "the host of the URL";
-        /// The [certificates](checks.md#certificates) to trust, in PEM format.
+        /// The [certificates](security.md#certificates) to trust, in PEM format.
         ca_file: Option<String> = "ca_file", Optional(CA_FILE), r#""/etc/flip/ca.pem""#,
             default_text "the system's CA certificates";
         /// `false` accepts any certificate.

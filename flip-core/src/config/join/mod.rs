@@ -6,10 +6,9 @@
 //! ```
 //!
 //! It has the server's id, the address at which the others reach it, and its local settings. The
-//! key `join` lists the *seeds*: the addresses at which the server looks for the cluster. The
-//! cluster provides everything else. With `bootstrap_expect`, that many seeds start (*bootstrap*) a
-//! new cluster if they find none, so the file may also have the systems and timings of that
-//! cluster.
+//! key `join` lists the seeds. The cluster provides everything else. With `bootstrap_expect`, that
+//! many seeds bootstrap a new cluster if they find none, so the file may also have the systems and
+//! timings of that cluster.
 //!
 //! The entry is `load_join_config`. It treats the file as the config of a cluster of one server, so
 //! that the usual checks of `resolve` apply. `rows.rs` explains the syntax of `settings!`.
@@ -48,7 +47,7 @@ settings! {
         interface: Option<String> = "interface",
             Optional(Text("the name of an interface", "the name of an interface")), r#""eth1""#,
             default_text "the system's `interface`";
-        /// Whether it [votes](failover.md#voters).
+        /// Whether it [votes](voters.md#who-votes).
         votes: Option<bool> = "votes", Optional(TrueOrFalse), "true",
             default_text "`true` if the cluster has fewer than three voters";
     }

@@ -8,8 +8,8 @@
 //! ParsedConfig            the top level, with ParsedTimings and LocalKeys
 //!   servers.ID            ParsedServer
 //!   cluster               ParsedCluster
-//!     system.NAME         ParsedSystem: a list of items, and the handlers that bring them up
-//!       data[N]           ParsedItem: one resource that fails over, such as a floating IP
+//!     system.NAME         ParsedSystem
+//!       data[N]           ParsedItem
 //! ```
 //!
 //! A row such as `port: u16 = "port", PORT, "2201"` has the field, the key, the parser of the
@@ -66,20 +66,19 @@ settings! {
         cluster: ParsedCluster = "cluster", Custom("an object", read_cluster),
             r#"{"system": {"ip": {"config": {"interface": "eth0"}, "data": ["10.0.0.100"]}}}"#,
             default_text "no systems", default ParsedCluster::defaults();
-        /// The version of this file. A file with a lower version than the cluster's is refused.
-        /// With `"reload": "replace"`, raise it with
-        /// [each change](operating.md#a-file-that-replaces-the-config).
+        /// A number of your choice. A file with a lower one than an earlier file is refused.
         version: u64 = "version", Custom("a whole number", read_version), "7", default_json 0;
-        /// Selects [better defaults](#editions). Set it in each new config.
+        /// Selects the defaults that are shown here. Set it to 2028: other files have
+        /// [older ones](older.md#editions).
         edition: Option<u64> = "edition", Optional(WholeNumber("an edition", FIRST_EDITION..=EDITION)), "2028";
-        /// The servers that [vote](failover.md#voters) on whether a silent server is down.
+        /// The servers that [vote](voters.md#who-votes) on whether a silent server is down.
         voters: Option<LocatedValue<Vec<LocatedValue<String>>>> = "voters",
             WithLocation(Custom("an array of server ids", read_voters)), r#"["web1", "web2", "vote"]"#,
             default_text "all servers; {LARGE_CLUSTER_VOTERS} voters in clusters of more than \
                 {MAX_ALL_VOTING_SERVERS} servers";
         /// How many voters must find a server silent before it counts as down. With a lower number
-        /// than the default, both sides of a split network may hold the same items. From edition
-        /// 2028 on, such a number applies only while there are two voters.
+        /// than the default, both sides of a split network may hold the same items. Such a number
+        /// applies only while there are two voters.
         quorum: Option<LocatedValue<u64>> = "quorum",
             Optional(Custom("1 to the number of voters", read_quorum)), "2",
             default_text "more than half of the voters";
@@ -110,12 +109,12 @@ settings! {
         rules: ClusterRules => flatten(ClusterRules::default());
         /// How long a server may hold an item with `"isolated": "drop"` before a majority must
         /// allow it again. When the server dies, the item [waits for this
-        /// long](failover.md#leases). The default is 1.6 times `ping_timeout`. Where scripts
+        /// long](voters.md#leases). The default is 1.6 times `ping_timeout`. Where scripts
         /// release such items, it is {DEFAULT_LEASE_TTL}, and the least is {MIN_HOOK_LEASE_MS}.
         lease: Option<LocatedValue<Duration>> = "lease", WithLocation(policy::LeaseForm), "2000",
             default_json (Profile::Balanced.timing(3).lease().as_millis() as u64);
         /// A server that has stopped or is down for this long is
-        /// [removed](operating.md#servers-that-come-and-go), and a voter that stops hands its vote over.
+        /// [removed](voters.md#servers-that-come-and-go), and a voter that stops hands its vote over.
         forget_after: Option<Duration> = "forget_after", Optional(Millis(bounds::FORGET_AFTER)), "30000",
             default_text "never";
     }
@@ -130,7 +129,7 @@ settings! {
             default_text "the host name, with or without its domain";
         /// The file with the key that all servers share; `flip keygen --out FILE` makes it. Without
         /// a key, anybody on the network can forge messages. `flip key` [changes
-        /// it](operating.md#rotate-the-key) while the cluster runs.
+        /// it](change-config.md#rotate-the-key) while the cluster runs.
         key_file: Option<LocatedValue<String>> = "key_file", WithLocation(FILE_PATH), r#""/etc/flip/key""#;
         /// The key itself, instead of a file. Any other text is taken as a passphrase, which
         /// somebody who records the traffic can try to guess.
@@ -140,7 +139,7 @@ settings! {
         /// Separates clusters that share a key. It must be the same on all servers.
         cluster_id: String = "cluster_id", Custom(name_syntax(), read_cluster_id), r#""office""#,
             default_json "flip", default "flip".into();
-        /// Members of the cluster, or the [seeds](operating.md#start-from-one-file) of a new one. A host
+        /// Members of the cluster, or the [seeds](voters.md#start-from-one-file) of a new one. A host
         /// name may resolve to several. If `servers` lists only this server, set `join` too. After
         /// a loss of its state directory, the server then joins again instead of bootstrapping a
         /// second cluster.
@@ -152,15 +151,15 @@ settings! {
         join_systems: Option<Vec<LocatedValue<String>>> = "join_systems",
             Optional(Custom("an array of system names", join::read_join_systems)), r#"["ip"]"#,
             default_text "such a server does not start";
-        /// `merge`: a reload or a start applies [what was changed in the file](operating.md#the-config-file),
-        /// and keeps what commands have done. `replace`: the file with the highest `version` replaces
-        /// the previous one.
+        /// `merge`: a reload or a start applies [what was changed in the file](change-config.md#edit-the-file),
+        /// and keeps what commands have done. `replace` is
+        /// [the older way](older.md#a-file-that-replaces-the-config).
         reload: ReloadMode = "reload", OneOf(&ReloadMode::NAMES), r#""merge""#;
         /// The lowest level that is logged; `fatal` logs only the error that stops the daemon.
         /// `--log-level` overrides it.
         log_level: LogLevel = "log_level", OneOf(&LOG_LEVELS), r#""debug""#, default LogLevel::Info;
         /// An address that must answer before this server may declare another one down. For
-        /// clusters of [two servers](failover.md#two-servers).
+        /// clusters of [two servers](production.md#two-servers).
         witness: Option<LocatedValue<IpAddr>> = "witness",
             Optional(Custom("an object", witness::read_witness)), r#"{"ping": "10.0.0.254"}"#;
         /// Where the [HTTP API](api.md) and its page for browsers listen by TCP.

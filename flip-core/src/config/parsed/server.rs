@@ -27,7 +27,7 @@ settings! {
     /// An entry of `servers`.
     pub(in crate::config) struct ParsedServer {
         id: LocatedValue<String>;
-        /// The address at which the other servers reach it, or a [host name](operating.md#host-names)
+        /// The address at which the other servers reach it, or a [host name](network.md#host-names)
         /// that resolves to it. With several addresses, one for each [network between the
         /// servers](network.md#a-second-network), one network may fail.
         address: ServerAddress = "ip",

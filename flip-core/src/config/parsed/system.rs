@@ -1,5 +1,5 @@
-//! Reads the key `cluster` of a config file. The entry is `read_cluster`. The value has *systems*:
-//! lists of *items* (resources that fail over, such as floating IPs) with common settings.
+//! Reads the key `cluster` of a config file. The entry is `read_cluster`. The value has the systems
+//! and their items.
 //!
 //! ```text
 //! "cluster": {"system": {"ip": {"config": {"interface": "eth0"}, "data": ["10.0.0.100"]}}}
@@ -62,7 +62,7 @@ settings! {
         /// system. `sharded` and `replicated` are other spellings.
         kind: SystemKind = "type", OneOf(&SYSTEM_KINDS), r#""replicate""#, default SystemKind::Shard;
         /// The start handler. `ip_up` is for addresses, `run_up` for [programs that run on one
-        /// server](run.md); `memory_up` does nothing, for tests. [Programs](scripts.md#programs)
+        /// server](run.md); `memory_up` does nothing, for tests. [Programs](lua.md#programs)
         /// may have arguments: `["/etc/flip/up.sh", "fast"]`.
         alive: Option<ParsedHandler> = "alive",
             Optional(Custom("`\"ip_up\"`, `\"run_up\"`, `\"memory_up\"`, the name of a script, or the path \
@@ -77,7 +77,7 @@ settings! {
         servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(constraints::ServerIds),
             r#"["web1", "web2"]"#, default_text "all servers that list the system in `systems`";
         /// More addresses, which [etcd](coming-from.md#addresses-from-etcd) or a
-        /// [script](scripts.md#pools) lists. They come and go with their entries there.
+        /// [script](lua.md#pools) lists. They come and go with their entries there.
         pool: Option<ParsedPool> = "pool", Optional(Custom("an object", pool::read)),
             r#"{"etcd": ["http://10.0.0.5:2379"]}"#;
         /// [Health checks](#checks). A server that fails one of them holds no item of the system.

@@ -74,7 +74,7 @@ settings! {
         dir: Option<String> = "scripts_dir",
             Optional(Text("the path of a directory", "the path of a directory")), r#""/etc/flip/scripts""#,
             default_text "`scripts` in the config directory";
-        /// Scripts that run [as long as the daemon](scripts.md#plugins).
+        /// Scripts that run [as long as the daemon](lua.md#plugins).
         plugins: Vec<LocatedValue<String>> = "plugins",
             Custom(format_args!("an array of up to {} script names", bounds::PLUGINS), read_plugins),
             r#"["watch"]"#, default_json [];
@@ -179,7 +179,7 @@ pub(super) fn warn_unused_observe_interval(
 pub(super) fn check_lua(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut Problems) {
     if let Some(LocatedValue { value: true, at }) = &lua.unsafe_lua {
         let message = "the Lua sandbox is disabled: scripts can use and modify the whole standard library";
-        problems.warning(at, message, "remove `unsafe_lua` unless a script requires it (docs/scripts.md)");
+        problems.warning(at, message, "remove `unsafe_lua` unless a script requires it (docs/lua.md)");
     }
 
     for (at, name) in lua.plugins.iter().enumerate() {

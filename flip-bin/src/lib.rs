@@ -1,5 +1,6 @@
 //! The flip daemon and its command line. This crate parses arguments, runs the event loop and
-//! prints results; the decisions are made in flip-core.
+//! prints results; the decisions are made in flip-core, whose [`glossary`](flip_core::glossary)
+//! explains the terms.
 
 #![deny(unsafe_code)]
 
@@ -20,8 +21,8 @@ use clap::{CommandFactory, FromArgMatches};
 
 use cli::{Cli, CliCommand, HookCommand, help, man};
 use commands::{
-    check, dc, demo, drain, edit, evict, export, freeze, hook, inspect, key, move_item, operate, release,
-    run, simulate, status, top, trial,
+    check, dc, demo, drain, edit, evict, export, freeze, hook, init, inspect, key, move_item, operate,
+    release, run, simulate, status, top, trial,
 };
 use shared::outcome::{Failure, Outcome};
 
@@ -51,9 +52,10 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Runs the command or, without one, the daemon.
+/// Runs the command or, with only options, the daemon.
 fn dispatch(cli: Cli) -> Outcome {
     match cli.command {
+        Some(CliCommand::Init(args)) => init::run(&args),
         Some(CliCommand::Check(args)) => check::run(&args),
         Some(CliCommand::Simulate(args)) => simulate::run(&args),
         Some(CliCommand::Status(args)) => status::run(&args),

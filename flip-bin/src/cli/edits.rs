@@ -186,7 +186,7 @@ pub struct ReloadArgs {
     #[arg(long)]
     pub dry_run: bool,
     /// Makes the running config equal to the file. That undoes commands, and removes servers that
-    /// have joined. For files of edition 2028.
+    /// have joined.
     #[arg(long)]
     pub replace: bool,
     #[command(flatten)]

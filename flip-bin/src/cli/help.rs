@@ -1,27 +1,36 @@
-//! `flip --help`: the commands, grouped by task.
+//! `flip --help`: an example, the commands of the first week, the others by task, and the daemon.
 
 use clap::{Command, CommandFactory};
 
 use crate::cli::Cli;
 
-/// All visible commands, grouped by task.
-const COMMAND_GROUPS: [(&str, &[&str]); 5] = [
-    ("Look", &["status", "top", "items", "members", "why", "plan", "holds", "events", "outages", "metrics"]),
-    ("Use", &["run"]),
+const EXAMPLE: &str = "\
+Example:
+  flip init web1=10.0.0.1 web2=10.0.0.2 --arbiter vote=10.0.0.3 --address 10.0.0.50
+  systemctl enable --now flip
+  flip status";
+
+/// All visible commands.
+const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
+    ("Every day", &["status", "why", "check", "reload", "drain", "undrain", "move"]),
+    ("Set up", &["init", "keygen", "import", "trial", "demo", "completions", "man"]),
+    ("Look closer", &["top", "items", "members", "events", "outages", "metrics", "plan", "simulate"]),
     (
-        "Change",
-        &["item", "server", "leave", "system", "move", "drain", "undrain", "freeze", "unfreeze", "dc"],
+        "Change the cluster",
+        &["item", "server", "system", "leave", "freeze", "unfreeze", "export", "key", "dc"],
     ),
-    ("Maintain", &["reload", "export", "retry", "announce", "confirm-released", "release", "key"]),
-    ("Set up", &["keygen", "import", "trial", "check", "simulate", "demo", "hook", "completions", "man"]),
+    ("Jobs and scripts", &["run", "holds", "hook"]),
+    ("Repair", &["retry", "announce", "confirm-released", "release"]),
 ];
 
-/// Returns the command line, with the commands grouped on its help page.
+/// Returns the command line, with that help page.
 pub fn command() -> Command {
     let command = Cli::command();
     let width = command.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
+    let about = command.get_long_about().map(ToString::to_string).unwrap_or_default();
+    let (summary, daemon) = about.split_once("\n\n").unwrap_or_default();
 
-    let mut page = "{about-with-newline}\n{usage-heading} {usage}\n\nDaemon options:\n{options}\n".to_owned();
+    let mut page = format!("{summary}\n\n{EXAMPLE}\n");
     for (title, names) in COMMAND_GROUPS {
         page.push_str(&format!("\n{title}:\n"));
         for command in names.iter().filter_map(|name| command.find_subcommand(name)) {
@@ -30,7 +39,15 @@ pub fn command() -> Command {
         }
     }
 
-    page.push_str("\nRun `flip COMMAND --help` for help on a command.{after-help}");
+    page.push_str(&format!("\n{{usage-heading}} {{usage}}\n\n{daemon}\n\nDaemon options:\n{{options}}\n"));
+    page.push_str(
+        "\n`flip COMMAND --help` explains a command. The manual is in /usr/share/doc/flip-cluster/docs.",
+    );
+
+    // The commands share these two options with the daemon, and show them in their short help too.
+    let command = ["state_dir", "socket"]
+        .iter()
+        .fold(command, |command, id| command.mut_arg(id, |arg| arg.hide_short_help(true)));
     command.help_template(page)
 }
 
@@ -47,5 +64,22 @@ mod tests {
         shown.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, shown);
+    }
+
+    #[test]
+    fn the_first_screen_has_the_example_and_the_first_week() {
+        for help in [command().render_help(), command().render_long_help()] {
+            let screen = help.to_string().lines().take(16).collect::<Vec<_>>().join("\n");
+            assert!(screen.contains("flip init web1") && screen.contains("\n  move "), "{screen}");
+        }
+
+        let (short, long) = (command().render_help().to_string(), command().render_long_help().to_string());
+        assert!(!short.contains("--join-timeout") && long.contains("--join-timeout"));
+    }
+
+    #[test]
+    fn the_example_is_a_valid_command() {
+        let line = EXAMPLE.lines().nth(1).expect("a command");
+        command().try_get_matches_from(line.split_whitespace()).expect("valid arguments");
     }
 }

@@ -5,7 +5,9 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{Arg, Command, CommandFactory};
-use flip_core::config::reference::{ConfigSection, DefaultValue, Key, sections};
+use flip_core::config::EDITION;
+use flip_core::config::reference::{ConfigSection, DefaultValue, Key};
+use flip_core::internal::sections_of;
 
 use crate::cli::Cli;
 use crate::shared::outcome::Outcome;
@@ -32,7 +34,7 @@ fn render_page() -> std::io::Result<Vec<u8>> {
     man.render_options_section(&mut page)?;
 
     let commands: String = Cli::command().get_subcommands().map(|one| render_command("", one)).collect();
-    let config: String = sections().iter().map(render_config_section).collect();
+    let config: String = sections_of(Some(EDITION)).iter().map(render_config_section).collect();
     for part in [COMMANDS_HEADING, &commands, CONFIG_INTRO, &config, TRAILING_SECTIONS] {
         page.extend_from_slice(part.as_bytes());
     }
@@ -49,20 +51,21 @@ fn render_command(parent: &str, command: &Command) -> String {
     let text = escape_roff(&about.unwrap_or_default());
     let usage = escape_roff(&command.clone().bin_name(format!("flip {name}")).render_usage().to_string());
 
-    let options: String = command.get_opts().map(render_option).collect();
+    let options: String = command.get_arguments().map(render_argument).collect();
     let subcommand: String =
         command.get_subcommands().map(|subcommand| render_command(&format!("{name} "), subcommand)).collect();
     format!(".SS {name}\n{text}\n.PP\n{usage}\n{options}{subcommand}")
 }
 
-fn render_option(arg: &Arg) -> String {
+fn render_argument(arg: &Arg) -> String {
     let short = arg.get_short().map(|short| format!("\\-{short}, ")).unwrap_or_default();
+    let long = arg.get_long().map(|long| format!("\\fB{short}\\-\\-{long}\\fR ")).unwrap_or_default();
     let value = match arg.get_value_names() {
-        Some([name, ..]) if arg.get_action().takes_values() => format!(" \\fI{name}\\fR"),
+        Some([name, ..]) if arg.get_action().takes_values() => format!("\\fI{name}\\fR"),
         _ => String::new(),
     };
     let help = escape_roff(&arg.get_help().map(ToString::to_string).unwrap_or_default());
-    format!(".TP\n\\fB{short}\\-\\-{}\\fR{value}\n{help}\n", arg.get_long().unwrap_or_default())
+    format!(".TP\n{}\n{help}\n", format!("{long}{value}").trim_end())
 }
 
 /// The section about the keys in one section of the config.
@@ -141,7 +144,7 @@ mod tests {
     fn markdown_becomes_roff() {
         for (text, roff) in [
             ("Set `a-b` to 1.", "Set \\fBa\\-b\\fR to 1."),
-            ("It [votes](failover.md#voters), or not.", "It votes, or not."),
+            ("It [votes](voters.md#who-votes), or not.", "It votes, or not."),
             ("`[\"x\"]` is [a list](b.md) of [one](c.md).", "\\fB[\"x\"]\\fR is a list of one."),
         ] {
             assert_eq!(markdown_to_roff(text), roff);

@@ -4,6 +4,7 @@ mod edits;
 pub(crate) mod help;
 #[cfg(test)]
 pub(crate) mod hint_command_tests;
+mod init;
 pub(crate) mod man;
 mod values;
 
@@ -22,6 +23,7 @@ use crate::shared::keys::KeyId;
 pub use edits::{
     EditArgs, ForceArgs, FreezeArgs, ItemCommand, MoveArgs, ReloadArgs, ServerCommand, SetArgs, SystemCommand,
 };
+pub use init::{CheckArg, InitArgs, WitnessArg};
 pub use values::{HostPortArg, ImportSource, KeyValueArg};
 use values::{parse_duration, parse_new_item};
 
@@ -30,9 +32,8 @@ pub const DEFAULT_CONFIG_PATH: &str = "/etc/flip/cluster.json";
 
 /// Keeps addresses, jobs and services on one server each, and moves them when a server fails.
 ///
-/// Without a command, flip runs the daemon in the foreground. The daemon joins the cluster of the
-/// config and holds its share of the items. SIGTERM stops it and releases them; SIGUSR1 announces
-/// its addresses again.
+/// `flip --config FILE` runs the daemon in the foreground. SIGTERM stops it, after it has handed its
+/// items over. Plain `flip` prints the help.
 #[derive(Debug, Parser)]
 #[command(name = "flip", version, arg_required_else_help = true)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -55,23 +56,23 @@ pub struct DaemonArgs {
     #[command(flatten)]
     pub state: StateArgs,
     /// Format of the log on standard error.
-    #[arg(long, value_name = "FORMAT", default_value = "text")]
+    #[arg(long, value_name = "FORMAT", default_value = "text", hide_short_help = true)]
     pub log: LogFormat,
     /// Overrides `log_level` of the config.
-    #[arg(long, value_name = "LEVEL")]
+    #[arg(long, value_name = "LEVEL", hide_short_help = true)]
     pub log_level: Option<LogLevelArg>,
     /// Joins a running cluster through this member; the default port is 2200. May be repeated, or set
     /// as `join` in the config. The config must have `id`, `key` or `key_file`, and `bind`. Ignored
     /// if the server has joined before.
-    #[arg(long, value_name = "HOST[:PORT]")]
+    #[arg(long, value_name = "HOST[:PORT]", hide_short_help = true)]
     pub join: Vec<SeedAddress>,
     /// Gives up joining after this many seconds, and exits with code 1. By default the daemon keeps
     /// trying.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", hide_short_help = true)]
     pub join_timeout: Option<u64>,
     /// Joins without items, even if the config has `systems`. To assign items later: `flip server
     /// set ID 'systems=["ip"]'`.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     pub empty: bool,
 }
 
@@ -99,6 +100,12 @@ pub struct StateArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
+    /// Writes a first config and the key.
+    ///
+    /// Run it on one server, and it prints what to type on the others. For example: `flip init
+    /// web1=10.0.0.1 web2=10.0.0.2 --arbiter vote=10.0.0.3 --address 10.0.0.50`. No file is replaced.
+    /// Exit code: 0 done, 1 refused, and nothing was written.
+    Init(InitArgs),
     /// Checks a config for errors and likely mistakes.
     ///
     /// On a server of the cluster, also shows what `flip reload` would change with this file. Without
@@ -154,7 +161,7 @@ pub enum CliCommand {
     ///
     /// Waits until this server holds the item, runs the command, and stops the command when the item
     /// moves away. If the item is "drop", the command and its child processes never run on two
-    /// servers, even if flip is killed or stopped (docs/run.md). Exit code: that of the command, or
+    /// servers, even if flip is killed or stopped (exceptions: docs/run-details.md). Exit code: that of the command, or
     /// 128 plus the number of the signal that killed it; 124 the item moved away, 125 flip run itself
     /// failed, 126 the command cannot be executed, 127 command not found.
     Run(RunArgs),
@@ -231,8 +238,8 @@ pub enum CliCommand {
     Undrain(ServerArgs),
     /// Suspends failback and rebalancing during maintenance.
     ///
-    /// No item fails back or moves to a new server until `flip unfreeze`. If a server fails, others
-    /// still take over its items, and commands such as `flip move` and `flip drain` work. With
+    /// No item fails back or moves to a new server until `flip unfreeze`, or the end of --for. If a
+    /// server fails, others still take over its items, and `flip move` and `flip drain` work. With
     /// `--checks`, an item also stays while its service is restarted. `flip status` shows who
     /// froze the cluster. Exit code: as for `flip item`.
     Freeze(FreezeArgs),
@@ -269,16 +276,15 @@ pub enum CliCommand {
     /// Reloads the config and the scripts, and restarts plugins that changed.
     ///
     /// All files are checked first: if one has an error, nothing changes, and the error is shown
-    /// with file and line. Hooks that are running finish with the old version. A changed config
-    /// applies to the whole cluster; before edition 2028, only if its `version` is higher. SIGHUP
-    /// does the same. Exit code: 0 done, 1 refused, 2 no daemon, 3 changed, but not saved by a
-    /// majority in time.
+    /// with file and line. Hooks that are running finish with the old version. What you have
+    /// edited in the config applies to the whole cluster. SIGHUP does the same. Exit code: 0 done, 1
+    /// refused, 2 no daemon, 3 changed, but not saved by a majority in time.
     Reload(ReloadArgs),
     /// Prints the running config as a config file, including changes made by commands.
     ///
-    /// `flip export > new.json` writes a loadable file; before edition 2028, with the next `version`.
-    /// Homes set by `flip move` are exported as `prefer`. Comments are lost. Without --config, the
-    /// per-server settings come from the running daemon's file. Exit code: 0 done, 1 refused, 2 no daemon.
+    /// `flip export > new.json` writes a loadable file. Homes set by `flip move` are exported as
+    /// `prefer`. Comments are lost. Without --config, the per-server settings come from the running
+    /// daemon's file. Exit code: 0 done, 1 refused, 2 no daemon.
     Export(ExportArgs),
     /// Announces the addresses of an item on this server again.
     ///

@@ -4,8 +4,7 @@
 //! 2. `names` resolves the host names.
 //! 3. [`host`] finds the problems that depend on this host. This is skipped if this host is not one
 //!    of the servers (`elsewhere`).
-//! 4. `reload` compares the file with the catalog, the cluster's config as this server has stored
-//!    it.
+//! 4. `reload` compares the file with the catalog as this server has stored it.
 //! 5. A summary is printed or, with `--downgrade-to`, the result of `downgrade`.
 //!
 //! Despite its name, `bundle.warnings` collects all problems, errors included.
@@ -25,7 +24,7 @@ use flip_core::placement::overloaded_server;
 use flip_runtime::internal::LOADED_FILE;
 use flip_systems::flip::files::ConfigBundle;
 
-use crate::cli::CheckArgs;
+use crate::cli::{CheckArgs, ConfigArgs};
 use crate::commands::output::{exit_with, pluralize};
 use crate::config::{self, ConfigLoadError};
 use crate::paths::DaemonPaths;
@@ -36,24 +35,10 @@ use names::NameReport;
 /// reload would refuse.
 pub fn run(args: &CheckArgs) -> Outcome {
     let install_path = args.place.as_ref().unwrap_or(&args.config.config);
-    let mut bundle = match config::read_as_if_at(&args.config, install_path) {
-        Ok(bundle) => bundle,
+    let (mut bundle, resolved_lines) = match inspect(&args.config, install_path) {
+        Ok(inspected) => inspected,
         Err(ConfigLoadError(text)) => return exit_with(2, &text),
     };
-
-    let NameReport { resolved_lines, mut problems } = names::resolve_hosts(&mut bundle)?;
-    if !bundle.elsewhere {
-        let config_dir = install_path.parent().unwrap_or(Path::new(""));
-        problems.splice(..0, host::problems(&bundle.config, &bundle.scripts, config_dir));
-    }
-
-    let file = bundle.files.file();
-    for HostProblem { severity, key_path, message, help } in problems {
-        let path: Vec<_> = key_path.iter().map(String::as_str).collect();
-        let problem = ConfigProblem::at(&bundle.files.source(&file), severity, &path, &message, Some(&help));
-        bundle.warnings.push(problem);
-    }
-    bundle.warnings.extend(bundle.script_errors());
     if bundle.warnings.iter().any(|problem| problem.severity == Severity::Error) {
         config::print_problems(&bundle.warnings);
         return Ok(ExitCode::from(2));
@@ -68,7 +53,7 @@ pub fn run(args: &CheckArgs) -> Outcome {
         config::print_problems(&bundle.warnings);
     }
     if let Some(release) = &args.downgrade_to {
-        return downgrade::run(release, &file, bundle.files.text(), stored.as_ref());
+        return downgrade::run(release, &bundle.files.file(), bundle.files.text(), stored.as_ref());
     }
 
     let effect = match effect {
@@ -85,6 +70,32 @@ pub fn run(args: &CheckArgs) -> Outcome {
 
     let has_failed = args.strict && !bundle.warnings.is_empty();
     Ok(ExitCode::from(u8::from(has_failed)))
+}
+
+/// Reads a config, and adds its problems on this host to its warnings. Also returns a line about
+/// each host name that it has resolved.
+pub(super) fn inspect(
+    args: &ConfigArgs,
+    install_path: &Path,
+) -> Result<(ConfigBundle, Vec<String>), ConfigLoadError> {
+    let mut bundle = config::read_as_if_at(args, install_path)?;
+
+    let names =
+        names::resolve_hosts(&mut bundle).map_err(|error| ConfigLoadError(format!("error: {error}")))?;
+    let NameReport { resolved_lines, mut problems } = names;
+    if !bundle.elsewhere {
+        let config_dir = install_path.parent().unwrap_or(Path::new(""));
+        problems.splice(..0, host::problems(&bundle.config, &bundle.scripts, config_dir));
+    }
+
+    let file = bundle.files.file();
+    for HostProblem { severity, key_path, message, help } in problems {
+        let path: Vec<_> = key_path.iter().map(String::as_str).collect();
+        let problem = ConfigProblem::at(&bundle.files.source(&file), severity, &path, &message, Some(&help));
+        bundle.warnings.push(problem);
+    }
+    bundle.warnings.extend(bundle.script_errors());
+    Ok((bundle, resolved_lines))
 }
 
 /// Returns the catalog of this host's server, if this user may read its state dir.

@@ -4,12 +4,9 @@
 //! all (the others only "open"). So a key is replaced without an outage by `add`, `use` and
 //! `remove`.
 
-use std::fs::OpenOptions;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::process::ExitCode;
 
-use anyhow::{Context, anyhow};
 use flip_core::status::{KeyStatus, Status};
 use flip_core::wire::ring::key_id;
 use hyper::Method;
@@ -21,7 +18,7 @@ use crate::client::{ApiClient, REQUEST_TIMEOUT};
 use crate::commands::operate::send_command;
 use crate::commands::output::{print, print_line};
 use crate::shared::api::CommandResponse;
-use crate::shared::keys::{HexKey, KEY_FROM_CONFIG, random, read, to_hex};
+use crate::shared::keys::{HexKey, KEY_FROM_CONFIG, random, read, to_hex, write};
 use crate::shared::outcome::Outcome;
 
 pub fn run(command: KeyCommand) -> Outcome {
@@ -42,23 +39,10 @@ pub fn run(command: KeyCommand) -> Outcome {
 
 /// `flip keygen`.
 pub fn generate(args: &KeygenArgs) -> Outcome {
-    let digits = Zeroizing::new(String::from(random()?));
-    let Some(file) = &args.out else { return print_line(&digits) };
-    let name = file.display();
+    let key = random()?;
+    let Some(file) = &args.out else { return print_line(&Zeroizing::new(String::from(key))) };
 
-    if let Some(folder) = file.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-        std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    }
-
-    let output = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
-    let mut output = output.map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => {
-            anyhow!("{name} already exists and may be in use: choose another name, or remove it first")
-        }
-        _ => anyhow!(error).context(format!("cannot write {name}")),
-    })?;
-    let written = writeln!(output, "{}", *digits).and_then(|()| output.sync_all());
-    written.with_context(|| format!("cannot write {name}"))?;
+    write(file, &key)?;
     Ok(ExitCode::SUCCESS)
 }
 

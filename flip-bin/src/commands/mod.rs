@@ -10,6 +10,7 @@ pub(crate) mod export;
 mod first_results;
 pub(crate) mod freeze;
 pub(crate) mod hook;
+pub(crate) mod init;
 pub(crate) mod inspect;
 pub(crate) mod key;
 pub(crate) mod move_item;

@@ -29,7 +29,7 @@ pub fn read_for_this_server(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoa
     let on_any_host = false;
     let read =
         files::read_with(&args.config, id, &Registry::default(), on_any_host, import::read_config_text);
-    with_interface_warnings(read)
+    with_interface_warnings(&args.config, read)
 }
 
 /// Like [`read_for_this_server`], but also works on a host that is none of the servers. Its
@@ -42,7 +42,7 @@ pub fn read_on_any_host(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadErr
 pub fn read_as_if_at(args: &ConfigArgs, place: &Path) -> Result<ConfigBundle, ConfigLoadError> {
     let id = args.id.as_deref();
     let read = files::inspect_copy(&args.config, place, id, &Registry::default(), import::read_config_text);
-    let mut bundle = with_interface_warnings(read)?;
+    let mut bundle = with_interface_warnings(&args.config, read)?;
     if !bundle.elsewhere {
         let file = bundle.files.file();
         bundle.warnings.extend(reachability_warnings(&bundle.files.source(&file), &bundle.config));
@@ -70,15 +70,21 @@ pub fn require_cluster_config(
     Ok(bundle)
 }
 
-/// Reads the catalog (the stored config of the cluster) in a server's directory. This takes no
-/// lock, so it also works while the daemon runs.
+/// Reads the catalog in a server's directory. This takes no lock, so it also works while the daemon
+/// runs.
 pub fn stored_catalog(server_dir: &Path) -> Option<Catalog> {
     let bytes = std::fs::read(server_dir.join("catalog")).ok()?;
     disk::read(&bytes).ok().map(|(catalog, _)| catalog)
 }
 
-fn with_interface_warnings(read: Result<ConfigBundle, ReadError>) -> Result<ConfigBundle, ConfigLoadError> {
+fn with_interface_warnings(
+    path: &Path,
+    read: Result<ConfigBundle, ReadError>,
+) -> Result<ConfigBundle, ConfigLoadError> {
     let mut bundle = read.map_err(|error| match error {
+        ReadError::File(why) if matches!(path.try_exists(), Ok(false)) => ConfigLoadError(format!(
+            "error: {why}\nhelp: `flip init` writes a first config; see `flip init --help`"
+        )),
         ReadError::File(why) => ConfigLoadError(format!("error: {why}")),
         ReadError::Config(problems) => ConfigLoadError(format_problems(&problems)),
     })?;

@@ -1,16 +1,13 @@
 //! The command `flip import`: converts the files of another failover tool, writes the config to
 //! standard output or to a new file, and prints errors and notes to standard error.
 
-use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
 use std::process::ExitCode;
-
-use anyhow::Context;
 
 use super::{ImportedConfig, PushUnique, SourceFile, convert};
 use crate::cli::ImportArgs;
 use crate::shared::lint;
+use crate::shared::new_file::{self, Readers};
 use crate::shared::outcome::{Failure, Outcome};
 
 /// Exits with 0 if the config has all addresses, with 1 if an address is lost, and with 2 if the
@@ -23,7 +20,9 @@ pub fn run(args: &ImportArgs) -> Outcome {
 
     match &args.out {
         None => io::stdout().write_all(text.as_bytes())?,
-        Some(path) => write_new_file(path, &text).map_err(|error| Failure { code: 2, error })?,
+        Some(path) => {
+            new_file::write(path, &text, Readers::All).map_err(|error| Failure { code: 2, error })?
+        }
     }
 
     // An imported script may still refer to the tool that flip replaces.
@@ -42,11 +41,4 @@ pub fn run(args: &ImportArgs) -> Outcome {
         writeln!(errors, "note: {line}")?;
     }
     Ok(ExitCode::from(u8::from(!lost.is_empty())))
-}
-
-fn write_new_file(path: &Path, text: &str) -> anyhow::Result<()> {
-    let name = path.display();
-    let file = File::options().write(true).create_new(true).open(path);
-    let mut file = file.with_context(|| format!("cannot create {name} (the file must not already exist)"))?;
-    file.write_all(text.as_bytes()).with_context(|| format!("cannot write {name}"))
 }

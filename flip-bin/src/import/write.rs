@@ -3,14 +3,12 @@
 //!
 //! The last two functions make comments and settings that the readers of several tools need.
 
-mod commented_json;
 mod partition;
 
 use std::collections::HashSet;
 
 use serde_json::json;
 
-use self::commented_json::{CommentedEntry, CommentedJson, write_comment, write_value};
 use self::partition::choose_partition_policy;
 use super::model::{
     ConfigSetting, IgnoredSetting, ImportedCluster, ImportedItem, ImportedKey, ImportedServer, ImportedSystem,
@@ -18,6 +16,7 @@ use super::model::{
 use super::source::SourceFile;
 use super::{ImportMessages, PushUnique};
 use crate::cli::ImportSource;
+use crate::shared::commented_json::{CommentedEntry, CommentedJson, write_comment, write_value};
 
 /// Returns the config of a cluster.
 pub fn render_config(

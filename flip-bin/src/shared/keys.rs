@@ -6,8 +6,9 @@ use std::path::Path;
 use anyhow::{Context, anyhow};
 use flip_core::config::ClusterKey;
 use serde::{Deserialize, Serialize};
-use zeroize::Zeroize;
+use zeroize::{Zeroize, Zeroizing};
 
+use super::new_file::{self, Readers};
 use super::secret_file;
 
 /// The largest key file, in bytes.
@@ -98,6 +99,12 @@ pub fn random() -> anyhow::Result<HexKey> {
     let mut key = ClusterKey([0; 32]);
     flip_runtime::os::entropy(&mut key.0)?;
     Ok(HexKey(key))
+}
+
+/// Writes a key to a new file that only its owner may read.
+pub fn write(file: &Path, key: &HexKey) -> anyhow::Result<()> {
+    let line = Zeroizing::new(String::from(key.clone()) + "\n");
+    new_file::write(file, &line, Readers::Owner)
 }
 
 /// Reads the key from a file, or from standard input for `-`.

@@ -2,11 +2,13 @@
 
 pub mod api;
 pub mod certificates;
+pub mod commented_json;
 pub mod durations;
 pub mod explain;
 pub(crate) mod journal;
 pub mod keys;
 pub(crate) mod lint;
+pub mod new_file;
 pub mod outcome;
 pub mod programs;
 pub mod secret_file;

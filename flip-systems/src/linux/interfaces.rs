@@ -19,6 +19,7 @@ use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessa
 use netlink_packet_route::link::{
     InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, Prop,
 };
+use netlink_packet_route::route::{RouteAddress, RouteAttribute};
 use netlink_sys::protocols::NETLINK_ROUTE;
 
 pub use crate::linux::mac::Mac;
@@ -68,6 +69,25 @@ pub fn interfaces() -> io::Result<Vec<InterfaceInfo>> {
 /// When the kernel refuses a netlink socket or does not answer.
 pub fn addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(Netlink::open()?.addresses()?.iter().filter_map(address_of).map(|net| net.addr()).collect())
+}
+
+/// Returns the gateways of the main table's default routes, except for link-local ones, which cannot
+/// be reached without their interface. Needs no privilege.
+///
+/// # Errors
+/// When the kernel refuses a netlink socket or does not answer.
+pub fn default_gateways() -> io::Result<Vec<IpAddr>> {
+    let routes = Netlink::open()?.routes()?;
+    let defaults = routes.iter().filter(|route| {
+        route.header.destination_prefix_length == 0 && route.header.table == libc::RT_TABLE_MAIN
+    });
+
+    let gateways = defaults.flat_map(|route| &route.attributes).filter_map(|attribute| match attribute {
+        RouteAttribute::Gateway(RouteAddress::Inet(ip)) => Some(IpAddr::from(*ip)),
+        RouteAttribute::Gateway(RouteAddress::Inet6(ip)) => Some(IpAddr::from(*ip)),
+        _ => None,
+    });
+    Ok(gateways.filter(|gateway| !is_link_local(*gateway)).collect())
 }
 
 /// How many daemons a host may have. Each marks its addresses with a number of its own.

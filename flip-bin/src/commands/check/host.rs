@@ -69,7 +69,7 @@ fn check_admin_files(config: &Config, config_dir: &Path, problems: &mut Vec<Host
     let me = config.my();
     if let Some(why) = certificate_problem(admin, config_dir, &me.id, me.addr.ip()) {
         let help = "clients will reject this certificate: create one with the correct subjectAltName (see \
-            docs/checks.md)";
+            docs/security.md)";
         problems.push(HostProblem::warning(["admin", "tls", "cert"].map(str::to_owned).to_vec(), why, help));
     }
 }
@@ -121,8 +121,7 @@ fn check_unmanaged_addresses(config: &Config, problems: &mut Vec<HostProblem>) {
     }
 }
 
-/// Reports a kernel that cannot fence. Fencing silences an address as soon as its lease (the
-/// time-limited right to hold it) expires, even if the daemon is dead. Only root can test for it.
+/// Reports a kernel that cannot fence. Only root can test for it.
 fn check_fencing(config: &Config, problems: &mut Vec<HostProblem>) {
     let mut systems = config.my().systems.iter().map(|system| &config.systems[*system]);
     let leased = systems.find(|system| {

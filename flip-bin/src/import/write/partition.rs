@@ -47,7 +47,7 @@ fn configure_small_cluster(cluster: &mut ImportedCluster, tool: ImportSource, re
         "Two servers cannot distinguish a dead peer from a partition, so both hold the items in a partition. \
          To avoid this, add a third server that only votes: \"vote\": { \"ip\": \"10.0.0.3\" }. \
          Alternatively, use your gateway as a `witness`: \"quorum\": 1, \"witness\": { \"ping\": \
-         \"10.0.0.254\" }. See docs/failover.md, \"Two servers\"."
+         \"10.0.0.254\" }. See docs/production.md, \"Two servers\"."
             .to_owned(),
     );
 }

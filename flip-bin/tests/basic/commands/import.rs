@@ -105,7 +105,7 @@ fn an_existing_file_is_not_replaced() {
     std::fs::write(&out, "mine").unwrap();
     let (code, _, said) = import(&folder, &args);
     assert_eq!(code, Some(2));
-    assert!(said.contains("must not already exist"), "{said}");
+    assert!(said.contains("already exists"), "{said}");
     assert_eq!(std::fs::read_to_string(&out).unwrap(), "mine");
 }
 

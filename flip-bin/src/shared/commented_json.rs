@@ -8,27 +8,27 @@ use serde_json::{Value, json};
 const MAX_LINE_WIDTH: usize = 100;
 
 /// A value with comments at its parts.
-pub(super) enum CommentedJson {
+pub enum CommentedJson {
     Plain(Value),
     Object(Vec<CommentedEntry>),
     List(Vec<CommentedEntry>),
 }
 
 /// A part of an object or list; in a list its key is empty.
-pub(super) struct CommentedEntry {
-    pub(super) comments: Vec<String>,
-    pub(super) key: String,
-    pub(super) tree: CommentedJson,
+pub struct CommentedEntry {
+    pub comments: Vec<String>,
+    pub key: String,
+    pub tree: CommentedJson,
 }
 
 impl CommentedEntry {
-    pub(super) fn new(key: &str, tree: CommentedJson) -> Self {
+    pub fn new(key: &str, tree: CommentedJson) -> Self {
         Self { comments: Vec::new(), key: key.to_owned(), tree }
     }
 }
 
 /// Writes a value whose first line is already indented.
-pub(super) fn write_value(text: &mut String, depth: usize, tree: &CommentedJson) {
+pub fn write_value(text: &mut String, depth: usize, tree: &CommentedJson) {
     let (open, parts, close) = match tree {
         CommentedJson::Plain(plain) => return write_plain(text, depth, plain),
         CommentedJson::Object(parts) => ('{', parts, '}'),
@@ -105,7 +105,7 @@ fn format_inline(value: &Value) -> String {
 
 /// Writes a comment, wrapped. A comment that begins with a tab is a command or a snippet for the
 /// operator to copy, and stays on one line.
-pub(super) fn write_comment(text: &mut String, depth: usize, words: &str) {
+pub fn write_comment(text: &mut String, depth: usize, words: &str) {
     if let Some(line) = words.strip_prefix('\t') {
         write_indent(text, depth);
         let line: String = line.chars().filter(|c| !c.is_control()).collect();

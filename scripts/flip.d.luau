@@ -71,7 +71,7 @@ declare flip: {
 	active: (active: boolean, reason: string) -> (),
 	--- In a plugin: calls `callback` every `ms`, which must be at least 10.
 	every: (ms: number, callback: () -> ()) -> (),
-	--- In a plugin: calls `callback` with the [details](scripts.md#plugins) of each such event. The events are that an item comes `up` or goes `down`, that a server comes or goes (`view`), and that the plugin ends (`stop`).
+	--- In a plugin: calls `callback` with the [details](lua.md#plugins) of each such event. The events are that an item comes `up` or goes `down`, that a server comes or goes (`view`), and that the plugin ends (`stop`).
 	on: (event: "up" | "down" | "view" | "stop", callback: (any) -> ()) -> (),
 	--- Returns the value that this daemon has cached under `name`, if it is younger than `seconds`. Otherwise calls `make`, and caches and returns its result. Other callers wait for that result instead of calling `make` too. Nil is not cached. Above 32 MiB, the oldest value is evicted.
 	cached: <T>(name: string, seconds: number, make: (() -> T)?) -> T,
@@ -116,7 +116,7 @@ declare flip: {
 		null: any,
 	},
 	ip: {
-		--- Adds an IP address to an interface. Nothing removes it if the daemon dies. So it is better to list the address in the config, and name your script under the system's key [`via`](scripts.md#addresses-with-a-script-via): flip then adds the address itself, and calls the script afterwards.
+		--- Adds an IP address to an interface. Nothing removes it if the daemon dies. So it is better to list the address in the config, and name your script under the system's key [`via`](lua.md#addresses-with-a-script-via): flip then adds the address itself, and calls the script afterwards.
 		add: (address: string, interface: string) -> (),
 		--- Removes an IP address from an interface.
 		del: (address: string, interface: string) -> (),

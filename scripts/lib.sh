@@ -111,6 +111,7 @@ purpose() {
         curl) echo "curl, to write into etcd" ;;
         nginx) echo "nginx, to look at the page through a proxy" ;;
         promtool) echo "promtool of Prometheus, to test the alert rules" ;;
+        docker-compose) echo "Docker Compose, to check the example; it needs no engine" ;;
         groff) echo "groff, to check the manual page" ;;
         ansible-playbook) echo "Ansible, to run the role of the examples" ;;
         tmux) echo "tmux, to try the terminal view" ;;

@@ -1,12 +1,12 @@
 //! Members, a leader and shards for Rust processes that come and go.
 //!
-//! There is no store and no first process: all start with the same name, secret and seeds. To own an item is
-//! to hold a `Lease`, and **no two members hold it at once**. A process can still be paused after it has
-//! checked its lease and before it writes, so send the lease's fencing token with the write.
+//! There is no store and no first process: all start with the same name, secret and seeds. To own
+//! an item is to hold a `Lease`, and no two members hold it at once,
+//! [under these conditions](#conditions). The module `flip_core::glossary` explains the terms.
 //!
 //! ```toml
 //! [dependencies]
-//! flip-cluster = { path = "../flip/flip-cluster" }   # your checkout; imported as `flip`
+//! flip-cluster = { git = "https://git.example.org/flip.git" }   # the URL that you cloned; imported as `flip`
 //! tokio = { version = "1", features = ["full"] }
 //! ```
 //!
@@ -161,6 +161,17 @@
 //!
 //! If the host of that last member is off, the others cannot tell that from a partition, and wait
 //! for it or for `force_quorum`.
+//!
+//! ## Conditions
+//!
+//! - Clocks run within 1 % of real time, also while a virtual machine is paused.
+//! - A process can be paused after it has checked its lease and before it writes, so send the
+//!   lease's fencing token with the write.
+//! - Each process has its own id, and no copy of its `state_dir` runs behind a partition.
+//! - No second cluster forms behind a partition. One does if most seeds restart there without their
+//!   state, if DNS hides the running members from new ones, or in the cases of the table above.
+//!
+//! `docs/internals/guarantees.md` in the repository has the exact statements.
 //!
 //! ## Look at a running cluster
 //!

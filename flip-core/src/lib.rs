@@ -1,6 +1,6 @@
 //! The rules of flip, as a state machine without effects. It has no clock, socket, file or random
 //! numbers of its own. The daemon drives it with real ones and the simulator with virtual ones, so
-//! both run the same code.
+//! both run the same code. The [`glossary`] explains the terms.
 //!
 //! # A cluster by hand
 //!
@@ -89,6 +89,10 @@ mod aliases;
 mod base;
 pub mod catalog;
 pub mod config;
+/// The terms of flip.
+///
+#[doc = include_str!("glossary.md")]
+pub mod glossary {}
 #[doc(hidden)]
 mod embedded;
 #[doc(hidden)]

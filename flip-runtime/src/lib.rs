@@ -1,5 +1,6 @@
 //! The event loop, sockets, clock and state dir around the rules of `flip-core`.
-//! The daemon and the crate `flip-cluster` share it.
+//! The daemon and the crate `flip-cluster` share it. The [glossary](flip_core::glossary) explains
+//! the terms.
 //!
 //! **This crate has no stable API.** To embed flip in your program, use `flip-cluster`.
 //!

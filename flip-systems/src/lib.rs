@@ -1,5 +1,6 @@
 //! The effects of flip: addresses, scripts, commands and health checks. `flip-core` decides which
 //! server holds an item, and this crate brings the item up and takes it down.
+//! The [glossary](flip_core::glossary) explains the terms.
 //!
 //! # flip in your own program
 //!

@@ -13,6 +13,7 @@ pub mod faults;
 pub mod flood;
 pub mod hooks_bench;
 pub mod keepalived;
+pub mod links;
 pub mod machine;
 pub mod matrix;
 pub mod membership_bench;

@@ -39,7 +39,7 @@ fn a_dead_host_is_a_verdict_and_a_move() {
     assert_eq!(outcome.tallies[1].longest_none.as_millis(), 0, "only the dead host's item moves");
 }
 
-/// The table of `docs/failover.md`: silence becomes a verdict after a turn and `ping_timeout`,
+/// The profiles: silence becomes a verdict after a turn and `ping_timeout`,
 /// whenever a host dies. Its items are held again right after that.
 #[test]
 fn what_a_dead_host_had_is_held_again_in_time() {

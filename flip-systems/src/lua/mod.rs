@@ -18,7 +18,7 @@
 //!
 //! The language is Luau, the only Lua dialect in which every hostile script of the tests could be
 //! stopped: it checks whether to continue at every function call and loop iteration, and during
-//! pattern matching. `docs/scripts.md` is the manual for authors of scripts.
+//! pattern matching. `docs/lua.md` is the manual for authors of scripts.
 
 mod api;
 mod call;

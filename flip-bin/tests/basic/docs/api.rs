@@ -144,7 +144,7 @@ fn the_page_of_the_api_is_current() {
          it.\n\
          The `flip` commands use it too, and `GET /openapi.json` returns its OpenAPI description.\n\n\
          The API is always on a Unix socket, here that of the server web1. \
-         [Monitoring](monitoring.md#access) explains\n\
+         [Monitoring](security.md#access) explains\n\
          how to serve it over TCP, with tokens.\n\n\
          ```sh\ncurl --unix-socket /var/lib/flip/web1/flip.sock http://localhost/v1/status\n```",
     );
@@ -153,10 +153,7 @@ fn the_page_of_the_api_is_current() {
         "Errors have a status of 400 or more and an [ErrorBody](#type-errorbody) with a \
          [code](#type-errordetail).",
     );
-    page.terms(
-        "node item system home placement hook announce voter case isolated lease unclean drained \
-         hold-down generation catalog trial site reader LINK",
-    );
+    page.add(super::SEE_GLOSSARY);
     page.add("## All paths");
 
     let mut operations = Vec::new();

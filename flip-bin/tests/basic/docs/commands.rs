@@ -12,6 +12,8 @@ type Entry = [String; 2];
 struct Help {
     about: String,
     usage: String,
+    /// The paragraphs between the lists.
+    notes: Vec<String>,
     /// The lists under their headings, such as `Options`.
     lists: Vec<(String, Vec<Entry>)>,
 }
@@ -19,13 +21,21 @@ struct Help {
 impl Help {
     fn of(command: &str) -> Self {
         let output = flip_output(&format!("{command} --help"));
-        let (about, rest) = output.split_once("\nUsage: ").unwrap();
+        let (head, rest) = output.split_once("\nUsage: ").unwrap();
         let (usage, rest) = rest.split_once("\n\n").unwrap();
+        // `flip --help` has an example and lists before its usage.
+        let (about, first_lists) = head.split_once("\nExample:\n").unwrap_or((head, ""));
+        let rest = format!("{}\n{rest}", first_lists.split_once("\n\n").unwrap_or_default().1);
+
+        let mut notes = Vec::new();
         let mut lists: Vec<(String, Vec<Entry>)> = Vec::new();
         for line in rest.lines().filter(|line| !line.trim().is_empty()) {
             let indent = line.len() - line.trim_start().len();
             if indent == 0 {
-                lists.extend(line.strip_suffix(':').map(|heading| (heading.to_owned(), Vec::new())));
+                match line.strip_suffix(':') {
+                    Some(heading) => lists.push((heading.to_owned(), Vec::new())),
+                    None => notes.push(line.to_owned()),
+                }
                 continue;
             }
             let (_, entries) = lists.last_mut().unwrap();
@@ -42,7 +52,7 @@ impl Help {
             entries.retain(|[name, _]| !["help", "-h, --help"].contains(&name.as_str()));
         }
         let usage = usage.lines().map(str::trim).collect::<Vec<_>>().join("\n");
-        Self { about: about.trim().to_owned(), usage, lists }
+        Self { about: about.trim().to_owned(), usage, notes, lists }
     }
 
     fn list(&self, heading: &str) -> Vec<Entry> {
@@ -146,7 +156,7 @@ fn add_roff(page: &mut Page, roff: &str) {
 fn the_page_of_commands_is_current() {
     let mut page = Page::new("Commands", "`flip --help` and `flip man`");
     page.add(
-        "The program `flip` is both the daemon and the tool that controls it. Without a command, it \
+        "The program `flip` is both the daemon and the tool that controls it. `flip --config FILE` \
          runs\n\
          [the daemon](#the-daemon). Most commands talk to the daemon on the same host, and those that \
          change something\n\
@@ -160,14 +170,11 @@ fn the_page_of_commands_is_current() {
          terminal. [Exit status](#exit-status), [signals](#signals) and [files](#files) are at the \
          end.",
     );
-    page.terms(
-        "node item system home placement standby hook announce voter isolated lease fence unclean \
-         drained generation edition trial site",
-    );
+    page.add(super::SEE_GLOSSARY);
     page.add("## All commands");
     let top = Help::of("");
-    // The options of the daemon come before the groups of commands.
-    let (_, groups) = top.lists.split_first().unwrap();
+    // The options of the daemon come after the groups of commands.
+    let (_, groups) = top.lists.split_last().unwrap();
     for (group, commands) in groups {
         let row = |[name, about]: &Entry| [format!("[`flip {name}`](#flip-{name})"), about.trim().to_owned()];
         page.table([group, ""], commands.iter().map(row));
@@ -193,7 +200,7 @@ fn the_page_of_commands_is_current() {
     page.add("## Options of changes\n\nCommands that change the cluster's config accept these options.");
     page.table(["option", "meaning"], rows(change));
     page.add("## The daemon");
-    top.add_to(&mut page);
+    page.add(&top.notes[0]);
     page.table(["option", "meaning"], rows(top.list("Daemon options")));
 
     let manual = flip_output("man");

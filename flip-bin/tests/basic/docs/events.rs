@@ -275,10 +275,7 @@ fn the_page_of_events_is_current() {
          outcomes, such as a check that became healthy or unhealthy. [The field `on`](#the-field-on) \
          tells them apart.",
     );
-    page.terms(
-        "node item system home hook announce voter case isolated lease unclean drained hold-down \
-         generation catalog site",
-    );
+    page.add(super::SEE_GLOSSARY);
     page.add(
         "## Kinds\n\n\
          The third column has one line for each form of the event: its `level` in italics, the value \
@@ -322,7 +319,7 @@ fn the_page_of_events_is_current() {
         "The next tables have the `reason` of three other kinds. The *window* of a case is the \
          time in which\n\
          this node pings the suspect. The *witness* is an outside address that it pings to\n\
-         [test its own network](failover.md#two-servers).",
+         [test its own network](production.md#two-servers).",
     );
     add_words(&mut page, "CaseCause", ["`reason` of `case_opened`", "why the server is suspected"]);
     add_words(&mut page, "AbstainReason", ["`reason` of `abstained`", "why this server does not vote"]);

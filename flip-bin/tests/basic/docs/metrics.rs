@@ -55,7 +55,7 @@ fn the_page_of_metrics_is_current() {
          Metrics only count items, and no label has an item's name. Run `flip items` to see which \
          ones are meant.",
     );
-    page.terms("node item system standby hook voter case isolated lease unclean drained catalog pool site");
+    page.add(super::SEE_GLOSSARY);
     page.add(
         "## All metrics\n\n\
          Words in parentheses are the values of a label. The page on events explains further values: \

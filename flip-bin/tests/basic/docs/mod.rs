@@ -7,12 +7,13 @@ mod events;
 mod metrics;
 mod schema;
 mod scripts;
-mod terms;
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 const WRITE_COMMAND: &str = "FLIP_WRITE_DOCS=1 scripts/test -- docs::";
+
+const SEE_GLOSSARY: &str = "The [glossary](glossary.md) explains the terms.";
 
 fn in_repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)

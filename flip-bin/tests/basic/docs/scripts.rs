@@ -53,7 +53,8 @@ fn the_lua_script_of_the_readme_starts_and_stops_its_unit() {
 fn the_scripts_of_notify_post_a_message_and_tell_conntrackd() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
-    let [chat, conntrackd] = &blocks("docs/notify.md", "sh")[..] else { panic!("expected two scripts") };
+    let chat = &blocks("docs/monitoring.md", "sh").pop().unwrap();
+    let conntrackd = &blocks("docs/notify.md", "sh")[0];
     stand_in(dir, "curl");
     stand_in(dir, "primary-backup.sh");
     fs::write(dir.join("webhook"), "http://chat.test/hook\n").unwrap();
@@ -66,7 +67,7 @@ fn the_scripts_of_notify_post_a_message_and_tell_conntrackd() {
         calls_of(&mut command, dir)
     };
     let message = "web1: 10.0.0.51 acquired (member_down, after 690 ms)";
-    assert!(read("docs/notify.md").contains(message));
+    assert!(read("docs/monitoring.md").contains(message));
     let body = format!(r#"{{"text": "{message}"}}"#);
     assert!(run(chat, "acquired").ends_with(&[body, "http://chat.test/hook".to_owned()]));
     assert_eq!(run(chat, "standby"), [""; 0]);

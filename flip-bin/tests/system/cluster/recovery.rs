@@ -224,12 +224,12 @@ fn a_file_with_a_higher_version_brings_the_config_back() {
     config["servers"]["h3"]["systems"] = json!([]);
     type_line(&cluster, "flip item add ip 10.77.0.210 && flip system remove ip");
     wait_until_unheld(&cluster);
-    // `cluster::file_edits` has `--replace`. This file is of an older edition.
-    let [_, version, dry_run, add, set] = code("A system was removed by mistake.");
-    let [reload, _] = code("A wrong config file was loaded.");
+    // `cluster::file_edits` has `--replace`. This file is of an older edition, so it needs a `version`.
+    let [_, dry_run, add, set] = code("A system was removed by mistake.");
+    let [reload] = code("A wrong config file was loaded.");
     let output = type_line(&cluster, &reload);
-    assert!(output.contains(&format!("`{version}`")), "{output}");
-    config[&version] = json!(1);
+    assert!(output.contains("`version`"), "{output}");
+    config["version"] = json!(1);
     cluster.set_config(&config).unwrap();
     let output = type_line(&cluster, &format!("{reload} {dry_run}"));
     assert!(output.contains("flip reload"), "{output}");
@@ -238,14 +238,13 @@ fn a_file_with_a_higher_version_brings_the_config_back() {
     wait_held(cluster.lab(), vip(10), TIMEOUT, |hosts| *hosts == BTreeSet::from([3])).unwrap();
     assert_recovers(&cluster);
 
-    let [reload, version] = code("A wrong config file was loaded.");
     let mut wrong = config.clone();
     wrong["cluster"]["system"]["ip"]["data"] = json!([vip(1)]);
-    wrong[&version] = json!(2);
+    wrong["version"] = json!(2);
     cluster.set_config(&wrong).unwrap();
     type_line(&cluster, &reload);
     wait_until_unheld(&cluster);
-    config[&version] = json!(3);
+    config["version"] = json!(3);
     cluster.set_config(&config).unwrap();
     type_line(&cluster, &reload);
     assert_recovers(&cluster);

@@ -63,7 +63,7 @@ fn typed(page: &str, section: &str) -> Vec<String> {
         |text: &str| text.replace("10.0.0.50", &vip(0).to_string()).replace("10.0.0.51", &vip(1).to_string());
     let addresses = |text: &str| {
         (0..3).fold(lab(text), |text, n| {
-            text.replace(&format!("\"10.0.0.{}\"", n + 1), &format!("\"{}\"", host_ip(Who::Host(n))))
+            text.replace(&format!("=10.0.0.{} ", n + 1), &format!("={} ", host_ip(Who::Host(n))))
         })
     };
     blocks
@@ -82,26 +82,24 @@ fn a_new_user_gets_a_moving_address_by_the_quick_start() {
     let boot = |(n, name)| Machine::boot(&lab, n, name).unwrap();
     let mut machines: Vec<_> = ["web1", "web2", "vote"].into_iter().enumerate().map(boot).collect();
     let begun = Instant::now();
-    let [install, key, config, start, status, shown, check] = &typed("docs/start.md", "Quick start")[..]
-    else {
+    let [install, first_steps, status, shown, check] = &typed("docs/start.md", "Quick start")[..] else {
         panic!("the quick start has other steps than before")
     };
     for machine in &machines {
         machine.write(&format!("/root/{PACKAGE}"), &package).unwrap();
         machine.type_in(install).unwrap();
     }
-    // The second line copies it by ssh, which these machines do not have.
-    machines[0].type_in(key.lines().next().unwrap()).unwrap();
-    let key = machines[0].type_in("cat /etc/flip/key").unwrap();
-    for machine in &machines {
-        // As `scp` does with a file of mode 600.
-        machine.type_in("umask 077; touch /etc/flip/key").unwrap();
-        machine.write("/etc/flip/key", key.as_bytes()).unwrap();
-        machine.write("/etc/flip/cluster.json", config.as_bytes()).unwrap();
+
+    let printed = machines[0].type_in(first_steps).unwrap();
+    let (_, on_others) = printed.split_once("On web2, vote,").expect(&printed);
+    let commands: Vec<_> = on_others.lines().filter(|line| line.starts_with("  ")).collect();
+    assert_eq!(commands.len(), 2, "{printed}");
+    for machine in &machines[1..] {
+        for command in &commands {
+            machine.type_in(command).unwrap();
+        }
     }
-    for machine in &machines {
-        machine.type_in(&start.replace("enable --now", "enable --now --no-block")).unwrap();
-    }
+
     let healthy = || machines[2].run(status).is_ok_and(|out| out.status.success());
     until("all is well", TIMEOUT, || text(&machines[2].run(status).unwrap()), healthy);
     let table = machines[2].type_in(status).unwrap();
@@ -120,6 +118,21 @@ fn a_new_user_gets_a_moving_address_by_the_quick_start() {
     assert!(took < Duration::from_secs(300), "{took:?}");
     let said = machines[0].type_in(check).unwrap();
     assert!(said.contains("system ip changed"), "{said}");
+}
+
+#[test]
+#[ignore = "interop"]
+fn the_package_has_a_sample_config_and_a_manual_without_dead_links() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join(PACKAGE), package()).unwrap();
+    let unpacked =
+        Command::new("dpkg-deb").current_dir(dir.path()).args(["--extract", PACKAGE, "."]).status();
+    assert!(unpacked.unwrap().success());
+
+    let manual = dir.path().join("usr/share/doc/flip-cluster");
+    assert!(fs::read_to_string(manual.join("cluster.sample.json")).unwrap().contains("\"servers\""));
+    assert!(manual.join("docs/README.md").exists());
+    assert_eq!(flip_tests::links::dead_links(&flip_tests::links::pages_in(&manual)), [""; 0]);
 }
 
 /// The config of keepalived on one of three servers, as its users write it.

@@ -1,5 +1,5 @@
-//! The examples of `docs/run.md`, typed as they stand there, on machines with a systemd of their
-//! own: a cron job, a worker, a consumer of a queue, and PostgreSQL with its address.
+//! The examples of `docs/run.md` and `docs/services.md`, typed as they stand there, on machines with
+//! a systemd of their own: a cron job, a worker, a consumer of a queue, and PostgreSQL with its address.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -106,11 +106,11 @@ impl Machines {
     }
 }
 
-/// Returns the config of the page, with the database of a later section and the addresses of the
+/// Returns the config of the page, with the database of the other page and the addresses of the
 /// lab.
 fn config() -> String {
     let mut config: Value = serde_json::from_str(&blocks("Begin")[0]).unwrap();
-    let database = &blocks("A service and its address")[0];
+    let database = &blocks_of("docs/services.md", "A service and its address")[0];
     let database: Value = serde_json::from_str(&format!("{{{database}}}")).unwrap();
     let systems = &mut config["cluster"]["system"];
     systems["ip"] = database["ip"].clone();
@@ -223,7 +223,7 @@ fn the_examples_of_the_page_work_as_they_are_typed() {
     machines.of(here).type_in("flip undrain").unwrap();
 
     // PostgreSQL, whose disk is a folder that has to be mounted.
-    let typed = &blocks("A service and its address")[1];
+    let typed = &blocks_of("docs/services.md", "A service and its address")[1];
     for n in 0..2 {
         let one = machines.of(n);
         one.type_in("mkdir -p /srv/db /var/disk && echo '/var/disk /srv/db none bind,noauto' >>/etc/fstab")

@@ -1,4 +1,4 @@
-//! Runs every example of `docs/scripts.md` and `examples.md` that is fenced by backticks, and checks
+//! Runs every example of `docs/lua.md` and `examples.md` that is fenced by backticks, and checks
 //! that every function of the API has one.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::support::net;
 use crate::support::net::ip;
 
-const PAGE: &str = concat!(include_str!("../../../../docs/scripts.md"), include_str!("examples.md"));
+const PAGE: &str = concat!(include_str!("../../../../docs/lua.md"), include_str!("examples.md"));
 
 /// Every function in the notation of the examples.
 const API: [&str; 26] = [

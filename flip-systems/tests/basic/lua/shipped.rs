@@ -208,7 +208,7 @@ fn route53_is_asked_again_when_it_says_later() {
     assert!(service.state.lock().unwrap().throttled > 1);
 }
 
-/// Runs a hook with the timeout that docs/scripts.md recommends for its system.
+/// Runs a hook with the timeout that docs/clouds.md recommends for its system.
 fn switch(engine: &Engine, config: &Value) -> Result<ScriptOutcome, String> {
     let call = call(engine, "hetzner_failover", ScriptHook::Alive, "203.0.113.9", config);
     together([engine.call(ScriptCall { timeout: Duration::from_secs(240), ..call })]).remove(0)

@@ -262,6 +262,7 @@ fn what_docs_dashboards_and_alerts_name_exists() {
             "examples/monitoring/flip-dashboard.json",
             "examples/monitoring/README.md",
             "docs/monitoring.md",
+            "docs/health.md",
         ] {
             let named = names(&read(path));
             // The daemon adds those of sites, and a test of the federation looks at them.

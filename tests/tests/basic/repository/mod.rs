@@ -2,6 +2,9 @@
 
 mod docs;
 mod layers;
+// Not from the library, which is empty for the basic tests.
+#[path = "../../../src/links.rs"]
+mod links;
 mod tiers;
 
 use std::fs;

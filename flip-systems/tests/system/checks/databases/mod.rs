@@ -95,7 +95,8 @@ fn certificates_are_taken_as_psql_takes_them_or_refused_with_a_remedy() {
 #[test]
 #[ignore = "interop"]
 fn the_commands_of_the_page_make_certificates_that_are_taken() {
-    let page = include_str!("../../../../../docs/checks.md");
+    let page = include_str!("../../../../../docs/security.md");
+    let (_, page) = page.split_once("## Certificates").unwrap();
     let commands: Vec<_> =
         page.split("```sh\n").skip(1).map(|part| part.split("```").next().unwrap()).collect();
     assert_eq!(commands.len(), 2);

@@ -573,7 +573,7 @@ pub enum HookCommand {
     /// Runs one hook on this host, outside any cluster, and shows its log, result and time.
     ///
     /// This is not a dry run: ip_up adds the address to the interface, without a lifetime, and
-    /// requires the privileges to do so. A script runs in the same sandbox as in the daemon. `check`
+    /// requires the privileges to do so. A script has Lua's limits, but not the unit's sandbox. `check`
     /// runs the check function of a script, or the `checks` of the config if the handlers are native.
     /// Exit code: 0 success, 1 the hook failed, 2 it could not run.
     Run(HookRunArgs),

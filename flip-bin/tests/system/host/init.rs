@@ -32,7 +32,9 @@ fn two_servers_get_a_gateway_that_answers_as_their_witness_and_fail_over() {
     let lab = Lab::new(2).unwrap();
     let dir = tempfile::tempdir().unwrap();
 
-    for (gateway, why) in [(vip(9), "no answer to a ping"), (host_ip(Who::Host(1)), "There is no gateway")] {
+    for (gateway, why) in
+        [(vip(9), "no answer to a ping"), (host_ip(Who::Host(1)).into(), "There is no gateway")]
+    {
         set_gateway(&lab, &gateway.to_string());
         let (said, config) = init(&lab, &dir.path().join(format!("{gateway}.json")));
         assert!(said.contains(why) && said.contains("--witness none"), "{said}");

@@ -555,6 +555,10 @@ local function make_items(allocator: Allocator, groups: { Group }, members: { Me
   end
   local server_of, eligible = match_nodes(candidates, nodes)
   local with_pods = servers_with_pods(slices or {}, server_of)
+  local has_ready_pods: { [string]: boolean } = {}
+  for _, slice in slices or {} :: { Slice } do
+    has_ready_pods[slice.service] = has_ready_pods[slice.service] or #slice.ready > 0
+  end
 
   local taken: { [string]: boolean } = {}
   for service in allocator.chosen do
@@ -569,6 +573,9 @@ local function make_items(allocator: Allocator, groups: { Group }, members: { Me
     local servers = all
     for _, service in group.services do
       servers = narrow(servers, with_pods[service.key] or {})
+      if service.health_port and has_ready_pods[service.key] and not with_pods[service.key] then
+        warn(allocator.config, service, "no node that runs flip has a pod, so its address does not answer")
+      end
       if service.health_port and not slices then
         item.health_port = service.health_port
         item.checks = { { type = "lua", script = "kubernetes", passes_on = "one", interval = 500, fall = 2 } }

@@ -24,7 +24,7 @@ use flip_systems::internal::etcd::{Etcd, PoolListing, Revision};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::change::{PoolDiff, pool_items};
-use super::{PoolProblems, is_first_live_server, submit_together_or_singly};
+use super::{PoolProblems, is_in_charge_of_pool, submit_together_or_singly};
 use crate::shared::status_queries::is_active_on;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -105,7 +105,7 @@ impl PoolReconciler {
         }
 
         let Some(status) = self.node.status().await else { return Ok(()) };
-        if !diff.is_empty() && is_first_live_server(config, &self.pool.system, &status) {
+        if !diff.is_empty() && is_in_charge_of_pool(config, &self.pool.system, &status) {
             submit_together_or_singly(&self.node, diff.into_edits(&self.pool, &status))
                 .await
                 .map_err(PoolSyncError::Refused)?;

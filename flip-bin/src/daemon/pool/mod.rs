@@ -2,8 +2,8 @@
 //! (`etcd`), or by a Lua script (`script`).
 //!
 //! The daemon runs `watch`, which starts one task for each pool, and restarts all of them when the
-//! pools in the config change. The tasks submit differences as edits of the catalog. Only the first
-//! live server of a system does that, and the others learn the edits.
+//! pools in the config change. The tasks submit differences as edits of the catalog. Only one
+//! server of a system does that, and the others learn the edits.
 
 mod change;
 mod etcd;
@@ -110,9 +110,15 @@ async fn submit_edits(node: &Handle, edits: Vec<Edit>) -> Result<(), String> {
     }
 }
 
-/// Returns whether this server is the first of the system that is up.
-fn is_first_live_server(config: &Config, system: &str, status: &Status) -> bool {
-    let Some(system) = config.systems.iter().position(|known| known.name == system) else { return false };
-    let mut servers = (0..config.servers.len()).filter(|server| config.takes_part(*server, system));
-    servers.find(|server| is_up(status, &config.servers[*server].id)) == Some(config.me)
+/// Returns whether this server is the first of the system that is up and does not report that the
+/// pool fails there. If all report that, the first one keeps trying.
+fn is_in_charge_of_pool(config: &Config, system: &str, status: &Status) -> bool {
+    let Some(position) = config.systems.iter().position(|known| known.name == system) else { return false };
+    let id = |server: usize| config.servers[server].id.as_str();
+    let mut live = (0..config.servers.len())
+        .filter(|server| config.takes_part(*server, position) && is_up(status, id(*server)));
+
+    let working =
+        live.clone().find(|server| !status.failing_pools().any(|pool| pool == (system, id(*server))));
+    working.or_else(|| live.next()) == Some(config.me)
 }

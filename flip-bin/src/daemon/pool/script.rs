@@ -1,9 +1,9 @@
 //! Keeps the items of a system in line with its pool, where the pool is a list that a Lua script
 //! returns.
 //!
-//! One server is in charge: the first server of the system that is up, provided that it has a
-//! quorum. It calls the script, and edits the catalog to match the list. After an error all items
-//! stay as they are. The other servers call the script's `preflight`.
+//! One server is in charge: the first of the system that is up and on which the pool does not keep
+//! failing, provided that it has a quorum. It calls the script, and edits the catalog to match the
+//! list. After an error all items stay as they are. The other servers call the script's `preflight`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +15,18 @@ use flip_systems::Handle;
 use flip_systems::lua::{Engine, pool};
 use serde_json::{Map, Value};
 
-use super::{PoolProblems, is_first_live_server, submit_together_or_singly};
+use super::{PoolProblems, is_in_charge_of_pool, submit_together_or_singly};
 use crate::shared::lock;
 
 /// The time between two calls of a script that does not wait for changes itself.
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const ERROR_BACKOFF: Duration = Duration::from_secs(2);
 const PREFLIGHT_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// How long a server on which the pool has failed leaves it to the next one.
+const FAILURE_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(60);
+/// The longest time between two checks which server is in charge. No event says that a peer's pool
+/// fails.
+const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The least time between two calls, and between two checks which server is to make them.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -54,13 +59,18 @@ pub(super) async fn run(node: Handle, engine: Arc<Engine>, system: String, probl
             _ = wait_for_role(&node, &system, PoolRole::Standby) => {}
             _ = reconcile(&node, &engine, &system, &problems) => {}
         }
-        lock(&problems.by_system).remove(&system);
     }
 }
 
 /// Calls the script's `preflight` repeatedly, and records its failures. This never returns, even if
 /// the script has no `preflight`, so that `run` keeps waiting to be in charge.
 async fn repeat_preflight(node: &Handle, engine: &Engine, name: &str, problems: &PoolProblems) {
+    // The other servers pass this one over for as long as it reports its failure.
+    if problems.current_failure(name).is_some() {
+        tokio::time::sleep(FAILURE_HOLD_DOWN_PERIOD).await;
+        lock(&problems.by_system).remove(name);
+    }
+
     loop {
         let config = node.config();
         let Some(system) = config.systems.iter().find(|system| system.name == name) else { break };
@@ -78,13 +88,13 @@ async fn wait_for_role(node: &Handle, system: &str, wanted: PoolRole) -> Option<
     loop {
         let mut events = node.events();
         let status = node.status().await?;
-        let is_in_charge = status.has_quorum && is_first_live_server(&node.config(), system, &status);
+        let is_in_charge = status.has_quorum && is_in_charge_of_pool(&node.config(), system, &status);
         let role = if is_in_charge { PoolRole::InCharge } else { PoolRole::Standby };
         if role == wanted {
             return Some(());
         }
-        // Any result means that something has changed.
-        let _ = events.recv().await;
+        // Any result means that something may have changed.
+        let _ = tokio::time::timeout(ROLE_CHECK_INTERVAL, events.recv()).await;
         tokio::time::sleep(MIN_INTERVAL).await;
     }
 }

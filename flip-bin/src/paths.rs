@@ -159,11 +159,19 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
     if args.state_dir.is_none() {
         dirs.push(PathBuf::from(ROOT_STATE_DIR));
     }
-    for dir in dirs {
-        let sockets = live_read_only_sockets(&dir, id)?;
+    for dir in &dirs {
+        let sockets = live_read_only_sockets(dir, id)?;
         if !sockets.is_empty() {
-            return single_socket(sockets, &dir, |path| path.file_name());
+            return single_socket(sockets, dir, |path| path.file_name());
         }
+    }
+
+    // A daemon has made the directory of the read-only sockets, so one that runs would answer there.
+    let is_listable = |dir: &&PathBuf| std::fs::read_dir(dir.join(READ_ONLY_SOCKET_DIR)).is_ok();
+    if found.is_err()
+        && let Some(dir) = dirs.iter().find(is_listable)
+    {
+        bail!("{}", no_daemon_message(args, dir));
     }
     found
 }

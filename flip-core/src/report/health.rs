@@ -13,6 +13,7 @@ use crate::report::hint::{join_first_names, join_names, pluralize};
 use crate::report::status::{
     ExposureCause, ItemStatus, MemberState, MemberStatus, POOL_PROBLEM_PREFIX, Status,
 };
+use crate::report::summary::HealthSummary;
 
 /// Number of inconclusive checks in a row after which an item counts as unmonitored.
 const UNMONITORED_AFTER_FAILURES: u32 = 10;
@@ -49,12 +50,17 @@ impl Status {
             format!("this server has just started, and will grant leases in {} s", left.div_ceil(1000))
         });
 
-        quorum
+        let misplaced = self.items.iter().filter(|item| !is_correctly_placed(item));
+        let (unheld, moving): (Vec<_>, Vec<_>) = misplaced.partition(|item| is_unheld(item));
+
+        self.own_link_problem()
             .into_iter()
+            .chain(quorum)
+            .chain(describe_unheld_items(&unheld))
+            .chain(self.unhealthy_items())
             .chain(config)
             .chain(members)
-            .chain(self.misplaced_items())
-            .chain(self.unhealthy_items())
+            .chain(moving.into_iter().map(describe_misplaced_item))
             .chain(self.items_on_drained_servers())
             .chain(self.conflicts())
             .chain(self.unmonitored_items())
@@ -63,11 +69,12 @@ impl Status {
             .chain(leases)
     }
 
-    /// Describes the items that are not where placement wants them, first those without a holder.
-    fn misplaced_items(&self) -> impl Iterator<Item = String> + '_ {
-        let misplaced = self.items.iter().filter(|item| !is_correctly_placed(item));
-        let (unheld, held): (Vec<_>, Vec<_>) = misplaced.partition(|item| is_unheld(item));
-        describe_unheld_items(&unheld).into_iter().chain(held.into_iter().map(describe_misplaced_item))
+    /// Describes a link of this server that has failed, if that may be why it has no quorum.
+    fn own_link_problem(&self) -> Option<String> {
+        let addresses = self.items.iter().filter(|item| !self.has_quorum && !item.addresses.is_empty());
+        let mut faults = addresses.filter_map(|item| item.unusable.as_ref());
+        let fault = faults.find(|fault| fault.returns_in_ms.is_none())?;
+        Some(format!("on this server, {}", fault.why))
     }
 
     /// Describes the items that are in the right place, but fail their checks there.
@@ -132,11 +139,7 @@ impl Status {
     /// died.
     #[must_use]
     pub fn in_one_line(&self) -> String {
-        match (self.problem_summary(), self.if_one_more_dies()) {
-            (Some(problems), _) => format!("degraded: {problems}"),
-            (None, Some(then)) => format!("healthy; if one more server dies: {then}"),
-            (None, None) => "healthy".to_owned(),
-        }
+        HealthSummary::of(self).line()
     }
 
     /// Returns the worst problems, and how many more there are; none if the cluster is healthy.

@@ -12,7 +12,7 @@ impl Status {
     /// standby.
     #[must_use]
     pub fn level(&self) -> HealthLevel {
-        if !self.items.iter().all(is_served_or_exempt) {
+        if !self.items.iter().all(ItemStatus::is_served_or_exempt) {
             HealthLevel::Critical
         } else if self.healthy() && self.exposed.as_ref().is_some_and(Vec::is_empty) {
             HealthLevel::Ok
@@ -22,17 +22,20 @@ impl Status {
     }
 
     /// Returns whether any one server may be taken away. That is so at the level `Ok`, and also if
-    /// the only items without a standby are those that the config binds to one server.
+    /// the only items without a standby are those that the config binds to one server. In both
+    /// cases, the quorum must not depend on a drained server.
     #[doc(hidden)]
     #[must_use]
     pub fn can_spare_a_server(&self) -> bool {
+        // As for `flip drain`, a drained server may stop at any time, so its vote does not count.
         let voters = self.members.iter().filter(|member| member.votes && member.state.is_up());
-        let has_spare_voter = voters.count() > self.quorum;
+        let has_drained_voter = voters.clone().any(|member| member.drained);
+        let has_spare_voter = voters.filter(|member| !member.drained).count() > self.quorum;
         let mut exposed = self.exposed.iter().flatten();
         let is_only_config_exposed = exposed.all(|exposed| exposed.by == ExposureCause::Config);
 
         match self.level() {
-            HealthLevel::Ok => true,
+            HealthLevel::Ok => has_spare_voter || !has_drained_voter,
             HealthLevel::Warning => self.healthy() && has_spare_voter && is_only_config_exposed,
             HealthLevel::Critical => false,
         }
@@ -48,14 +51,11 @@ impl ItemStatus {
     pub fn needs_holder(&self) -> bool {
         !(self.trial || self.parked || self.retired || self.outside.is_some())
     }
-}
 
-/// Returns whether an item is active on a server where its checks do not fail, or needs no holder.
-fn is_served_or_exempt(item: &ItemStatus) -> bool {
-    if !item.needs_holder() {
-        return true;
+    /// Returns whether the item is active on a server where its checks do not fail, or needs no
+    /// holder.
+    pub(crate) fn is_served_or_exempt(&self) -> bool {
+        let mut active = self.holders.iter().filter(|holder| holder.state == ItemState::Active);
+        !self.needs_holder() || active.any(|holder| !self.unhealthy_on.contains(&holder.server))
     }
-
-    let mut active = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
-    active.any(|holder| !item.unhealthy_on.contains(&holder.server))
 }

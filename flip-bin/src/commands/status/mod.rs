@@ -7,7 +7,8 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use flip_core::status::Status;
+use flip_core::internal::HealthSummary;
+use flip_core::status::{HealthLevel, Status};
 
 use crate::cli::StatusArgs;
 use crate::client::{ApiClient, next_status, parse_response};
@@ -57,7 +58,7 @@ fn show(args: &StatusArgs, line: String, status: &Status) -> Outcome {
 /// Acts as a Nagios plugin: one line on standard output, also for an error.
 fn report_to_nagios(args: &StatusArgs) -> Outcome {
     let (state, code, text) = match fetch(args) {
-        Ok((_, status)) => (status.level().name(), status.level().code(), status.in_one_line()),
+        Ok((_, status)) => (status.level().name(), status.level().code(), nagios_text(&status)),
         Err(Failure { error, .. }) => ("unknown", NAGIOS_UNKNOWN, format!("{error:#}")),
     };
 
@@ -65,6 +66,22 @@ fn report_to_nagios(args: &StatusArgs) -> Outcome {
     let text = printable(&text).replace('|', "/");
     print_line(&format!("FLIP {}: {text}", state.to_uppercase()))?;
     Ok(ExitCode::from(code))
+}
+
+/// Returns what follows the level in the line for Nagios.
+fn nagios_text(status: &Status) -> String {
+    let summary = HealthSummary::of(status);
+    let mut text = match (&summary.problems, &summary.outlook) {
+        // "healthy" after "WARNING" would be a second rating.
+        (None, Some(outlook)) if summary.level != HealthLevel::Ok => outlook.clone(),
+        _ => summary.line(),
+    };
+
+    // A forgotten drain is no fault, but the next maintenance stumbles over it.
+    for member in status.members.iter().filter(|member| member.drained && summary.level == HealthLevel::Ok) {
+        text += &format!("; {} is drained", member.id);
+    }
+    text
 }
 
 /// Waits until any one server may be taken away, and shows the last status. It polls, because the
@@ -83,7 +100,10 @@ fn wait_until_safe(args: &StatusArgs, limit: Duration) -> Outcome {
     show(args, line, &status)?;
     if !status.can_spare_a_server() {
         let why = format!("after {} s, it is still not safe to take a server away", limit.as_secs());
-        let help = "fix what the first lines of the status name, and run this command again";
+        let help = match status.members.iter().find(|member| member.drained) {
+            Some(member) if status.healthy() => format!("run `flip undrain {}` when it is ready", member.id),
+            _ => "fix what the first lines of the status name, and run this command again".to_owned(),
+        };
         return exit_with(1, &format!("error: {why}\n  help: {help}"));
     }
     Ok(ExitCode::SUCCESS)

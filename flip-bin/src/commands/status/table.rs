@@ -11,6 +11,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use flip_core::event::ItemState;
+use flip_core::internal::{Headline, HealthSummary};
 use flip_core::status::{
     CatalogStatus, FederationStatus, HealthLevel, MemberState, MemberStatus, PrivilegeStatus, SiteStatus,
     Status,
@@ -88,8 +89,8 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
 
 /// Appends the first lines: the health of the cluster, and the reasons for it.
 fn write_summary(out: &mut String, status: &Status, colour: bool, verbose: bool) {
-    let (word, style) = if status.healthy() { ("healthy", GREEN) } else { ("degraded", YELLOW) };
-    let verdict = colourize(word, Some(if status.has_quorum { style } else { RED }), colour);
+    let summary = HealthSummary::of(status);
+    let verdict = colourize(summary.headline.text(), Some(headline_style(summary.headline)), colour);
     let quorum = if status.has_quorum {
         format!("quorum {}", status.quorum)
     } else {
@@ -101,13 +102,24 @@ fn write_summary(out: &mut String, status: &Status, colour: bool, verbose: bool)
 
     // Writing to a string does not fail.
     let _ = writeln!(out, "{verdict}: {live} of {total} members live, {quorum}{view}, seen by {node}");
-    if let Some(problems) = status.problem_summary() {
-        let _ = writeln!(out, "because {}", printable(&problems));
+    if let Some(problems) = &summary.problems {
+        let _ = writeln!(out, "because {}", printable(problems));
     }
-    if let Some(consequence) = status.if_one_more_dies() {
-        let _ = writeln!(out, "if one more server dies: {consequence}");
+    if let Some(remedy) = &summary.remedy {
+        let _ = writeln!(out, "next: {}", printable(remedy));
     }
-    let _ = writeln!(out, "level: {}", describe_level(status.level(), colour));
+    if let Some(outlook) = &summary.outlook {
+        let _ = writeln!(out, "if one more server dies: {}", printable(outlook));
+    }
+    let _ = writeln!(out, "level: {}", describe_level(&summary, colour));
+}
+
+pub const fn headline_style(headline: Headline) -> &'static str {
+    match headline {
+        Headline::Healthy => GREEN,
+        Headline::NoStandby | Headline::Degraded => YELLOW,
+        Headline::Isolated | Headline::NotServed => RED,
+    }
 }
 
 /// Returns whether a member is a reason to show the table of members of a healthy cluster.
@@ -115,10 +127,12 @@ fn is_notable(member: &MemberStatus) -> bool {
     member.state != MemberState::Up || member.drained || member.older_release || !member.inactive.is_empty()
 }
 
-fn describe_level(level: HealthLevel, colour: bool) -> String {
+fn describe_level(summary: &HealthSummary, colour: bool) -> String {
+    let level = summary.level;
     let (style, meaning) = match level {
         HealthLevel::Ok => (GREEN, "served, and able to fail over"),
         HealthLevel::Warning => (YELLOW, "served, but another failure may cause an outage"),
+        _ if summary.headline == Headline::Isolated => (RED, "this server cannot tell whether all is served"),
         _ => (RED, "some item is not served"),
     };
     format!("{} ({meaning})", colourize(level.name(), Some(style), colour))
@@ -410,8 +424,9 @@ mod tests {
             sent_bytes: 0,
         };
         let expected = "\
-degraded: 2 of 3 members live, quorum 2, view 00c0ffee00c0ffee, seen by a
-because bee does not answer; c has not been seen yet; export is active nowhere: may still be on bee; and 3 more
+not served: 2 of 3 members live, quorum 2, view 00c0ffee00c0ffee, seen by a
+because export is active nowhere: may still be on bee; bee does not answer; c has not been seen yet; and 3 more
+next: `flip why export` shows what fails on each server
 level: critical (some item is not served)
 
 MEMBER  STATE    SINCE      ADDRESS         PRIORITY  GENERATION  LOSS  NOTES

@@ -1,7 +1,8 @@
 //! Draws `flip top`, for a terminal of 80 columns and 24 lines or more.
 
 use flip_core::event::ItemState;
-use flip_core::status::{FederationStatus, HealthLevel, ItemStatus, MemberStatus, SiteStatus, Status};
+use flip_core::internal::HealthSummary;
+use flip_core::status::{FederationStatus, ItemStatus, MemberStatus, SiteStatus, Status};
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length, Min};
 use ratatui::layout::{Layout, Rect};
@@ -78,27 +79,14 @@ fn clamp_lines(count: usize, max: u16) -> u16 {
 }
 
 fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
-    let needed = status.items.iter().filter(|item| item.needs_holder());
-    let nowhere = needed.filter(|item| active_servers(&item.holders).is_empty()).count();
-
-    // The worst condition wins. `Critical` means that an item is active nowhere, or only where its
-    // checks fail. `healthy()` means that there is no fault, and the level `Ok` also requires that
-    // a standby could take over each item.
-    let (word, colour) = if model.connection_error.is_some() {
-        ("NO ANSWER".to_owned(), Color::Red)
-    } else if !status.has_quorum {
-        ("ISOLATED".to_owned(), Color::Red)
-    } else if nowhere > 0 {
-        (format!("{nowhere} NOWHERE"), Color::Red)
-    } else if status.level() == HealthLevel::Critical {
-        ("NOT SERVED".to_owned(), Color::Red)
-    } else if status.level() == HealthLevel::Ok {
-        ("healthy".to_owned(), Color::Green)
-    } else if status.healthy() {
-        ("no standby".to_owned(), Color::Yellow)
+    let headline = HealthSummary::of(status).headline;
+    let colour = if model.connection_error.is_some() {
+        Color::Red
     } else {
-        ("degraded".to_owned(), Color::Yellow)
+        colour_of(table::headline_style(headline))
     };
+    let word = if model.connection_error.is_some() { "no answer" } else { headline.text() };
+    let word = if colour == Color::Red { word.to_uppercase() } else { word.to_owned() };
 
     let view: String = status.view.chars().take(8).collect();
     let Status { node, live, quorum, .. } = status;
@@ -113,7 +101,8 @@ fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
 /// Returns what is wrong or, if the cluster is healthy, what becomes of the items if one more
 /// server dies.
 fn problem_line(status: &Status) -> Line<'static> {
-    match (status.problem_summary(), status.if_one_more_dies()) {
+    let summary = HealthSummary::of(status);
+    match (summary.problems, summary.outlook) {
         (Some(problems), _) => Line::from(format!(" because {problems}")).yellow(),
         (None, Some(consequence)) => Line::from(format!(" if one more server dies: {consequence}")),
         (None, None) => Line::default(),

@@ -112,7 +112,7 @@ fn problems_come_first() {
     let mut model = model();
     let status = model.status.as_mut().unwrap();
     status.items[0].holders.clear();
-    assert!(picture(&model).starts_with(" 1 NOWHERE "), "{}", picture(&model));
+    assert!(picture(&model).starts_with(" NOT SERVED "), "{}", picture(&model));
     model.status.as_mut().unwrap().has_quorum = false;
     assert!(picture(&model).starts_with(" ISOLATED "));
     model.connection_error = Some("the daemon has exited".to_owned());

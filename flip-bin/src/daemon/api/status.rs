@@ -11,6 +11,7 @@ use axum::extract::State;
 use bytes::Bytes;
 use flip_core::config::{Config, SystemKind};
 use flip_core::hint::OperatorHint;
+use flip_core::internal::HealthSummary;
 use flip_core::status::{HealthLevel, ItemStatus, KeyStatus, MemberStatus, Status};
 use flip_systems::flip::CommandError;
 use serde::{Deserialize, Serialize};
@@ -23,19 +24,28 @@ use super::stream::{self, SseWriter};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
 use crate::daemon::pool::PoolHint;
 
-/// The status with the level of the cluster's health.
+/// The status with a summary of the cluster's health.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = FullStatus)]
 pub struct StatusResponse<'a> {
     /// Whether the items are served, and would be after one more failure.
     level: HealthLevel,
+    /// The worst condition, with which `summary` begins: `healthy`, `healthy, no standby`,
+    /// `degraded`, `isolated` or `not served`.
+    headline: &'static str,
+    /// The items that no server is known to serve, each as `system/item`.
+    unserved: Vec<String>,
+    /// The first step towards serving them, if the hints do not have it.
+    remedy: Option<String>,
     #[serde(flatten)]
     status: &'a Status,
 }
 
 impl<'a> StatusResponse<'a> {
     pub fn new(status: &'a Status) -> Self {
-        Self { level: status.level(), status }
+        let HealthSummary { level, headline, unserved, remedy, .. } = HealthSummary::of(status);
+        let unserved = unserved.iter().map(|item| format!("{}/{}", item.system, item.item)).collect();
+        Self { level, headline: headline.text(), unserved, remedy, status }
     }
 }
 

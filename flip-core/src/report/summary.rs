@@ -1,0 +1,105 @@
+//! The state of a cluster in a few words. `flip status`, `--nagios`, `flip top` and the page all
+//! show a `HealthSummary`, so they cannot disagree.
+
+use crate::base::event::ItemState;
+use crate::report::hint::shell_operand;
+use crate::report::status::{ExposureCause, HealthLevel, ItemStatus, Status};
+
+/// What an operator needs to know first.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct HealthSummary<'a> {
+    /// The grade for monitoring systems.
+    pub level: HealthLevel,
+    /// The worst condition.
+    pub headline: Headline,
+    /// The worst problems in one line; none if the cluster is healthy.
+    pub problems: Option<String>,
+    /// What one more failure would do; none if that is unknown, or is among the problems.
+    pub outlook: Option<String>,
+    /// The items that no server is known to serve.
+    pub unserved: Vec<&'a ItemStatus>,
+    /// The first step towards serving them; none if the hints have it, or all are served.
+    pub remedy: Option<String>,
+}
+
+/// The worst condition of a cluster, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Headline {
+    /// There is no fault.
+    Healthy,
+    /// There is no fault, but an operator has left some item without a standby.
+    NoStandby,
+    /// All items are served, and there is a fault.
+    Degraded,
+    /// The answering server has no quorum, so it does not know what is served.
+    Isolated,
+    /// Some item is on no server, or only where its checks fail.
+    NotServed,
+}
+
+impl Headline {
+    /// Returns the words with which every view begins.
+    #[must_use]
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::NoStandby => "healthy, no standby",
+            Self::Degraded => "degraded",
+            Self::Isolated => "isolated",
+            Self::NotServed => "not served",
+        }
+    }
+}
+
+impl<'a> HealthSummary<'a> {
+    /// Summarizes a status.
+    #[must_use]
+    pub fn of(status: &'a Status) -> Self {
+        let problems = status.problem_summary();
+        let unserved: Vec<_> = status.items.iter().filter(|item| !item.is_served_or_exempt()).collect();
+        let lacks_standby =
+            status.exposed.iter().flatten().any(|exposed| exposed.by == ExposureCause::Operator);
+
+        let headline = if !status.has_quorum {
+            Headline::Isolated
+        } else if !unserved.is_empty() {
+            Headline::NotServed
+        } else if problems.is_some() {
+            Headline::Degraded
+        } else if lacks_standby {
+            Headline::NoStandby
+        } else {
+            Headline::Healthy
+        };
+
+        // The problems begin with the items that have no holder at all. Without a quorum, the reasons
+        // for each item only repeat that.
+        let has_holder = |item: &ItemStatus| {
+            !item.silent_on.is_empty() || item.holders.iter().any(|holder| holder.state == ItemState::Active)
+        };
+        let worst = unserved.iter().min_by_key(|item| has_holder(item)).filter(|_| status.has_quorum);
+        let remedy = worst
+            .map(|item| format!("`flip why {}` shows what fails on each server", shell_operand(&item.item)));
+
+        Self {
+            level: status.level(),
+            headline,
+            problems,
+            outlook: status.if_one_more_dies(),
+            unserved,
+            remedy,
+        }
+    }
+
+    /// Returns the headline and its reason in one line.
+    #[must_use]
+    pub fn line(&self) -> String {
+        let headline = self.headline.text();
+        match (&self.problems, &self.outlook) {
+            (Some(problems), _) => format!("{headline}: {problems}"),
+            (None, Some(outlook)) => format!("{headline}; if one more server dies: {outlook}"),
+            (None, None) => headline.to_owned(),
+        }
+    }
+}

@@ -130,7 +130,7 @@ pub enum CliCommand {
     /// The level is stricter. It is ok only if the cluster survives the loss of any one server, and
     /// critical if some item is not served.
     ///
-    /// Exit code: 0 healthy, 1 degraded, 2 no daemon. With --vippy: 0 whenever a daemon answers.
+    /// Exit code: 0 healthy, 1 not healthy, 2 no daemon. With --vippy: 0 whenever a daemon answers.
     Status(StatusArgs),
     /// Lists the servers of the cluster with their state.
     ///

@@ -213,7 +213,7 @@ fn describe_placement(why: &ItemExplanation) -> String {
 fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
     match reason {
         WaitReason::NoQuorum { live, quorum } => {
-            format!("no quorum ({live} servers up, {quorum} needed), so no items are taken over")
+            format!("no quorum ({live} of the {quorum} needed voters reachable), so no items are taken over")
         }
         WaitReason::Settling => {
             "waiting briefly in case more servers fail, so that items move only once".to_owned()
@@ -256,6 +256,9 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
         ),
         WaitReason::AsksHolder { holder } => {
             format!("waiting for {holder} to respond before moving the item")
+        }
+        WaitReason::Rechecking { holder } => {
+            format!("the item is unhealthy on {holder}; {node} first makes sure that it is any better")
         }
         WaitReason::WordMissing { server } => {
             format!("{server} may still hold the item: its latest item list has not been received")

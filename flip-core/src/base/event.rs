@@ -517,11 +517,11 @@ pub enum ItemState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
-    /// It belongs on this server.
+    /// It belongs on this server, and comes from no other one.
     Home,
-    /// Its home is down.
+    /// Its holder has died.
     Failover,
-    /// Its home shut down gracefully.
+    /// Its holder shuts down gracefully.
     Leave,
     /// Its home is back, or it was given another home.
     Failback,
@@ -538,13 +538,14 @@ pub enum Reason {
     LeaseLost,
     /// An operator confirmed that it is released.
     Confirmed,
-    /// Its home is drained.
+    /// Its holder is drained.
     Drain,
-    /// Its health checks started failing or recovered here.
+    /// Its health checks fail on its holder, or have started failing or recovered here.
     HealthCheck,
-    /// Its home reports that it is unfit for items.
+    /// Its holder reports that it is unfit for items.
     Inactive,
-    /// Something that it needs here is gone: its interface, or the carrier of that interface.
+    /// Something that it needs is gone on its holder, or is gone or back here: its interface, or the
+    /// carrier of that interface.
     Unusable,
     /// A host outside of the cluster uses it, and the config says to give it up.
     Conflict,
@@ -554,7 +555,7 @@ pub enum Reason {
     Removed,
     /// The config defines it differently. The old form is released before the new one comes up.
     Redefined,
-    /// A hook failed, here or at its home.
+    /// A hook failed, here or on its holder.
     HookFailed,
     /// The hook succeeded.
     HookDone,

@@ -122,8 +122,8 @@ pub struct ExposureStatus {
     pub items: Vec<String>,
     /// The category of the reasons.
     pub by: ExposureCause,
-    /// The items and the reasons in one line: `10.0.0.50 is on web1, with no standby (web2: there
-    /// is no interface eth0)`.
+    /// The items and the reasons in one line: `10.0.0.50 is on web1, with no standby (web2:
+    /// unusable: there is no interface eth0)`.
     pub text: String,
 }
 

@@ -214,7 +214,7 @@ pub enum PlacementReason {
 pub enum WaitReason {
     /// The answering node sees no quorum: it takes nothing.
     NoQuorum {
-        /// Number of live members that it sees.
+        /// Number of voters that it reaches.
         live: usize,
         /// Number that is needed.
         quorum: usize,
@@ -275,6 +275,12 @@ pub enum WaitReason {
     },
     /// A planned move is about to begin: first the current holder has to answer a ping.
     AsksHolder {
+        /// Id of the holder.
+        holder: String,
+    },
+    /// The holder's check or link fails. Before the answering node takes over, it makes sure that
+    /// it does not have the same fault.
+    Rechecking {
         /// Id of the holder.
         holder: String,
     },

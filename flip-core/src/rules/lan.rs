@@ -15,6 +15,10 @@
 //!   an *indirect probe* of the silent neighbours. If one of them gets an answer, and that
 //!   neighbour stays silent here for two more rounds, the fault is here. If probes were lost
 //!   recently, it takes 16 rounds. Any answer ends this state.
+//!
+//!   Two kinds of evidence decide sooner. If the other server's response itself came through this
+//!   network, the link works, and only loses packets. If another host uses an item of this server on
+//!   the item's other link, a peer has taken over, and the three silent rounds are enough.
 //! - An item is *dropped* by the network. Probes from the item's address get no answer for 15 s,
 //!   although those from another address of this server do, and no other server reaches the item.
 //!
@@ -90,6 +94,8 @@ pub struct LanWatch {
     neighbour_cursor: usize,
     last_indirect_probe: Option<Time>,
     reached_by_peer: Option<NeighbourReachedByPeer>,
+    /// Since the last answer, another host has used an item of this network on another link.
+    is_replaced_elsewhere: bool,
     /// The items that have had their turn as the source address. The set is cleared when all have.
     probed_items: BTreeSet<IpAddr>,
     /// The items whose probes get no answers, although those from another address of this server
@@ -193,7 +199,7 @@ impl LanWatch {
     pub fn problems(&self) -> LanProblems {
         let dropped = self.unanswered_items.iter().filter(|(_, state)| state.is_dropped);
         let cut_off = self.is_cut_off();
-        let silent = self.silent_rounds > LONG_SILENCE_ROUNDS && self.reached_by_peer.is_none();
+        let silent = self.silent_rounds > LONG_SILENCE_ROUNDS && self.reached_by_peer.is_none() && !cut_off;
         let awaits_first_answer = !self.answered_since_link_up && !self.holds_items && self.silent_rounds > 0;
         let new = awaits_first_answer && !cut_off && !silent;
         LanProblems { cut_off, dropped: dropped.map(|(item, _)| *item).collect(), new, silent }
@@ -394,6 +400,22 @@ impl LanWatch {
         }
     }
 
+    /// Records that an indirect probe succeeded, and that the response came through this network.
+    /// So the link works, and the silence is packet loss.
+    #[doc(hidden)]
+    pub fn seen_by_peer_on_link(&mut self, neighbour: IpAddr) {
+        if self.silent_neighbours.contains(&neighbour) {
+            self.end_silence();
+            self.lossy_rounds_left = LOSS_FREE_ROUNDS;
+        }
+    }
+
+    /// Records that another host uses, on another link, an item that is held in this network too.
+    #[doc(hidden)]
+    pub const fn item_claimed_on_other_link(&mut self) {
+        self.is_replaced_elsewhere = true;
+    }
+
     /// Records that another server reaches an item held here, so the network does not drop it.
     pub fn seen(&mut self, item: IpAddr) {
         if let Some(state) = self.unanswered_items.get_mut(&item) {
@@ -410,11 +432,7 @@ impl LanWatch {
         }
 
         self.track_loss();
-        self.answered_since_link_up = true;
-        self.silent_rounds = 0;
-        self.last_indirect_probe = None;
-        self.reached_by_peer = None;
-        self.silent_neighbours.clear();
+        self.end_silence();
         self.due = round.started_at + if self.holds_items { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
 
         // The first address is the one whose turn it is; the second is only a control.
@@ -437,6 +455,15 @@ impl LanWatch {
         }
         // Another server is asked once, after the first unanswered round.
         (state.rounds == 1).then_some(item)
+    }
+
+    fn end_silence(&mut self) {
+        self.answered_since_link_up = true;
+        self.silent_rounds = 0;
+        self.last_indirect_probe = None;
+        self.reached_by_peer = None;
+        self.is_replaced_elsewhere = false;
+        self.silent_neighbours.clear();
     }
 
     /// Notes whether an answered round follows lost probes. The silence of a link that has just
@@ -469,8 +496,12 @@ impl LanWatch {
     }
 
     /// Returns whether a neighbour that answers another server has been silent here for longer than
-    /// packet loss explains.
+    /// packet loss explains, or a peer has taken over during the silence.
     fn is_cut_off(&self) -> bool {
+        if self.is_replaced_elsewhere && self.silent_rounds >= SILENT_ROUNDS {
+            return true;
+        }
+
         let needed = if self.lossy_rounds_left > 0 { LOSSY_CUT_OFF_ROUNDS } else { CUT_OFF_ROUNDS };
         self.reached_by_peer.as_ref().is_some_and(|reached| reached.silent_rounds >= needed)
     }

@@ -428,7 +428,8 @@ impl SimWorld {
                 self.check_unclean(index, call);
                 // A retry counts as a new move if the item is not there yet.
                 let again = call.reason == Reason::HookFailed && self.hosts[index].addresses[item].is_none();
-                if (planned(call.reason) || again) && policy == IsolationPolicy::Keep {
+                let is_rescue = matches!(call.reason, Reason::HealthCheck | Reason::Unusable);
+                if (planned(call.reason) || is_rescue || again) && policy == IsolationPolicy::Keep {
                     self.check_contact(index, item);
                     self.check_configs(index, item);
                 }

@@ -74,7 +74,15 @@ impl SimWorld {
         let host = &self.hosts[index];
         let system = &host.config.systems[call.item.system];
         let Some(patience) = system.arp_witness.filter(|_| system.kind == SystemKind::Shard) else { return };
-        let taken = matches!(call.reason, Reason::Home | Reason::Failover | Reason::Isolated);
+        let taken = matches!(
+            call.reason,
+            Reason::Home
+                | Reason::Failover
+                | Reason::Leave
+                | Reason::HealthCheck
+                | Reason::Unusable
+                | Reason::Isolated
+        );
         let Some(node) = host.node.as_ref().filter(|_| taken) else { return };
         if self.things[item].policy == IsolationPolicy::Drop {
             return;

@@ -17,8 +17,8 @@ use crate::net::tls::{self, TrustAnchors};
 const MAX_BODY_LEN: usize = 1 << 20;
 
 /// Sends the check's request, and compares the status and the body of the response with the
-/// expected ones.
-pub(super) async fn probe(check: &HttpCheck) -> Result<(), CheckFault> {
+/// expected ones. If the check `tests_a_role`, a service that answers differently has another role.
+pub(super) async fn probe(check: &HttpCheck, tests_a_role: bool) -> Result<(), CheckFault> {
     let stream = tcp::connect(&check.to).await?;
 
     let host = host_header(check);
@@ -51,7 +51,13 @@ pub(super) async fn probe(check: &HttpCheck) -> Result<(), CheckFault> {
     let has_login = check.identity.is_some()
         || headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization"));
     let is_refused = response.status() == 401 || (response.status() == 403 && has_login);
-    let fault = if is_refused { CheckFault::NotAsked } else { CheckFault::Failed };
+    let fault = if is_refused {
+        CheckFault::NotAsked
+    } else if tests_a_role {
+        CheckFault::OtherRole
+    } else {
+        CheckFault::Failed
+    };
     verify_response(check, response).await.map_err(fault)
 }
 

@@ -4,7 +4,7 @@
 //! then calls `Checks::probe`. A failure is one of three kinds of `CheckFault`:
 //!
 //! - `Failed`: the service did not respond as expected. A plain `String` error becomes this kind.
-//! - `OtherRole`: a database answered, but is a standby instead of a primary, or the reverse.
+//! - `OtherRole`: the service answered, but is a standby instead of a primary, or the reverse.
 //! - `NotAsked`: the run is inconclusive, because it could not query the service.
 //!
 //! Nothing is kept between two runs: no connection is reused, no redirect followed, no proxy used.
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::CheckFault;
-use flip_core::config::{CheckKind, Config};
+use flip_core::config::{Check, CheckKind, Config};
 use flip_core::id::CheckRef;
 use flip_core::io::CheckCall;
 
@@ -93,7 +93,7 @@ impl Checks {
                 return Err("no such check in the config".to_owned().into());
             };
 
-            let run = this.run_kind(&check.kind, call);
+            let run = this.run_check(check, call);
             let timeout_message = format!("no answer within {} ms", call.timeout.as_millis());
             match external::with_timeout(call.timeout, &timeout_message, run).await {
                 Ok(result) => result.map_err(|fault| fault.map(|why| one_line(&why))),
@@ -102,11 +102,11 @@ impl Checks {
         }
     }
 
-    async fn run_kind(&self, kind: &CheckKind, call: CheckCall) -> Result<(), CheckFault> {
-        match kind {
+    async fn run_check(&self, check: &Check, call: CheckCall) -> Result<(), CheckFault> {
+        match &check.kind {
             CheckKind::Tcp(to) => tcp::connect(to).await.map(drop),
             #[cfg(feature = "checks")]
-            CheckKind::Http(http) => http::probe(http).await,
+            CheckKind::Http(http) => http::probe(http, check.tests_a_role()).await,
             CheckKind::Exec { command, args } => {
                 external::run_with_stdout(Stdio::piped(), command, args, &self.environment(call.check), "")
                     .await?;

@@ -39,6 +39,7 @@ pub enum SystemReport {
         give_up: bool,
     },
     /// The result of a probe ([`System::look`]): the host that has answered for the item, if any.
+    /// A host that answers for an item which is here may also be reported without a probe.
     Looked(Option<RespondingHost>),
 }
 

@@ -105,11 +105,11 @@ pub trait System: Send + Sync {
     /// Returns the items that are really here, no matter who brought them up.
     fn observe(&self) -> ObserveFuture;
 
-    /// Checks an item that should be here, every `observe_interval`. The default is for systems
-    /// that report changes by themselves.
+    /// Checks an item that should be here, every `observe_interval`. `None` means that the check
+    /// has failed. The default is for systems that report changes by themselves.
     #[doc(hidden)]
     fn observe_item(&self, _item: usize) -> PresenceFuture {
-        Box::pin(std::future::ready(None))
+        Box::pin(std::future::ready(Some(true)))
     }
 
     /// Releases everything kept for this item. It is down, is no longer served, and its position
@@ -196,4 +196,9 @@ async fn wait_for<T>(ready: &Notify, take: impl Fn() -> Option<T>) -> T {
         }
         ready.notified().await;
     }
+}
+
+/// Returns whether an item is taken from a server on which clients cannot use it, so that they wait.
+pub(crate) const fn is_rescue(reason: Reason) -> bool {
+    matches!(reason, Reason::Failover | Reason::HealthCheck | Reason::Unusable)
 }

@@ -96,9 +96,11 @@ fn failure_reason(item: &ItemStatus, me: &str, config: &Config) -> Option<String
     let mut configured = system_checks.chain(spec.iter().flat_map(|spec| &spec.checks));
 
     // A role check tests for a role that only one server has, such as that of a database primary.
-    // It normally fails on all other servers, so it is no problem.
+    // It is unhealthy on all other servers, which is a problem only if it counts failures there.
     let mut without_roles = item.clone();
-    without_roles.checks.retain(|_| !configured.next().is_some_and(Check::tests_a_role));
+    without_roles
+        .checks
+        .retain(|check| !configured.next().is_some_and(Check::tests_a_role) || check.failures > 0);
     without_roles.local_problem()
 }
 

@@ -107,7 +107,7 @@ fn a_server_in_another_network_does_not_take_the_address() {
 fn nothing_moves_while_nobody_answers_any_server() {
     let cluster = start();
     drop_on_switch(cluster.lab(), "", "198.51.100.0/24");
-    until_logged(&cluster, &[0], &["a response from any host on 198.51.100.0/24"], TIMEOUT);
+    until_logged(&cluster, &[0], &["no host on 198.51.100.0/24 responds"], TIMEOUT);
     wait_held_by(&cluster, &[0]);
     assert!(!cluster.log(0).contains("check its VLAN"), "{}", cluster.log(0));
     heal_switch(cluster.lab());

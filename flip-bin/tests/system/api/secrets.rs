@@ -251,7 +251,7 @@ fn search_for_secrets() {
         (0, "/v1/status", format!("etcd returned HTTP 200: {MARK}")),
         (2, events, planted("reload")),
         (2, "/v1/why/standby", MARK.to_owned()),
-        (2, events, "standby is on a, with no standby (b: /".to_owned()),
+        (2, events, "standby is on a, with no standby (b: health check fails: /".to_owned()),
     ];
     let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         for (n, path, text) in &shown {

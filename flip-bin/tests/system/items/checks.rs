@@ -87,7 +87,7 @@ fn addresses_leave_a_server_whose_postgresql_or_pgbouncer_is_down() {
     assert_eq!(check.error.as_deref(), Some("cannot log in: Connection refused"));
     assert_eq!(status.items[0].link, Some(LinkCompatState::Failing));
     // All others know why the item is not at home, and that nobody else could take it now.
-    let exposed = "with no standby (h0: postgres 127.0.0.1:5432: cannot log in: Connection refused)";
+    let exposed = "with no standby (h0: health check fails: postgres 127.0.0.1:5432: cannot log in: Connection refused)";
     cluster
         .wait_for(2, TIMEOUT, |status| status.problems().any(|trouble| trouble.ends_with(exposed)))
         .unwrap();
@@ -309,7 +309,7 @@ fn the_example_follows_the_primary() {
     wait(&shown[0]);
     assert_eq!(writer().unwrap(), "f");
     standby.stop().unwrap();
-    let exposed = "with no standby (db2: postgres 127.0.0.1:5432: cannot log in";
+    let exposed = "with no standby (db2: health check fails: postgres 127.0.0.1:5432: cannot log in";
     wait_for(exposed, &|text| text.starts_with("degraded") && text.contains(exposed));
     standby.start().unwrap();
     wait_for("the standby is back", &|text| text.starts_with("healthy"));

@@ -52,7 +52,7 @@ fn nagios_can_tell_an_outage_from_a_missing_daemon() {
     assert_eq!(said(&local, &["status", "--wait", "0"]).0, Some(2));
 
     local.start(0).unwrap();
-    nagios_says(&local, 2, "FLIP CRITICAL: degraded: x is active nowhere");
+    nagios_says(&local, 2, "FLIP CRITICAL: not served: x is active nowhere");
 }
 
 #[test]
@@ -77,8 +77,8 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
 
     fs::write(sick("b"), "").unwrap();
     fs::write(sick("c"), "").unwrap();
-    let reasons =
-        "(b: /bin/sh failed with exit code 1: no disk; c: /bin/sh failed with exit code 1: no disk)";
+    let reason = "health check fails: /bin/sh failed with exit code 1: no disk";
+    let reasons = format!("(b: {reason}; c: {reason})");
     status_says(&local, 1, &format!("\nbecause x and y are on a, with no standby {reasons}\n"));
     // y has come here, because its service was ill and not its server.
     let log = local.log(0);
@@ -114,12 +114,18 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
         0,
         &format!("\nif one more server dies: x and y are on a, with no standby {reasons}\n"),
     );
+    status_says(&local, 0, "healthy, no standby: 3 of 3");
+    nagios_says(&local, 1, "FLIP WARNING: x and y are on a, with no standby");
 
     // Nobody takes over what nobody could have, so there is no word about that.
     for server in ["a", "b", "c"] {
         fs::write(sick(server), "").unwrap();
     }
-    status_says(&local, 1, "\nbecause x and y are active nowhere: unhealthy on a, b and c\nlevel: critical ");
+    status_says(
+        &local,
+        1,
+        "\nbecause x and y are active nowhere: unhealthy on a, b and c\nnext: `flip why x` ",
+    );
 }
 
 /// Starts three servers with items that need a quorum.

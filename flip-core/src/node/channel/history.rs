@@ -2,7 +2,6 @@
 //! refused, and servers whose digest of the view differs from this node's. No decision depends on
 //! them.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -20,8 +19,6 @@ const PRUNING_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct OperatorHistory {
     pub(crate) moves: VecDeque<PastMove>,
-    /// The number of entries in `moves`, by item and server.
-    move_counts: BTreeMap<(ItemId, ServerHash), u32>,
     /// Refused leases by item and voter, and until when another claim would be refused.
     pub(crate) refused_leases: BTreeMap<(ItemId, ServerHash), Time>,
     next_pruning: Time,
@@ -44,24 +41,10 @@ pub(crate) struct PastMove {
 impl OperatorHistory {
     /// Adds a move, and drops the oldest one if there are too many.
     pub(crate) fn record_move(&mut self, moved: PastMove) {
-        if self.moves.len() >= limits::MOVE_HISTORY_LEN
-            && let Some(oldest) = self.moves.pop_front()
-            && let Entry::Occupied(mut count) = self.move_counts.entry((oldest.item, oldest.server))
-        {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
+        if self.moves.len() >= limits::MOVE_HISTORY_LEN {
+            self.moves.pop_front();
         }
-
         self.moves.push_back(moved);
-        *self.move_counts.entry((moved.item, moved.server)).or_default() += 1;
-    }
-
-    /// Returns whether a move of an item on another server than this one is remembered.
-    pub(crate) fn has_move_elsewhere(&self, item: ItemId, server: ServerHash) -> bool {
-        let mut known = self.move_counts.range((item, ServerHash(0))..=(item, ServerHash(u64::MAX)));
-        known.any(|((_, other), _)| *other != server)
     }
 
     /// Records a voter's answer to a claim. `refuses` is the time for which it refuses; none if it

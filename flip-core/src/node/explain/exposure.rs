@@ -1,18 +1,21 @@
 //! Exposed items: no server could take them if their holder died or stopped. Reporting them with
 //! the reasons lets an operator fix the problem before it causes an outage.
 //!
-//! The status and the metrics call `Observer::exposed_items`. Five groups are reported:
+//! The status and the metrics call `Observer::exposed_items`. Seven groups are reported:
 //!
 //! 1. Items without a standby, grouped by their reasons.
 //! 2. Items with a lease, while the voters change or some voter cannot grant leases.
 //! 3. Items whose health checks have no result yet on their holder.
 //! 4. All items, while `flip freeze` pauses the health checks.
 //! 5. All items, while a server counts as up only because another one says so.
+//! 6. Items for which `observe` keeps failing on their holder.
+//! 7. Items that follow a role which several servers claim.
 //!
-//! An item of the first group is not repeated in the others.
+//! An item of the first group is not repeated in the next four.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::limits::AUTO_VOTER_TARGET;
@@ -20,6 +23,7 @@ use crate::base::time::Time;
 use crate::node::explain::Observer;
 use crate::node::explain::standby::StandbyObstacle;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
 use crate::placement::plan::{self, ClusterState, TakeoverBlocker, UnprotectedItem};
 use crate::report::hint::{join_first_names, pluralize};
 use crate::report::status::{ExposureCause, ExposureStatus};
@@ -28,6 +32,8 @@ use crate::report::status::{ExposureCause, ExposureStatus};
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ExposureReasons {
     cause: ExposureCause,
+    /// True if there may be a standby, but no quorum would be left to give it the item.
+    lacks_votes: bool,
     /// The servers that are in the way, each with its reason. Empty if the cause is the config.
     by_server: Vec<(usize, String)>,
 }
@@ -54,7 +60,9 @@ impl Observer<'_> {
             self.exposure_by_paused_checks(&already_reported),
             self.exposure_by_unheard_servers(&already_reported, now),
         ];
-        Some(without_standby.chain(uncertain.into_iter().flatten()).collect())
+        let unwatched =
+            self.exposure_by_failing_observe().into_iter().chain(self.exposure_by_shared_roles(now));
+        Some(unwatched.chain(without_standby).chain(uncertain.into_iter().flatten()).collect())
     }
 
     /// Groups the items without a standby by their reasons, except for those that a host has
@@ -64,14 +72,15 @@ impl Observer<'_> {
         state: &ClusterState,
     ) -> BTreeMap<ExposureReasons, Vec<UnprotectedItem>> {
         let pending_voters = self.pending_voters();
-        let unprotected =
-            plan::unprotected_items_given_problems(&self.base.cx.config, state, &|at, server| {
-                self.reported_problem(at, server).is_some()
-            });
+        let unprotected = plan::unprotected_items_given_faults(&self.base.cx.config, state, &|at, server| {
+            self.is_standby_although_unhealthy(at, server)
+        });
 
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for exposed in unprotected {
-            if self.items.external_owner(self.base, exposed.item).is_none() {
+            // A server that is still trying to start the item is no holder to be replaced.
+            let is_active = self.items.state_on(self.base, exposed.holder, exposed.item) == ItemState::Active;
+            if is_active && self.items.external_owner(self.base, exposed.item).is_none() {
                 groups.entry(self.exposure_reasons(exposed, &pending_voters)).or_default().push(exposed);
             }
         }
@@ -92,7 +101,11 @@ impl Observer<'_> {
                 pending_voters.to_vec()
             }
             TakeoverBlocker::Config => {
-                return ExposureReasons { cause: ExposureCause::Config, by_server: Vec::new() };
+                return ExposureReasons {
+                    cause: ExposureCause::Config,
+                    lacks_votes: false,
+                    by_server: Vec::new(),
+                };
             }
             TakeoverBlocker::Quorum => self.absent_voters(),
             TakeoverBlocker::Servers => {
@@ -110,7 +123,7 @@ impl Observer<'_> {
         if may_be_expected_failure && let Some((_, last)) = by_server.last_mut() {
             last.push_str(r#"; if this is expected on a standby, set "passes_on": "one" in the check"#);
         }
-        ExposureReasons { cause, by_server }
+        ExposureReasons { cause, lacks_votes: exposed.because == TakeoverBlocker::Quorum, by_server }
     }
 
     /// Returns the voters that are down or have left.
@@ -118,7 +131,7 @@ impl Observer<'_> {
         let mut absent = Vec::new();
         for &voter in &self.base.cx.config.voters {
             if let Some(mut obstacle) = self.absence_reason(voter) {
-                obstacle.reason = format!("a quorum needs its vote; {}", obstacle.reason);
+                obstacle.reason = format!("{}; a failover needs its vote", obstacle.reason);
                 absent.push((voter, obstacle));
             }
         }
@@ -156,9 +169,10 @@ impl Observer<'_> {
         };
 
         let subject = format!("{} {}", join_first_names(&names), pluralize(names.len(), "is", "are"));
+        let lack = if reasons.lacks_votes { "and cannot fail over" } else { "with no standby" };
         ExposureStatus {
             by: reasons.cause,
-            text: format!("{subject} on {}, with no standby ({why})", join_first_names(&holders)),
+            text: format!("{subject} on {}, {lack} ({why})", join_first_names(&holders)),
             items: names.into_iter().map(str::to_owned).collect(),
         }
     }
@@ -266,6 +280,42 @@ impl Observer<'_> {
             join_first_names(&cx.ids(&unheard))
         );
         Some(ExposureStatus { by: ExposureCause::Trouble, text, items })
+    }
+
+    /// Returns the items whose failure would go unnoticed, by holder.
+    fn exposure_by_failing_observe(&self) -> Vec<ExposureStatus> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let mut by_holder: BTreeMap<usize, Vec<&str>> = BTreeMap::new();
+        for at in cx.item_refs().filter(|at| cx.config.systems[at.system].has_script()) {
+            let others = self.base.other_reporters(at).filter(|server| members.view.is_up(*server));
+            for server in others.chain([cx.config.me]) {
+                if self.items.fault_on(self.base, server, at) == Some(FaultKind::Observe) {
+                    by_holder.entry(server).or_default().push(&cx.config.item_at(at).name);
+                }
+            }
+        }
+
+        let exposures = by_holder.into_iter().map(|(holder, names)| ExposureStatus {
+            by: ExposureCause::Trouble,
+            text: format!(
+                "`observe` keeps failing for {} on {}, so a failure would go unnoticed; the log there has the error",
+                join_first_names(&names),
+                cx.server_name(holder)
+            ),
+            items: names.into_iter().map(str::to_owned).collect(),
+        });
+        exposures.collect()
+    }
+
+    /// Returns the items whose checks cannot tell which server is the right one.
+    fn exposure_by_shared_roles(&self, now: Time) -> impl Iterator<Item = ExposureStatus> {
+        let cx = &self.base.cx;
+        self.items.items_with_shared_role(now).map(|at| {
+            let name = cx.config.item_at(at).name.clone();
+            let servers = join_first_names(&cx.ids(&self.items.servers_that_pass(self.base, at)));
+            let text = format!("{servers} each pass the role check of {name}, which only one server should");
+            ExposureStatus { by: ExposureCause::Trouble, text, items: vec![name] }
+        })
     }
 
     fn item_names_except(&self, excluded: &BTreeSet<ItemRef>) -> Vec<String> {

@@ -2,9 +2,8 @@
 //!
 //! The reasons only describe: `placement::eligible` makes the decision.
 //!
-//! This node knows the details of its own health checks and hooks. Of another server it knows only
-//! the text of a problem, if that server has reported one, and the item's *fitness* there: `Fit`,
-//! `Unhealthy`, or not known yet (`Unproven`, or `Young` just after the server's start).
+//! This node knows the details of its own health checks and hooks. Of another server it knows the
+//! item's fitness, the kind of its fault, and the text of a problem if that server has reported one.
 
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
@@ -12,6 +11,7 @@ use crate::base::time::{Time, millis};
 use crate::config::SystemKind;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
 use crate::placement;
 use crate::report::status::CheckHealth;
 use crate::report::why::{FailedCheck, PlacementObstacle};
@@ -130,22 +130,17 @@ impl Observer<'_> {
         let unusable = if is_local { self.items.unusable_status(self.base, at, now) } else { None };
         let returns_in_ms = unusable.as_ref().and_then(|unusable| unusable.returns_in_ms);
 
-        // The `preflight` hook tests whether a takeover would work. For another server, any problem
-        // that it reports for the item counts as a failed preflight.
-        let fails_preflight = if is_local {
-            self.items.preflights.fitness(at) != Fitness::Fit
-        } else {
-            self.reported_problem(at, server).is_some()
-        };
-        let fitness = match self.items.fitness_on(self.base, server, at) {
+        let fault = self.items.fault_on(self.base, server, at);
+        let fitness = match fault {
             // A failed preflight has an error to show, like a failed check.
-            Fitness::Unproven if fails_preflight => Fitness::Unhealthy,
-            fitness => fitness,
+            Some(FaultKind::Preflight) => Fitness::Unhealthy,
+            Some(FaultKind::Unknown) if self.reported_problem(at, server).is_some() => Fitness::Unhealthy,
+            _ => self.items.fitness_on(self.base, server, at),
         };
 
         match fitness {
             Fitness::Fit => {}
-            Fitness::Young | Fitness::Unproven if self.may_await_notify(at, server) => {
+            Fitness::Young | Fitness::Unproven if fault == Some(FaultKind::Notify) => {
                 obstacles.push(PlacementObstacle::Preparing { for_ms: returns_in_ms });
             }
             Fitness::Young | Fitness::Unproven => {
@@ -166,7 +161,7 @@ impl Observer<'_> {
             }
         }
 
-        if self.items.has_only_hook_failure(self.base, server, at) {
+        if fault == Some(FaultKind::Hooks) && self.base.members.view.is_up(server) {
             let error = if is_local {
                 self.items.table.failure(at, now).map(|failure| failure.error)
             } else {
@@ -175,17 +170,5 @@ impl Observer<'_> {
             obstacles.push(PlacementObstacle::HooksFailing { error });
         }
         obstacles
-    }
-
-    /// Returns whether a server that is not ready for an item may be waiting for the item's
-    /// `notify` program to exit. Other servers do not report what they wait for, so for them it is
-    /// enough that the item has such a program.
-    pub(crate) fn may_await_notify(&self, at: ItemRef, server: usize) -> bool {
-        let cx = &self.base.cx;
-        if server == cx.config.me {
-            self.items.links.is_notify_running(at)
-        } else {
-            cx.config.item_at(at).notify.is_some()
-        }
     }
 }

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::limits::PLANNED_STOP_PERIOD;
+use crate::config::Check;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
 use crate::report::status::PROBLEMS_FACT;
 use crate::rules::view::Liveness;
 
@@ -53,33 +54,55 @@ impl Observer<'_> {
             return StandbyObstacle::fault(gossip.inactive_reasons(members, server).join(", "));
         }
 
-        let reported = self.reported_problem(at, server);
+        let Some(kind) = items.fault_on(base, server, at) else {
+            // A server that has not reported on its items since it came up may yet turn out unfit.
+            let is_unknown = server != cx.config.me && gossip.current_facts(members, server).is_none();
+            return StandbyObstacle::fault(if is_unknown {
+                "waiting for health checks"
+            } else {
+                "not eligible"
+            });
+        };
+
+        let reason = self.describe_fault(at, server, kind);
         // Some checks pass on only one server at a time, such as that for a database's primary. A
         // standby is expected to fail them, so that is no fault.
-        if items.may_fail_checks_as_standby(base, server, at) {
-            return StandbyObstacle::planned(reported.unwrap_or_else(|| "unhealthy".to_owned()));
-        }
-        if items.has_only_hook_failure(base, server, at) {
-            return StandbyObstacle::fault(reported.unwrap_or_else(|| "hooks are failing".to_owned()));
-        }
+        StandbyObstacle { reason, planned: items.may_fail_checks_as_standby(base, server, at) }
+    }
 
-        // The fitness is the state of the item's health checks and network link on that server.
-        // `Young` and `Unproven` both mean that too few checks have completed since the daemon's
-        // start: `Young` during its warm-up period, and `Unproven` after it.
-        match items.fitness_on(base, server, at) {
-            Fitness::Unproven if reported.is_some() => StandbyObstacle::fault(reported.unwrap_or_default()),
-            Fitness::Unhealthy => StandbyObstacle::fault(reported.unwrap_or_else(|| "unhealthy".to_owned())),
-            Fitness::Young | Fitness::Unproven if self.may_await_notify(at, server) => {
-                StandbyObstacle::fault("waiting for health checks or the `notify` program")
+    /// Phrases a server's fault: first its kind, which all clients may read, and then the server's
+    /// own words.
+    fn describe_fault(&self, at: ItemRef, server: usize, kind: FaultKind) -> String {
+        let what = match kind {
+            FaultKind::Unusable => "unusable",
+            FaultKind::Check => "health check fails",
+            FaultKind::Role => "does not have the role",
+            FaultKind::Old => "recovering",
+            FaultKind::Preflight => "not ready",
+            FaultKind::Notify => return "waiting for the `notify` program".to_owned(),
+            FaultKind::Pending => return "waiting for health checks".to_owned(),
+            FaultKind::Observe => "`observe` fails",
+            FaultKind::Hooks => "hooks are failing",
+            FaultKind::Unknown => "not fit",
+        };
+        self.reported_problem(at, server)
+            .map_or_else(|| what.to_owned(), |detail| format!("{what}: {detail}"))
+    }
+
+    /// Returns whether a server would take an item over although it is unhealthy there: it only
+    /// lacks the role that the item follows, or its failure is over.
+    pub(super) fn is_standby_although_unhealthy(&self, at: ItemRef, server: usize) -> bool {
+        match self.items.fault_on(self.base, server, at) {
+            Some(FaultKind::Old) => {
+                !self.base.gossip.must_release_all(&self.base.cx, &self.base.members, server)
             }
-            // Checks without a result count as a fault, because they may yet fail.
-            Fitness::Young | Fitness::Unproven => StandbyObstacle::fault("waiting for health checks"),
-            // The other server has not reported on its items since it came up, so its fitness is
-            // not known yet.
-            Fitness::Fit if server != cx.config.me && gossip.current_facts(members, server).is_none() => {
-                StandbyObstacle::fault("waiting for health checks")
+            // A daemon reports a problem for all that fails but a role, such as a missing program.
+            // Of an older release, nothing more is known.
+            Some(FaultKind::Role | FaultKind::Unknown) => {
+                self.base.cx.config.item_checks(at).any(Check::tests_a_role)
+                    && self.reported_problem(at, server).is_none()
             }
-            Fitness::Fit => StandbyObstacle::fault("not eligible"),
+            _ => false,
         }
     }
 

@@ -95,7 +95,8 @@ impl Observer<'_> {
             waits.push(WaitReason::Settling);
         }
         if !members.has_quorum && is_misplaced {
-            let live = (0..cx.config.servers.len()).filter(|server| members.view.is_up(*server)).count();
+            // Without a quorum nobody is declared down, so silent voters still count as up.
+            let live = cx.config.voters.len() - members.unreachable_voters(cx).len();
             waits.push(WaitReason::NoQuorum { live, quorum: cx.config.quorum });
         }
 
@@ -183,6 +184,9 @@ impl Observer<'_> {
             }
             AcquireBlocker::HolderPong(holder) | AcquireBlocker::MissingFlags(holder) => {
                 WaitReason::AsksHolder { holder: cx.server_name(holder) }
+            }
+            AcquireBlocker::NotProvenBetter(holder) => {
+                WaitReason::Rechecking { holder: cx.server_name(holder) }
             }
             AcquireBlocker::ServiceStillRunning(holder) => {
                 WaitReason::Releasing { from: cx.server_name(holder) }

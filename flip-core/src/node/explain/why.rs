@@ -7,7 +7,6 @@
 mod tests;
 
 use crate::base::event::Reason;
-use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
 use crate::config::{IsolationPolicy, SystemKind};
@@ -154,11 +153,7 @@ impl Observer<'_> {
     /// Returns why an item is unhealthy on its home server, if that server is up; none otherwise.
     pub(crate) fn unfit_home_reason(&self, at: ItemRef) -> Option<Reason> {
         let home = self.items.table.home(at)?;
-        let unfit = self.items.fitness_on(self.base, home, at) == Fitness::Unhealthy;
-        // An item without health checks can be unhealthy too, for example if its interface has no
-        // carrier.
-        let reason = if self.base.cx.has_health_check(at) { Reason::HealthCheck } else { Reason::Unusable };
-        (self.base.members.view.is_up(home) && unfit).then_some(reason)
+        self.items.unhealthy_reason(self.base, at, home).filter(|_| self.base.members.view.is_up(home))
     }
 
     pub(super) fn server_names(&self, servers: impl IntoIterator<Item = usize>) -> Vec<String> {

@@ -41,6 +41,8 @@ pub(crate) enum AcquireBlocker {
     KeptByOtherConfig(usize),
     /// The server still runs the item's service (the commands under `first` in the config).
     ServiceStillRunning(usize),
+    /// The server holds the item and is unfit for it, but this one may have the same fault.
+    NotProvenBetter(usize),
     /// The server holds the item, and has to answer a ping first.
     HolderPong(usize),
     /// The server holds the item, and this node has not received the cluster's flags yet. They may
@@ -100,7 +102,7 @@ impl Items {
     fn first_home_blocker(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<AcquireBlocker> {
         let slot = self.table.slot(at);
         let deadline = slot.known_since + FIRST_HOME_TIMEOUT;
-        let awaits_home = self.table.awaits_homes[at.system] && !slot.was_held && now < deadline;
+        let awaits_home = self.table.awaits_homes[at.system] && slot.last_holder.is_none() && now < deadline;
 
         let will_get_home = awaits_home && base.cx.config.frozen.is_none() && base.expects_balancer();
         will_get_home.then_some(AcquireBlocker::FirstHome { deadline })
@@ -109,14 +111,16 @@ impl Items {
     /// Blocks an item without a lease while another server has it, or may have it.
     fn other_server_blocker(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<AcquireBlocker> {
         let LowerLayers { cx, members, gossip, leases } = base;
-        let was_never_held = !self.table.slot(at).was_held;
+        let was_never_held = self.table.slot(at).last_holder.is_none();
         if let Some(server) = leases.former_lease_holder(cx, members, gossip, at, was_never_held, now) {
             return Some(AcquireBlocker::FormerLease(server));
         }
         if let Some(server) = self.possible_unreported_holder(base, at, now) {
             return Some(AcquireBlocker::MissingFacts(server));
         }
-        self.planned_move_blocker(base, at, now).or_else(|| running_service_blocker(base, at))
+        self.unproven_advantage_blocker(base, at, now)
+            .or_else(|| self.planned_move_blocker(base, at, now))
+            .or_else(|| running_service_blocker(base, at))
     }
 
     /// Returns a server whose facts are missing, and which may therefore hold an item unseen.
@@ -200,6 +204,7 @@ impl Items {
                 base.members.probe_config(&mut base.cx, holder);
                 base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + limits::CONFIG_SKEW_DELAY);
             }
+            AcquireBlocker::NotProvenBetter(holder) => self.prove_advantage(base, at, holder),
             AcquireBlocker::HolderPong(holder) => {
                 let since = *self.table.item_mut(at).acquisition.wanted_since.get_or_insert(base.cx.now);
                 base.members.ping_holder(&mut base.cx, at, holder, since);

@@ -28,7 +28,13 @@ impl Items {
             }
             NextStep::RunForPlacement(action) => {
                 let has_failed = self.table.item(at).hooks.failures > 0;
-                let reason = if has_failed { Reason::HookFailed } else { self.placement_reason(base, at) };
+                let reason = match action {
+                    _ if has_failed => Reason::HookFailed,
+                    HookAction::Down => self.departure_cause(base, at),
+                    HookAction::Alive | HookAction::Announce => {
+                        self.arrival_cause(base, at, base.cx.config.me)
+                    }
+                };
                 self.start_transition(base, at, action, reason);
             }
             NextStep::RetryDown => self.call_hook(base, at, HookAction::Down, Reason::HookFailed),
@@ -38,7 +44,7 @@ impl Items {
                 }
                 self.set_state(base, at, to, reason);
             }
-            NextStep::Recover => self.set_state(base, at, ItemState::Standby, self.recovery_reason(base, at)),
+            NextStep::Recover => self.set_state(base, at, ItemState::Standby, self.recovery_cause(at)),
             NextStep::Acquire => self.acquire(base, at),
             NextStep::Inherit => self.acquire_if_inherited(base, at),
             NextStep::ClaimLease => base.leases.request_lease(&mut base.cx, at),
@@ -48,6 +54,7 @@ impl Items {
             }
             NextStep::KeepUnannounced => self.keep_unannounced(base, at),
             NextStep::ProbeForOtherHolder => self.verify_sole_holder(base, at),
+            NextStep::AwaitSuccessor => self.wait_for_successor(base, at),
             NextStep::HandOver => self.hand_over(base, at),
             NextStep::ShutDown => self.release_for_shutdown(base, at),
         }
@@ -87,7 +94,7 @@ impl Items {
             // No hook runs during a step. So if the item is still `Acquiring`, its last `alive`
             // hook has failed, and this call is a retry.
             ItemState::Acquiring => Reason::HookFailed,
-            _ => self.placement_reason(base, at),
+            _ => self.arrival_cause(base, at, base.cx.config.me),
         };
         self.start_transition(base, at, HookAction::Alive, reason);
     }
@@ -107,7 +114,7 @@ impl Items {
     /// Releases an item that is assigned elsewhere, or keeps it until its successor is ready.
     fn hand_over(&mut self, base: &mut LowerLayers, at: ItemRef) {
         match self.release_blocker(base, at, base.cx.now) {
-            None => self.start_transition(base, at, HookAction::Down, self.placement_reason(base, at)),
+            None => self.start_transition(base, at, HookAction::Down, self.departure_cause(base, at)),
             Some(blocker) => {
                 self.wait_to_release(base, at, blocker);
                 self.keep(base, at);
@@ -132,7 +139,7 @@ impl Items {
             // A server yields an item that is assigned to it only to a holder with another config,
             // so the configs are the reason in that case too.
             let by_config = is_assigned_here || self.is_stranded_by_skew(base, at);
-            let reason = if by_config { Reason::OtherConfig } else { self.placement_reason(base, at) };
+            let reason = if by_config { Reason::OtherConfig } else { self.departure_cause(base, at) };
             self.start_transition(base, at, HookAction::Down, reason);
         } else if !is_assigned_here && self.successor_announces_now(base, at) {
             // The item stays until the handover is complete, but must not draw clients back from

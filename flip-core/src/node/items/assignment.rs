@@ -27,6 +27,11 @@ impl Items {
         }
     }
 
+    /// Returns whether something has changed that the present placement does not reflect yet.
+    pub(super) fn is_placement_outdated(&self, base: &LowerLayers) -> bool {
+        self.table.own_change_affects_placement || base.cx.timers.has(&NodeTimer::DeferredPlacement)
+    }
+
     /// Computes placement from the present view.
     pub(crate) fn compute_placement(&mut self, base: &mut LowerLayers) {
         base.cx.timers.cancel(NodeTimer::DeferredPlacement);
@@ -82,13 +87,14 @@ impl Items {
         placed
     }
 
-    /// Compares the new placement of a system with the one `before`. For each item that is newly
-    /// assigned here, it records the previous server, from which `move_reason.rs` derives why the
-    /// item has moved.
+    /// Compares the new placement of a system with the one `before`, and decides the cause of each
+    /// move. For an item that is newly assigned here, it also records the previous server.
     fn record_reassignments(&mut self, base: &LowerLayers, system: usize, before: &[HolderList]) {
         let me = base.cx.config.me;
         for (item, previous_servers) in before.iter().enumerate() {
             let at = ItemRef { system, item };
+            self.decide_move_cause(base, at);
+
             let is_assigned = self.table.holders(at).contains(&me);
             let was_assigned = previous_servers.contains(&me);
             if is_assigned != was_assigned {

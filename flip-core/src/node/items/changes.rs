@@ -53,6 +53,7 @@ impl Items {
         self.record_own_move(base, at, from, reason);
         base.cx.event(Event::Item { item: at, from, to, reason });
         if to == ItemState::Active {
+            self.note_holder(base, at, base.cx.config.me);
             // An item that must not fail back at once is recorded as staying here (`failback.rs`).
             self.schedule_stay_check_for(base, at);
             if base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
@@ -70,6 +71,10 @@ impl Items {
         // anything about it yet (see `awaits_first_decision`).
         item.has_transitioned |= reason != Reason::Adopted;
         item.holding.assigned_elsewhere_since = None;
+        item.holding.claimed_at = None;
+        if to == ItemState::Failing {
+            item.failing_reason = reason;
+        }
 
         if to == ItemState::Standby {
             item.holding.duplicate_holder = None;
@@ -77,12 +82,6 @@ impl Items {
             self.table.not_in_standby.remove(&at);
         } else {
             self.table.not_in_standby.insert(at);
-        }
-
-        if to == ItemState::Active {
-            let slot = self.table.slot_mut(at);
-            slot.newly_added = false;
-            slot.was_held = true;
         }
     }
 

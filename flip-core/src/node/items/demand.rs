@@ -6,10 +6,11 @@
 //! 1. The config has removed or redefined the item, or has removed this server.
 //! 2. This node shuts down.
 //! 3. A host has the item outside of flip, or this host has lost its own cluster address.
-//! 4. The item's link is down here.
-//! 5. Its health checks fail here, or have no result yet.
-//! 6. Its lease has ended.
-//! 7. Placement assigns it to this server, or to another one.
+//! 4. The item's link or check fails here, and its successor has yet to take it.
+//! 5. Its link is down here.
+//! 6. Its health checks fail here, or have no result yet.
+//! 7. Its lease has ended.
+//! 8. Placement assigns it to this server, or to another one.
 //!
 //! While servers run different configs, placement may assign an item only to servers with another
 //! config, which may never take the item. Such an item is *stranded*, and a server with this node's
@@ -54,6 +55,9 @@ impl Items {
             }
         }
 
+        if self.awaits_successor(base, at) {
+            return ItemDemand::AwaitsSuccessor;
+        }
         if self.links.is_unusable(at) {
             return ItemDemand::NoLink { stays: self.has_no_better_holder(base, at) };
         }

@@ -30,7 +30,8 @@ impl Items {
 
     /// Returns the fitness of each item for which this node is not fit, to be published. The single
     /// [checks](check_ids) that fail are listed too, under ids of their own, so that placement can
-    /// compare servers on all of which the item is unhealthy.
+    /// compare servers on all of which the item is unhealthy. So are the kinds of the faults
+    /// (`faults.rs`).
     pub(crate) fn unfit(&self, base: &LowerLayers) -> BTreeMap<ItemId, Fitness> {
         let mut unfit = self.health.unfit(&base.cx);
         for at in self.links.affected_items() {
@@ -39,6 +40,8 @@ impl Items {
         for at in self.preflights.items().filter(|at| self.own_fitness(**at) != Fitness::Fit) {
             unfit.insert(base.cx.item_id(*at), self.own_fitness(*at));
         }
+
+        self.add_fault_markers(base, &mut unfit);
         if unfit.is_empty() {
             return unfit;
         }

@@ -11,9 +11,10 @@
 //! - Its *handler*, the task that a program which embeds flip runs for the item, resigns.
 //! - The command that `flip run` runs for the item keeps failing.
 //!
-//! `give_up_count` says how many times in a row the item has become `Failing` here. Two pauses
-//! double with each time: the cool-down of a handler, and the shortened cool-down of an item that
-//! no other server can take.
+//! `give_up_count` says how many times in a row the item has become `Failing` here. The row ends if
+//! `FLAP_WINDOW` passes after a cool-down without a further failure. The cool-down doubles with each
+//! time, because the only way to test a server is to give it the item, which interrupts the service.
+//! So does the shortened cool-down of an item that no other server can take.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -25,7 +26,7 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::local_item::CommandFailures;
 
-/// The most times that the cool-down doubles for an item whose handler keeps failing here.
+/// The most times that the cool-down doubles for an item that keeps failing here.
 const MAX_COOL_DOWN_DOUBLINGS: u32 = 4;
 
 impl Items {
@@ -59,11 +60,6 @@ impl Items {
             .command_failures
             .take()
             .filter(|failures| now.since(failures.last_at) < limits::DRIFT_WINDOW);
-        if recent.is_none() && now.since(item.since) >= limits::DRIFT_WINDOW {
-            // The item has been in its state for a whole window, and the command has not failed in
-            // that window. So earlier give-ups no longer count.
-            item.hooks.give_up_count = 0;
-        }
 
         let failures = recent.map_or(0, |failures| failures.count) + 1;
         let is_job = system.alive == RUN_HANDLERS.0;
@@ -80,14 +76,16 @@ impl Items {
     /// goes elsewhere for a while.
     pub(crate) fn enter_failing(&mut self, base: &mut LowerLayers, at: ItemRef) {
         self.set_state(base, at, ItemState::Failing, Reason::HookFailed);
-        let item = self.table.item_mut(at);
-        item.hooks.give_up_count = item.hooks.give_up_count.saturating_add(1);
 
-        // Only a handler's cool-down grows. The only way to test a handler is to give it the item,
-        // so each attempt interrupts the service.
-        let system = &base.cx.config.systems[at.system];
-        let doublings = if system.is_embedded() { item.hooks.give_up_count - 1 } else { 0 };
-        let pause = system.hooks.cool_down * 2u32.pow(doublings.min(MAX_COOL_DOWN_DOUBLINGS));
+        let now = base.cx.now;
+        let hooks = &mut self.table.item_mut(at).hooks;
+        let is_relapse = hooks.cool_down_end.is_some_and(|end| now.since(end) < limits::FLAP_WINDOW);
+        let earlier = if is_relapse { hooks.give_up_count } else { 0 };
+        hooks.give_up_count = earlier.saturating_add(1);
+
+        let cool_down = base.cx.config.systems[at.system].hooks.cool_down;
+        let pause = cool_down * 2u32.pow(earlier.min(MAX_COOL_DOWN_DOUBLINGS));
+        hooks.cool_down_end = Some(now + pause);
         self.delay_next_hook(base, at, pause);
     }
 

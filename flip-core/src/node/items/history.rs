@@ -49,26 +49,13 @@ impl Items {
                 _ => continue,
             };
 
-            // Peers do not publish why they took an item, so this node derives the reason from its
-            // own placement.
+            // Peers do not publish why they took an item, but every node decides the same cause.
             let at = if kind == MoveKind::Came { base.cx.find_item(*item) } else { None };
-            let trigger = at.map(|at| match self.placement_reason(base, at) {
-                // An item that has never been away from its home is only starting there, which is
-                // no failback.
-                Reason::Failback if !self.was_elsewhere(base, at, server) => Reason::Home,
-                reason => reason,
-            });
+            let trigger = at.map(|at| self.arrival_cause(base, at, server));
 
             let was_drained = base.gossip.is_drained(&base.cx, server);
             let moved = PastMove { item: *item, server: peer, kind, trigger, was_drained, at: base.cx.now };
             base.cx.history.record_move(moved);
         }
-    }
-
-    /// Returns whether this node knows of another server than `server` that has or had an item.
-    fn was_elsewhere(&self, base: &LowerLayers, at: ItemRef, server: usize) -> bool {
-        !self.table.is_idle_in_standby(at)
-            || base.gossip.other_holders(&base.cx, &base.members, at).iter().any(|other| *other != server)
-            || base.cx.history.has_move_elsewhere(base.cx.item_id(at), base.cx.hash_of(server))
     }
 }

@@ -168,10 +168,16 @@ impl Items {
         }
     }
 
-    /// Handles the result of a probe.
+    /// Handles the result of a probe. The driver also reports unasked if another host uses an
+    /// address of a group that is active here.
     pub(crate) fn on_probed(&mut self, base: &mut LowerLayers, at: ItemRef, answered: Option<Neighbour>) {
         if !base.cx.config.has_item(at) {
             return;
+        }
+
+        if answered.is_some() && self.local_state(at) == ItemState::Active {
+            self.table.item_mut(at).holding.claimed_at = Some(base.cx.now);
+            self.table.schedule(at);
         }
 
         let probe = self.table.item(at).acquisition.holder_probe;

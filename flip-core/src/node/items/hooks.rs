@@ -142,15 +142,10 @@ impl Items {
 
         match action {
             HookAction::Alive => {
-                if base.cx.config.systems[at.system].is_embedded() {
-                    // `give_up_count` lengthens the time for which the item stays `Failing`. In a
-                    // program that embeds flip, `alive` only starts the program's handler, which
-                    // may still fail, so the count stays. The handler may even have asked to give
-                    // the item up already.
-                    item.hooks.giving_up = giving_up;
-                } else {
-                    item.hooks.give_up_count = 0;
-                }
+                // In a program that embeds flip, `alive` only starts the program's handler, which
+                // may have asked to give the item up already.
+                item.hooks.giving_up = giving_up && base.cx.config.systems[at.system].is_embedded();
+                item.monitor.failures = 0;
                 // After a success, the requested delay is the interval at which the script wants to
                 // check that the item is still there.
                 item.monitor.script_interval = requested_delay;

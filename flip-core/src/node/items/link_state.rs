@@ -19,7 +19,8 @@
 //!
 //! If no server is `Usable`, one that is `Recovering` gets the item at once, because waiting would
 //! not help. Without such a server, the holder keeps the item, so that the restart of a switch
-//! costs no more than the time that it takes.
+//! costs no more than the time that it takes. `better_server.rs` covers the moments in which the
+//! holder does not know yet that the others have lost their links too.
 //!
 //! Only the driver looks at the kernel: it reports each fault and its end to
 //! `Items::on_link_report`. The node itself reports a missing script in the same way
@@ -41,8 +42,13 @@ use crate::config::{Config, ReleaseMechanism};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
 use crate::node::items::notify::NotifyRun;
 use crate::report::status::UnusableStatus;
+
+/// How long before a link fault another host's claim of the item still belongs to that fault. A peer
+/// takes over within a second, and a link that dies behind its carrier is noticed later.
+const CLAIM_TTL: Duration = Duration::from_secs(30);
 
 /// Items that are not `Usable` here.
 #[derive(Debug, Default)]
@@ -131,10 +137,41 @@ impl Items {
         }
     }
 
+    /// Ends the hold-down of a link that has come back, if the item would be on no server
+    /// meanwhile. Only an item with health checks needs this, because placement gives any other item
+    /// to such a server by itself.
+    pub(crate) fn end_link_hold_down_if_harmful(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let is_only_obstacle =
+            self.links.recovered_at(at).is_some() && self.health.fitness(at) == Fitness::Fit;
+        if is_only_obstacle && base.cx.has_health_check(at) && self.placement_found_no_server(base, at) {
+            self.links.faults.remove(&at);
+            base.cx.event(Event::Usable { item: at, trouble: None });
+            self.table.mark_fitness_changed();
+        }
+    }
+
     /// Returns whether an item stays although clients cannot reach it here, because there is no
     /// quorum or no other server can have it. An item that needs a lease never stays.
     pub(crate) fn has_no_better_holder(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        !base.needs_lease(at) && (!base.members.has_quorum || !self.has_successor_up(base, at))
+        if base.needs_lease(at) {
+            return false;
+        }
+        if base.members.has_quorum {
+            return !self.has_successor_up(base, at);
+        }
+
+        // Without a quorum, only the item's other links can show that a peer has taken it.
+        let claimed_at = self.table.item(at).holding.claimed_at;
+        let fault = self.links.faults.get(&at);
+        claimed_at.zip(fault).is_none_or(|(claimed_at, fault)| claimed_at + CLAIM_TTL < fault.since)
+    }
+
+    /// Returns the present problem of a link of this server, for the operator.
+    pub(crate) fn own_link_fault(&self, base: &LowerLayers) -> Option<&str> {
+        let mut faults = self.links.faults.iter();
+        let (_, fault) =
+            faults.find(|(at, fault)| !fault.recovering && base.cx.config.item_at(**at).ip.is_some())?;
+        Some(&fault.problem)
     }
 
     /// Returns the problem that keeps an item from this node, for the operator.
@@ -200,7 +237,7 @@ impl LinkFaults {
     }
 
     /// Returns whether an item's `notify` program is still running.
-    pub(crate) fn is_notify_running(&self, at: ItemRef) -> bool {
+    fn is_notify_running(&self, at: ItemRef) -> bool {
         self.notify_runs.contains_key(&at)
     }
 
@@ -234,6 +271,21 @@ impl LinkFaults {
             Some(ItemLinkFault { recovering: true, .. }) => Fitness::Unproven,
             Some(ItemLinkFault { recovering: false, .. }) => Fitness::Unhealthy,
         }
+    }
+
+    /// Returns the kind of an item's fault here, by its link state.
+    pub(super) fn fault(&self, at: ItemRef) -> Option<FaultKind> {
+        match self.faults.get(&at) {
+            Some(fault) if !fault.recovering => Some(FaultKind::Unusable),
+            _ if self.is_notify_running(at) => Some(FaultKind::Notify),
+            Some(_) => Some(FaultKind::Pending),
+            None => None,
+        }
+    }
+
+    /// Returns when an item's link came back; none unless its hold-down is running.
+    pub(super) fn recovered_at(&self, at: ItemRef) -> Option<Time> {
+        self.faults.get(&at).filter(|fault| fault.recovering).map(|fault| fault.since)
     }
 
     /// Returns whether clients cannot reach an item here.

@@ -22,6 +22,8 @@ pub(crate) struct LocalItem {
     pub(crate) since: Time,
     /// Why its last `alive` or `down` hook was started.
     pub(crate) reason: Reason,
+    /// Why it last became `Failing`.
+    pub(crate) failing_reason: Reason,
     pub(crate) hooks: HookRuns,
     pub(crate) acquisition: AcquisitionState,
     pub(crate) holding: HoldingState,
@@ -45,6 +47,8 @@ pub(crate) struct HookRuns {
     pub(crate) failures: u32,
     /// How many times in a row the item became `Failing` here after failures of hooks.
     pub(crate) give_up_count: u32,
+    /// When the cool-down after the last of those times ends, or has ended.
+    pub(crate) cool_down_end: Option<Time>,
     pub(crate) command_failures: Option<CommandFailures>,
     /// The error of the last hook that failed, until one succeeds.
     pub(crate) error: Option<String>,
@@ -93,6 +97,10 @@ pub(crate) struct HoldingState {
     pub(crate) had_external_copy: bool,
     /// Since when the item has been assigned to another server.
     pub(crate) assigned_elsewhere_since: Option<Time>,
+    /// Since when this server, which is unfit for the item, has waited for its successor.
+    pub(crate) awaits_successor_since: Option<Time>,
+    /// When another host last used an address of the item.
+    pub(crate) claimed_at: Option<Time>,
     pub(crate) last_handover_request: Option<ReceivedRequest>,
     /// Some if another server has the item too.
     pub(crate) duplicate_holder: Option<DuplicateHolder>,
@@ -154,6 +162,7 @@ impl LocalItem {
             state: ItemState::Standby,
             since: now,
             reason: Reason::Home,
+            failing_reason: Reason::HookFailed,
             hooks: HookRuns::default(),
             acquisition: AcquisitionState::default(),
             holding: HoldingState::default(),
@@ -171,6 +180,7 @@ impl LocalItem {
             state: _,
             since: _,
             reason: _,
+            failing_reason: _,
             hooks: _,
             acquisition: _,
             holding: _,

@@ -6,6 +6,10 @@
 //! Only the sole holder with a quorum calls `observe`, so that two servers do not take an item from
 //! each other in turns.
 //!
+//! A service may crash right after its start, so `observe` also runs 2 s and 10 s after each `alive`
+//! hook. An error of `observe` stops nothing, but `fall` errors in a row are a fault that the status
+//! reports. `flip freeze --checks` pauses the calls, and with them the repairs.
+//!
 //! An item is *contested* while another server may have asked the cloud provider to route it there.
 //! That request may still take effect after the other server has gone. So when a contest ends, the
 //! holder calls `observe` at once, and then after 1, 2, 4, ... seconds, for as long as the other
@@ -26,6 +30,9 @@ use crate::node::items::base::LowerLayers;
 /// The shortest time between two calls after a competing server has gone.
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// When `observe` is called after a start, unless its interval is shorter.
+const FIRST_CALL_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
+
 /// The calls of `observe` for one item.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct MonitorState {
@@ -40,6 +47,8 @@ pub(crate) struct MonitorState {
     pub(crate) is_contested: bool,
     /// When the last contest ended.
     contested_until: Option<Time>,
+    /// The calls that have failed in a row.
+    pub(super) failures: u32,
 }
 
 impl MonitorState {
@@ -51,7 +60,10 @@ impl MonitorState {
             Some(age) if age < hook_timeout => interval.min(age.max(MIN_RECHECK_INTERVAL)),
             _ => interval,
         };
-        last + pause
+
+        let after_start =
+            FIRST_CALL_DELAYS.into_iter().map(|delay| active_since + delay).find(|at| *at > last);
+        after_start.map_or(last + pause, |at| at.min(last + pause))
     }
 }
 
@@ -70,7 +82,7 @@ impl Items {
         let interval = system.hooks.observe_interval.or(monitor.script_interval);
         let Some(interval) = interval.or(system.hooks.default_observe_interval) else { return };
         // A running call needs no timer, because its result schedules another step of the item.
-        if monitor.started_at.is_some() || !self.is_sole_holder(base, at) {
+        if monitor.started_at.is_some() || base.cx.config.checks_pause || !self.is_sole_holder(base, at) {
             return;
         }
 
@@ -121,17 +133,30 @@ impl Items {
         now: Time,
     ) {
         let is_sole_holder = self.is_sole_holder(base, at);
+        let was_unobserved = self.is_unobserved(base, at);
         self.table.schedule(at);
 
         let item = self.table.item_mut(at);
         let Some(started_at) = item.monitor.started_at.take() else { return };
         item.monitor.ended_at = Some(now);
+        item.monitor.failures = if present.is_some() { 0 } else { item.monitor.failures.saturating_add(1) };
+        // The other servers learn of that from this node's facts.
+        self.table.facts_dirty |= self.is_unobserved(base, at) != was_unobserved;
 
         // If an `alive` hook began after this call of `observe`, the hook may have repaired the
         // item.
+        let item = self.table.item_mut(at);
         let is_outdated = item.hooks.alive_started_at.is_some_and(|alive| alive > started_at);
         let is_missing = present == Some(false);
-        if !is_missing || !is_sole_holder || is_outdated {
+        if !is_missing || !is_sole_holder || is_outdated || base.cx.config.checks_pause {
+            return;
+        }
+
+        // A holder that has just been cut off still sees a quorum, while a peer may have taken the
+        // item already. So it looks again in a moment, when the cases have shown who is cut off.
+        let doubt = base.cx.config.timing.ping_timeout * 2;
+        if base.members.cases.values().any(|case| now.since(case.opened) < doubt) {
+            item.monitor.contested_until = Some(now);
             return;
         }
 
@@ -148,6 +173,13 @@ impl Items {
         } else {
             item.holding.missing = true;
         }
+    }
+
+    /// Returns whether an item is active here, and `observe` keeps failing for it.
+    pub(super) fn is_unobserved(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let item = self.table.item(at);
+        let fall = base.cx.config.systems[at.system].hooks.fall;
+        item.state == ItemState::Active && item.monitor.failures >= fall.max(1)
     }
 
     /// Returns whether an item is at rest here, and no other server has it or wants it.

@@ -30,6 +30,8 @@ pub(crate) enum ItemDemand {
     ExternallyOwned,
     /// This host has lost its own address, so other servers cannot hear it, and take the item.
     OwnAddressLost,
+    /// Its check or link fails here, but it stays until its successor has it.
+    AwaitsSuccessor,
     /// Clients cannot reach the item here. `stays` is true if no other server would be better.
     NoLink { stays: bool },
     /// Its checks have no result yet.
@@ -76,7 +78,7 @@ pub(crate) enum NextStep {
     CancelAcquisition,
     /// A hook runs, for this reason.
     Run(HookAction, Reason),
-    /// A hook runs, for the reason for which placement puts the item where it is.
+    /// A hook runs, for the cause of the move that placement has decided.
     RunForPlacement(HookAction),
     /// The `down` hook runs again, and the item stays unclean meanwhile.
     RetryDown,
@@ -96,6 +98,8 @@ pub(crate) enum NextStep {
     KeepUnannounced,
     /// This server probes the network, and keeps the item only if no other host answers for it.
     ProbeForOtherHolder,
+    /// It stays for now, while its successor finds out whether it is any better.
+    AwaitSuccessor,
     /// It goes, once another server has it.
     HandOver,
     /// It is released because this server shuts down, if possible once another server has it.
@@ -106,13 +110,13 @@ pub(crate) enum NextStep {
 pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
     use HookAction::{Alive, Down};
     use ItemDemand::{
-        CoexistsWithExternalCopy, ExternalCopyMayHaveMoved, ExternallyOwned, Gone, Here, LeaseExpired,
-        NoLink, OwnAddressLost, Shutdown, Stranded, Unhealthy,
+        AwaitsSuccessor, CoexistsWithExternalCopy, ExternalCopyMayHaveMoved, ExternallyOwned, Gone, Here,
+        LeaseExpired, NoLink, OwnAddressLost, Shutdown, Stranded, Unhealthy,
     };
     use ItemState::{Acquiring, Active, Failing, Releasing, Standby, Unclean};
     use NextStep::{
-        Acquire, Become, CancelAcquisition, ClaimLease, HandOver, Inherit, Keep, KeepUnannounced, NoChange,
-        ProbeForOtherHolder, Recover, RetryDown, Run, RunForPlacement, ShutDown,
+        Acquire, AwaitSuccessor, Become, CancelAcquisition, ClaimLease, HandOver, Inherit, Keep,
+        KeepUnannounced, NoChange, ProbeForOtherHolder, Recover, RetryDown, Run, RunForPlacement, ShutDown,
     };
     match (item.state, demand) {
         (_, Shutdown { stays: true }) => NoChange,
@@ -135,6 +139,7 @@ pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
         (Active, CoexistsWithExternalCopy) => KeepUnannounced,
         (Active, ExternalCopyMayHaveMoved) => ProbeForOtherHolder,
         (Acquiring | Active, ExternallyOwned) => Run(Down, Reason::Conflict),
+        (Active, AwaitsSuccessor) => AwaitSuccessor,
         (Acquiring | Active, NoLink { stays: true }) => NoChange,
         (Acquiring | Active, OwnAddressLost | NoLink { .. }) => Run(Down, Reason::Unusable),
         (Acquiring | Active, Unhealthy) => Run(Down, Reason::HealthCheck),

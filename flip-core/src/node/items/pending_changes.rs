@@ -108,7 +108,7 @@ impl Items {
             // A successor may have confirmed an item that this node was keeping until then.
             self.table.schedule(at);
             if state == Some(ItemState::Active) {
-                self.table.slot_mut(at).was_held = true;
+                self.note_holder(base, at, server);
                 self.note_duplicate_holder(base, id);
             }
         }

@@ -99,6 +99,7 @@ impl Items {
         for at in waiting {
             let item = self.table.item_mut(at);
             item.hooks.failures = 0;
+            item.hooks.give_up_count = 0;
             item.hooks.not_before = None;
             item.announcement.not_before = None;
             self.table.schedule(at);

@@ -88,19 +88,17 @@ impl Items {
         // on them.
         if self.health.has_checks {
             self.end_hold_down_if_harmful(base, at);
+            self.end_link_hold_down_if_harmful(base, at);
             self.waive_inconclusive_checks(base, at);
             self.end_waiver_if_served_elsewhere(base, at);
             self.update_preflight_waiver(base, at);
         }
 
         let demand = self.demand(base, at);
-        // An item is stranded if placement assigns it only to servers with another config. This
-        // server takes the item in their place only after it has been stranded for a while without
-        // a break, so any other demand resets that wait.
-        if demand != ItemDemand::Stranded
-            && let Some(item) = self.table.item_mut_if_allocated(at)
-        {
-            item.acquisition.stranded_since = None;
+        // Each of these waits counts only the time for which its demand has lasted without a break.
+        if let Some(item) = self.table.item_mut_if_allocated(at) {
+            item.acquisition.stranded_since.take_if(|_| demand != ItemDemand::Stranded);
+            item.holding.awaits_successor_since.take_if(|_| demand != ItemDemand::AwaitsSuccessor);
         }
         self.run_next_action(base, at, demand);
     }

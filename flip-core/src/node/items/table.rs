@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::base::event::ItemState;
-use crate::base::id::{ItemId, ItemRef};
+use crate::base::event::{ItemState, Reason};
+use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::time::Time;
 use crate::catalog::balance::awaits_first_round;
 use crate::config::Config;
@@ -81,15 +81,15 @@ pub(crate) struct ItemSlot {
     local: Option<Box<LocalItem>>,
     /// When this node started, or when the item came into its config.
     pub(crate) known_since: Time,
-    /// It came into the config while this node ran, and has not been here since.
-    pub(crate) newly_added: bool,
-    /// Some server has had it, as far as this node has learned since it started.
-    pub(crate) was_held: bool,
+    /// The server on which it was last active, as far as this node has learned since it started.
+    pub(crate) last_holder: Option<ServerHash>,
+    /// Why it leaves that server; none while placement leaves it there.
+    pub(crate) move_cause: Option<Reason>,
 }
 
 impl ItemSlot {
     const fn new(now: Time) -> Self {
-        Self { local: None, known_since: now, newly_added: false, was_held: false }
+        Self { local: None, known_since: now, last_holder: None, move_cause: None }
     }
 
     pub(crate) const fn has_default_state(&self) -> bool {
@@ -324,7 +324,7 @@ fn reindex_items(
     config: &Config,
     now: Time,
 ) -> Vec<Vec<ItemSlot>> {
-    let mut items = slots_for(config, || ItemSlot { newly_added: true, ..ItemSlot::new(now) });
+    let mut items = slots_for(config, || ItemSlot::new(now));
 
     for (system, row) in before.into_iter().enumerate() {
         for (item, known) in row.into_iter().enumerate() {

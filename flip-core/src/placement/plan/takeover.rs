@@ -46,16 +46,16 @@ pub enum TakeoverBlocker {
 /// have the item once it gets the role.
 #[must_use]
 pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> Vec<UnprotectedItem> {
-    unprotected_items_given_problems(config, &cluster.into(), &|_, _| false)
+    let follows_role = |at, _| config.item_checks(at).any(Check::tests_a_role);
+    unprotected_items_given_faults(config, &cluster.into(), &follows_role)
 }
 
-/// Like [`unprotected_items`], with one more input for items that follow a role, such as a
-/// database's primary. A server normally counts as their standby although it fails the role check.
-/// It does not if `has_problem(item, server)` is true.
-pub(crate) fn unprotected_items_given_problems(
+/// Like [`unprotected_items`], for a caller that knows why servers are unhealthy. Such a server
+/// counts as a standby if `is_harmless(item, server)` is true.
+pub(crate) fn unprotected_items_given_faults(
     config: &Config,
     state: &ClusterState,
-    has_problem: &dyn Fn(ItemRef, usize) -> bool,
+    is_harmless: &dyn Fn(ItemRef, usize) -> bool,
 ) -> Vec<UnprotectedItem> {
     let mut unprotected = Vec::new();
     let systems = config.systems.iter().enumerate();
@@ -83,7 +83,7 @@ pub(crate) fn unprotected_items_given_problems(
             let rules = rules_without_holder
                 .entry(holder)
                 .or_insert_with(|| SystemRules::new(config, system, cluster));
-            if let Some(because) = takeover_blocker(config, &state.present, item, holder, rules, has_problem)
+            if let Some(because) = takeover_blocker(config, &state.present, item, holder, rules, is_harmless)
             {
                 unprotected.push(UnprotectedItem { item, holder, because });
             }
@@ -100,7 +100,7 @@ fn takeover_blocker(
     at: ItemRef,
     holder: usize,
     rules: &SystemRules<HypotheticalCluster>,
-    has_problem: &dyn Fn(ItemRef, usize) -> bool,
+    is_harmless: &dyn Fn(ItemRef, usize) -> bool,
 ) -> Option<TakeoverBlocker> {
     let item = config.item_at(at);
     let votes_needed = if item.policy.isolated == IsolationPolicy::Take { 0 } else { config.quorum };
@@ -125,18 +125,12 @@ fn takeover_blocker(
         }
     }
 
-    // An item follows a role if one of its checks passes on only one server at a time.
+    // Placement avoids a second server that has the role too, but that one could take over.
     let follows_role = config.item_checks(at).any(Check::tests_a_role);
-    let has_standby = other_servers.any(|server| {
-        let fitness = present.fitness(server, item);
-        if follows_role {
-            // The checks of a standby fail until it gets the role, so any result will do. Only
-            // `Young` and `Unproven` mean that there is no result yet.
-            let has_result = !matches!(fitness, Fitness::Young | Fitness::Unproven);
-            present.is_live(server) && has_result && !has_problem(at, server)
-        } else {
-            rules.may_hold(server, at.item) && fitness == Fitness::Fit
-        }
+    let has_standby = other_servers.any(|server| match present.fitness(server, item) {
+        Fitness::Fit => rules.may_hold(server, at.item) || (follows_role && present.is_live(server)),
+        Fitness::Unhealthy => present.is_live(server) && is_harmless(at, server),
+        Fitness::Young | Fitness::Unproven => false,
     });
     (!has_standby).then_some(TakeoverBlocker::Servers)
 }

@@ -15,6 +15,8 @@ struct Lan {
     answers: Answers,
     /// The host that answers another server, when it probes these.
     elsewhere: fn(&[IpAddr]) -> Option<IpAddr>,
+    /// The responses of the other servers come through this network.
+    has_peers_on_link: bool,
     /// Another server sees the items.
     seen: bool,
     asked: Vec<(Time, LanProbe)>,
@@ -58,6 +60,7 @@ impl Lan {
             known: [254, 2, 100].map(ip).to_vec(),
             answers,
             elsewhere: |hosts| hosts.first().copied(),
+            has_peers_on_link: false,
             seen: false,
             asked: Vec::new(),
         }
@@ -94,8 +97,10 @@ impl Lan {
                 self.watch.answered(probe.asker, probe.neighbour, [2; 6], self.now);
             }
         }
-        if let Some(host) = (self.elsewhere)(&work.look_for) {
-            self.watch.seen_elsewhere(host);
+        match (self.elsewhere)(&work.look_for) {
+            Some(host) if self.has_peers_on_link => self.watch.seen_by_peer_on_link(host),
+            Some(host) => self.watch.seen_elsewhere(host),
+            None => {}
         }
         if let Some(item) = work.confirm.filter(|_| self.seen) {
             self.watch.seen(item);
@@ -121,6 +126,25 @@ fn a_dead_vlan_is_found_by_an_indirect_probe() {
     assert_eq!(problem, Problem::CutOff);
     assert!(found < 60.0 + 6.0, "only after {found} s");
     assert!(lan.most() <= 4, "{} probes in a second", lan.most());
+}
+
+#[test]
+fn a_response_that_comes_through_the_link_refutes_its_death() {
+    let mut lan = Lan::new(|(_, _, at)| !(60_000..80_000).contains(&at));
+    lan.has_peers_on_link = true;
+    assert_eq!(lan.run(100), None);
+}
+
+#[test]
+fn a_takeover_on_another_link_proves_a_silent_link_dead() {
+    for is_silent in [true, false] {
+        let mut lan = Lan::new(if is_silent { |(_, _, at)| at < 60_000 } else { |_| true });
+        lan.elsewhere = |_| None;
+        assert_eq!(lan.run(61), None);
+
+        lan.watch.item_claimed_on_other_link();
+        assert_eq!(lan.run(66).map(|(problem, _)| problem), is_silent.then_some(Problem::CutOff));
+    }
 }
 
 /// Returns whether a probe and its answer both pass a link that loses 40 % in each direction.

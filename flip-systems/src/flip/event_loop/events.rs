@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use flip_core::Node;
-use flip_core::event::{Event, ItemState, Reason};
+use flip_core::event::Event;
 use flip_core::record::Record;
 
 use super::EventLoop;
@@ -28,7 +28,6 @@ impl EventLoop {
         // `causes` remembers that reason, and for the second event adds it to the record and
         // returns it.
         let root_cause = self.causes.add(&mut record, &event, &self.config);
-        self.refine_failover_cause(node, &event);
 
         // An event that completes a failover to this server yields the time without a holder.
         let outage = self.metrics.record_event(&event, &record, node, now);
@@ -41,16 +40,6 @@ impl EventLoop {
         self.program.record(&event, &record, now);
         self.inbox.history.push(record);
         self.broadcast_event(event);
-    }
-
-    /// Replaces the cause "failover" of a takeover by a more precise one, for the later events of
-    /// that move. The node has one if the item's home is up and merely unfit for the item.
-    fn refine_failover_cause(&mut self, node: &Node, event: &Event) {
-        if let Event::Item { item, to: ItemState::Acquiring, reason: Reason::Failover, .. } = event
-            && let Some(cause) = node.unfit_home(*item)
-        {
-            self.causes.correct(self.config.systems[item.system].items[item.item].id, cause);
-        }
     }
 
     fn broadcast_event(&self, event: Event) {

@@ -15,13 +15,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flip_core::event::{Event, ItemState, Reason};
+use flip_core::event::{Event, ItemState};
 use flip_core::id::ItemRef;
 use flip_core::record::Record;
 use flip_core::{Node, Time};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::{HistogramFamily, duration_histogram, labels};
+use crate::system::is_rescue;
 
 /// A takeover that begins this long after the verdict was delayed for other reasons, so it is left
 /// out of the phase `total`.
@@ -179,7 +180,7 @@ impl FailoverMetrics {
                 self.unconfirmed.remove(&name);
 
                 match (from, to) {
-                    (ItemState::Standby, ItemState::Acquiring) if *reason == Reason::Failover => {
+                    (ItemState::Standby, ItemState::Acquiring) if is_rescue(*reason) => {
                         self.acquiring.insert(name, now);
                     }
                     (ItemState::Acquiring, ItemState::Active) => {

@@ -241,8 +241,9 @@ impl IpManager {
                 // Another server has resolved addresses for this one. The request came from a LAN
                 // watch or from a takeover check, so both get the results, and tell by the id.
                 let Some((request_id, results)) = decode_response(message) else { return };
+                let arrived_on = state.lan_to_peer(from);
                 for (ip, result) in results {
-                    state.announcer.lan_watches.handle_witness_response(request_id, ip, &result);
+                    state.announcer.lan_watches.handle_witness_response(request_id, ip, &result, arrived_on);
                     self.handle_resolve_response(&mut state, from, request_id, ip, &result, now);
                 }
                 self.announcer_wakeup.notify_one();

@@ -17,10 +17,11 @@
 //! From the replies, a watch derives these `LanProblems`. The first three are reported like a fault
 //! of the link (`lan_problem`), which keeps the affected items off this server.
 //!
-//! - `cut_off`: no host answers this server, but a host answers a witness.
+//! - `cut_off`: no host answers this server, but a host answers a witness, or a peer uses the item
+//!   on its other link.
 //! - `dropped`: probes from an item's address stay unanswered, and `confirm` has not succeeded.
 //! - `new`: the link has just come up, and no host has answered yet.
-//! - `silent`: no host answers any server. This is only logged.
+//! - `silent`: no host answers, and no witness contradicts that. This is only logged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -156,11 +157,24 @@ impl LanWatches {
     }
 
     /// Handles a witness's response to the latest `look_for` request. If `host` has replied to the
-    /// witness (`seen_elsewhere`), the host is running, so further silence here means `cut_off`.
-    pub(crate) fn handle_witness_response(&mut self, request_id: u32, host: IpAddr, result: &ResolveResult) {
+    /// witness, the host is running, so further silence here means `cut_off`. That does not hold
+    /// for the LAN on which the response has arrived (`arrived_on`), which evidently works.
+    pub(crate) fn handle_witness_response(
+        &mut self,
+        request_id: u32,
+        host: IpAddr,
+        result: &ResolveResult,
+        arrived_on: Option<LinkNetwork>,
+    ) {
         let host_has_replied = matches!(result, ResolveResult::Responders(macs) if !macs.is_empty());
-        if host_has_replied && request_id == self.last_request_id | LAN_REQUEST_BIT {
-            for watch in self.watches.values_mut() {
+        if !host_has_replied || request_id != self.last_request_id | LAN_REQUEST_BIT {
+            return;
+        }
+
+        for (lan, watch) in &mut self.watches {
+            if arrived_on == Some(*lan) {
+                watch.seen_by_peer_on_link(host);
+            } else {
                 watch.seen_elsewhere(host);
             }
         }
@@ -199,7 +213,7 @@ impl LanWatches {
             let was_silent = self.problems.get(lan).is_some_and(|before| before.silent);
             if problems.silent && !was_silent {
                 tracing::info!(
-                    "none of the servers gets a response from any host on {net}; not failing over"
+                    "no host on {net} responds, and no other server reports that one does; not failing over"
                 );
             } else if was_silent && !problems.silent {
                 tracing::info!("hosts on {net} are responding again");
@@ -230,6 +244,35 @@ impl LanWatches {
 }
 
 impl AddressState {
+    /// Returns the LAN through which this host talks to another server; none unless all addresses
+    /// of that server are in one LAN of this host, and in no other.
+    pub(crate) fn lan_to_peer(&mut self, number: usize) -> Option<LinkNetwork> {
+        let mut networks = self.lan_networks();
+        let peer_ips = self.peer_addresses(number);
+        networks.retain(|lan| peer_ips.iter().any(|ip| lan.net.contains(ip)));
+
+        let lan = networks.pop_first().filter(|_| networks.is_empty())?;
+        peer_ips.iter().all(|ip| lan.net.contains(ip)).then_some(lan)
+    }
+
+    /// Tells the watches of an item's other links that another host uses one of its addresses.
+    /// Returns false if the item has no other link.
+    pub(crate) fn note_claim_for_other_links(&mut self, address_index: usize) -> bool {
+        let networks = self.lan_networks();
+        let link_of = |index: usize| self.arp_link_of(&self.addresses[index]).map(|link| link.index);
+        let mut others = self.items[self.item_of(address_index)].addresses.clone().collect::<Vec<_>>();
+        others.retain(|other| link_of(*other) != link_of(address_index));
+
+        for other in &others {
+            if let Some(lan) = self.lan_of(&self.addresses[*other], &networks)
+                && let Some(watch) = self.announcer.lan_watches.watches.get_mut(&lan)
+            {
+                watch.item_claimed_on_other_link();
+            }
+        }
+        !others.is_empty()
+    }
+
     /// Returns the request for a probe on the link `ifindex`. A probe from an item's address is
     /// sent on the link that has that address, which may be a macvlan.
     fn lan_request(&self, ifindex: u32, probe: &LanProbe) -> Option<NeighbourRequest> {

@@ -125,8 +125,8 @@ async fn observe_addresses(
     Some(occasion == Occasion::Periodic)
 }
 
-/// Returns whether one address is here. Returns `None` if the script lacks `observe`, and with a
-/// warning if the script fails or asks for a later call (`flip.later`).
+/// Returns whether one address is here. Returns `None`, with a warning, if the script fails or asks
+/// for a later call (`flip.later`).
 async fn observe_address(
     engine: &Engine,
     call: ScriptCall,
@@ -134,7 +134,8 @@ async fn observe_address(
     occasion: Occasion,
 ) -> Option<bool> {
     if !call.script.has(ScriptHook::Observe) {
-        return None;
+        // Nothing shows that a held item is gone, nor that a leftover is here.
+        return Some(occasion == Occasion::Periodic);
     }
 
     let item = call.item.clone();

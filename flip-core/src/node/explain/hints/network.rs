@@ -65,6 +65,13 @@ impl Observer<'_> {
         }
 
         let mut hint = members.no_quorum_hint(cx)?;
+        // The others may well be running, and a forced removal would then split the cluster.
+        if let Some(fault) = self.items.own_link_fault(self.base) {
+            let problem = format!("no quorum, perhaps because of this server's own link: {fault}");
+            let act = "repair that link first, or run `flip status` on another server";
+            return Some(OperatorHint::new(problem).act(act));
+        }
+
         let lost = cx.item_refs().filter(|at| !self.silent_holders(*at).is_empty());
         let lost: Vec<_> = lost.map(|at| cx.config.item_at(at).name.as_str()).collect();
         if !lost.is_empty() {

@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::limits;
@@ -58,6 +59,13 @@ impl Items {
     /// no worse off on another server. That server must be fit for the item, except after an
     /// overload: then the item's clients would make the check time out here again.
     pub(super) fn is_hold_down_harmless(&self, base: &LowerLayers, index: usize, at: ItemRef) -> bool {
+        // An item that has not left yet would have to move only because of the hold-down.
+        let is_only_here = self.local_state(at) == ItemState::Active
+            && base.gossip.other_holder(&base.cx, &base.members, at).is_none();
+        if is_only_here {
+            return false;
+        }
+
         let is_elsewhere =
             matches!(self.assigned_holders(base, at)[..], [holder] if holder != base.cx.config.me);
         self.is_placed_on_fit_peer(base, at) || (is_elsewhere && self.health.trackers[index].was_overloaded())

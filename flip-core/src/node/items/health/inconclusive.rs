@@ -15,6 +15,7 @@ use crate::base::event::{Event, ItemState};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::limits;
+use crate::config::CheckKind;
 use crate::io::CheckFault;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -77,7 +78,13 @@ impl Items {
             return result;
         }
 
-        let Err(CheckFault::Failed(error)) = result else { return result };
+        // An HTTP status that stands for a role is also the answer to a wrong URL.
+        let is_http = matches!(tracker.spec.kind, CheckKind::Http(_));
+        let error = match result {
+            Err(CheckFault::Failed(error)) => error,
+            Err(CheckFault::OtherRole(error)) if is_http => error,
+            result => return result,
+        };
         Err(CheckFault::NotAsked(format!("{error} (ignored until this new check passes on some server)")))
     }
 

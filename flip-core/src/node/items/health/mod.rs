@@ -13,13 +13,15 @@
 //! need not move twice.
 //!
 //! `schedule` runs the checks, and `results` counts them. `inconclusive` handles runs that could
-//! not query the service, and `hold_down` delays the recovery of a check that flaps.
+//! not query the service, `hold_down` delays the recovery of a check that flaps, and `rerun` gets
+//! fresh results before a move.
 
 mod hold_down;
 mod inconclusive;
 #[cfg(test)]
 mod last_resort_tests;
 pub(crate) mod passes;
+mod rerun;
 mod results;
 pub(crate) mod schedule;
 #[cfg(any(test, feature = "sim"))]
@@ -30,7 +32,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use crate::base::event::{ItemState, Reason};
+use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::{CheckRef, ItemId, ItemRef};
 use crate::base::limits;
@@ -41,6 +43,7 @@ use crate::config::{Check, Config, System, WhenAllFail};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
 use crate::report::status::{CheckHealth, CheckStatus};
 
 /// All checks that this node runs.
@@ -173,6 +176,11 @@ impl HealthChecks {
         }
     }
 
+    /// Returns the kind of an item's fault here, by its health checks.
+    pub(crate) fn fault(&self, at: ItemRef) -> Option<FaultKind> {
+        self.checks_of(at).filter_map(CheckTracker::fault).min()
+    }
+
     /// Returns the items for which this node is not fit, by their health checks.
     pub(crate) fn unfit(&self, cx: &Ctx) -> BTreeMap<ItemId, Fitness> {
         if self.trackers.is_empty() {
@@ -199,6 +207,8 @@ struct CheckTracker {
     failures: u32,
     /// The error of the last failure, and its time.
     error: Option<(String, Time)>,
+    /// The last failure only showed that the service has another role.
+    has_other_role: bool,
     /// Inconclusive runs in a row, if the last run was one.
     inconclusive_runs: u32,
     /// At least one run was conclusive.
@@ -212,6 +222,12 @@ struct CheckTracker {
     flaps: FlapCount,
     /// Since when it has succeeded again without counting as healthy yet.
     recovering_since: Option<Time>,
+    /// When it last passed after a failure, or completed the successes that `rise` asks for.
+    recovered_at: Option<Time>,
+    /// When the last run that has a result began.
+    last_run_began: Option<Time>,
+    /// An item waits for its next result.
+    is_awaited: bool,
     run: Option<RunningCheck>,
 }
 
@@ -240,12 +256,16 @@ impl CheckTracker {
             successes: 0,
             failures: 0,
             error: None,
+            has_other_role: false,
             inconclusive_runs: 0,
             ever_conclusive: false,
             added_at: None,
             timed_out_as_holder: false,
             flaps: FlapCount { times: 0, last: now },
             recovering_since: None,
+            recovered_at: None,
+            last_run_began: None,
+            is_awaited: false,
             run: None,
         }
     }
@@ -262,6 +282,16 @@ impl CheckTracker {
         self.required_item.is_none() && self.spec.passes_on != Some(PassesOn::Holder)
     }
 
+    const fn fault(&self) -> Option<FaultKind> {
+        match self.state {
+            Fitness::Fit => None,
+            Fitness::Young | Fitness::Unproven => Some(FaultKind::Pending),
+            Fitness::Unhealthy if self.recovering_since.is_some() => Some(FaultKind::Old),
+            Fitness::Unhealthy if self.has_other_role => Some(FaultKind::Role),
+            Fitness::Unhealthy => Some(FaultKind::Check),
+        }
+    }
+
     fn status(&self, now: Time) -> CheckStatus {
         CheckStatus {
             check: self.spec.kind.to_string(),
@@ -272,8 +302,11 @@ impl CheckTracker {
             },
             since_ms: millis(now.since(self.since)),
             // Inconclusive runs are shown as failures, because the service is not monitored
-            // meanwhile.
-            failures: self.failures.max(self.inconclusive_runs),
+            // meanwhile. A service that has another role does not fail.
+            failures: match self.fault() {
+                Some(FaultKind::Role) => 0,
+                _ => self.failures.max(self.inconclusive_runs),
+            },
             error: self.error.as_ref().map(|(text, _)| text.clone()),
             error_ms: self.error.as_ref().map(|(_, at)| millis(now.since(*at))),
             unanswered: self.inconclusive_runs > 0 && self.state != Fitness::Unhealthy,
@@ -321,10 +354,5 @@ impl Items {
 
         let is_here = matches!(state, ItemState::Active | ItemState::Acquiring | ItemState::Releasing);
         (is_here && !base.members.has_quorum) || self.is_assigned_here(base, at)
-    }
-
-    /// Returns why an item leaves the state `Failing`.
-    pub(crate) fn recovery_reason(&self, base: &LowerLayers, at: ItemRef) -> Reason {
-        if base.cx.has_health_check(at) { Reason::HealthCheck } else { Reason::HookDone }
     }
 }

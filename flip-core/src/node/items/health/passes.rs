@@ -8,6 +8,8 @@
 //!
 //! No placement depends on the result. It only decides whether the status reports a failing server
 //! as a fault or as an expected standby (`Items::may_fail_checks_as_standby`).
+//!
+//! It also notices when several servers keep passing a check that only one may pass.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,10 +22,18 @@ use crate::config::index_map::IndexMap;
 use crate::config::{Check, Config};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
+use crate::node::items::health::required_item;
 
-/// What this node has seen of the items whose checks have no `passes_on`.
+/// What this node has seen of how many servers pass the checks of each item.
 #[derive(Debug, Default)]
-pub(crate) struct PassHistory(BTreeMap<ItemRef, PassPattern>);
+pub(crate) struct PassHistory {
+    /// The items whose checks have no `passes_on`.
+    patterns: BTreeMap<ItemRef, PassPattern>,
+    /// The items whose role several servers claim, each with the time until which a moving role
+    /// explains that.
+    shared_roles: BTreeMap<ItemRef, Time>,
+}
 
 /// How many servers were seen to pass the checks of one item.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,10 +68,13 @@ impl PassPattern {
 impl PassHistory {
     /// Remaps positions after a config change, and forgets the items whose checks differ there.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) {
-        self.0.retain(|at, _| {
-            to.item(*at).is_some_and(|after| old.item_checks(*at).eq(new.item_checks(after)))
-        });
-        to.by_item(&mut self.0);
+        let has_same_checks =
+            |at: ItemRef| to.item(at).is_some_and(|after| old.item_checks(at).eq(new.item_checks(after)));
+
+        self.patterns.retain(|at, _| has_same_checks(*at));
+        to.by_item(&mut self.patterns);
+        self.shared_roles.retain(|at, _| has_same_checks(*at));
+        to.by_item(&mut self.shared_roles);
     }
 }
 
@@ -73,10 +86,12 @@ impl Items {
         let mut comparable = None;
 
         for at in cx.item_refs() {
+            self.update_shared_role(base, at);
+
             let Some(max_overlap) = checks_without_passes_on(&cx.config, at).map(detection_time).max() else {
                 continue;
             };
-            let before = self.passes.0.get(&at).copied().unwrap_or_default();
+            let before = self.passes.patterns.get(&at).copied().unwrap_or_default();
             if before == PassPattern::Several {
                 continue;
             }
@@ -91,19 +106,46 @@ impl Items {
                     Fitness::Young | Fitness::Unproven => {}
                 }
             }
-            self.passes.0.insert(at, before.next(passing, failing, max_overlap, cx.now));
+            self.passes.patterns.insert(at, before.next(passing, failing, max_overlap, cx.now));
         }
+    }
+
+    /// Records since when several servers claim the role that an item follows.
+    fn update_shared_role(&mut self, base: &LowerLayers, at: ItemRef) {
+        let Some(max_overlap) = exclusive_checks(&base.cx.config, at).map(detection_time).max() else {
+            return;
+        };
+
+        if self.servers_that_pass(base, at).len() > 1 {
+            self.passes.shared_roles.entry(at).or_insert(base.cx.now + max_overlap);
+        } else {
+            self.passes.shared_roles.remove(&at);
+        }
+    }
+
+    /// Returns the items whose role several servers have claimed for longer than it takes to move.
+    pub(crate) fn items_with_shared_role(&self, now: Time) -> impl Iterator<Item = ItemRef> {
+        self.passes.shared_roles.iter().filter(move |(_, until)| **until < now).map(|(at, _)| *at)
+    }
+
+    /// Returns the servers that pass all checks of an item.
+    pub(crate) fn servers_that_pass(&self, base: &LowerLayers, at: ItemRef) -> Vec<usize> {
+        let mut servers = comparable_servers(base);
+        servers.retain(|server| {
+            base.cx.config.takes_part(*server, at.system)
+                && self.fitness_on(base, *server, at) == Fitness::Fit
+        });
+        servers
     }
 
     /// Returns whether a server may fail an item's checks only because it is a standby.
     pub(crate) fn may_fail_checks_as_standby(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
         let config = &base.cx.config;
-        let has_link_fault = server == config.me && self.links.is_unusable(at);
         self.fitness_on(base, server, at) == Fitness::Unhealthy
-            && !has_link_fault
+            && self.fault_on(base, server, at) != Some(FaultKind::Unusable)
             && checks_without_passes_on(config, at).next().is_some()
             && !config.item_checks(at).any(|check| check.passes_on == Some(PassesOn::All))
-            && self.passes.0.get(&at) != Some(&PassPattern::Several)
+            && self.passes.patterns.get(&at) != Some(&PassPattern::Several)
     }
 }
 
@@ -112,9 +154,25 @@ fn checks_without_passes_on(config: &Config, at: ItemRef) -> impl Iterator<Item 
     config.item_checks(at).filter(|check| check.expected_passes().is_none())
 }
 
+/// Returns the checks of an item that all servers run, and that the config lets only one pass.
+fn exclusive_checks(config: &Config, at: ItemRef) -> impl Iterator<Item = &Check> {
+    let system = &config.systems[at.system];
+    let of_system = system.checks.iter().map(|check| (None, check));
+    let of_item = system.items[at.item].checks.iter().map(move |check| (Some(at.item), check));
+
+    of_system.chain(of_item).filter_map(move |(item, check)| {
+        let is_exclusive = check.expected_passes() == Some(PassesOn::One)
+            && (check.passes_on.is_some() || check.requires_primary());
+        // The script of a pool writes `one` for a check that some servers pass, such as the nodes
+        // that have a pod.
+        let is_for_all = system.hooks.pool.is_none() && required_item(system, item, check).is_none();
+        (is_exclusive && is_for_all).then_some(check)
+    })
+}
+
 /// Returns how long a check takes to notice a failure: `fall` runs and the wait for the first one,
 /// each with up to 10 % jitter.
-fn detection_time(check: &Check) -> Duration {
+pub(crate) fn detection_time(check: &Check) -> Duration {
     check.interval.max(check.timeout) * (check.fall + 1) * 11 / 10
 }
 

@@ -13,6 +13,7 @@
 
 use crate::base::event::Event;
 use crate::base::fitness::Fitness;
+use crate::config::CheckKind;
 use crate::io::CheckFault;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -34,19 +35,7 @@ impl Items {
             Err(CheckFault::NotAsked(error)) if self.keeps_state_if_inconclusive(base, index) => {
                 self.note_inconclusive(base, index, error);
             }
-            Err(CheckFault::OtherRole(error)) => {
-                // The service has answered that it has another role, such as standby instead of
-                // primary. A role does not flap, so one such answer is enough.
-                self.note_failure(base, index, error);
-                self.set_fitness(base, index, Fitness::Unhealthy);
-            }
-            Err(CheckFault::Failed(error) | CheckFault::NotAsked(error)) => {
-                self.note_failure(base, index, error);
-                let tracker = &self.health.trackers[index];
-                if tracker.failures >= tracker.spec.fall {
-                    self.set_fitness(base, index, Fitness::Unhealthy);
-                }
-            }
+            Err(fault) => self.count_failure(base, index, fault),
         }
     }
 
@@ -54,8 +43,13 @@ impl Items {
     /// applies.
     fn count_success(&mut self, base: &mut LowerLayers, index: usize) {
         let tracker = &mut self.health.trackers[index];
-        tracker.failures = 0;
         tracker.successes = tracker.successes.saturating_add(1);
+        let completes_rise = tracker.state == Fitness::Unhealthy && tracker.successes == tracker.spec.rise;
+        if tracker.failures > 0 || completes_rise {
+            tracker.recovered_at = Some(base.cx.now);
+        }
+
+        tracker.failures = 0;
         if tracker.successes < tracker.spec.rise {
             return;
         }
@@ -81,9 +75,20 @@ impl Items {
         self.set_fitness(base, index, Fitness::Fit);
     }
 
-    /// Records and reports a failed run.
-    fn note_failure(&mut self, base: &mut LowerLayers, index: usize, error: String) {
+    /// Counts and reports a failed run. After `fall` of them the check is unhealthy.
+    fn count_failure(&mut self, base: &mut LowerLayers, index: usize, fault: CheckFault) {
         let tracker = &mut self.health.trackers[index];
+        let is_other_role = matches!(fault, CheckFault::OtherRole(_));
+        tracker.has_other_role = match tracker.spec.kind {
+            // These protocols tell a standby, which answers, from a dead service.
+            CheckKind::Http(_) | CheckKind::Postgres { .. } => is_other_role,
+            _ => is_other_role || (tracker.spec.tests_a_role() && matches!(fault, CheckFault::Failed(_))),
+        };
+        // A role does not flap, so one such answer is enough. But an HTTP status that stands for a
+        // role may also come from a proxy or an overload.
+        let is_certain = is_other_role && !matches!(tracker.spec.kind, CheckKind::Http(_));
+
+        let error = fault.text();
         tracker.successes = 0;
         tracker.recovering_since = None;
         tracker.failures = tracker.failures.saturating_add(1);
@@ -91,6 +96,9 @@ impl Items {
 
         let fall = tracker.spec.fall;
         base.cx.event(Event::CheckFailed { check: tracker.at, error, failures: tracker.failures, fall });
+        if is_certain || tracker.failures >= fall {
+            self.set_fitness(base, index, Fitness::Unhealthy);
+        }
     }
 
     pub(super) fn set_fitness(&mut self, base: &mut LowerLayers, index: usize, state: Fitness) {

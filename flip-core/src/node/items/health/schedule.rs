@@ -22,6 +22,7 @@ use crate::io::{CheckCall, CheckFault};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
 use crate::node::items::health::{CheckTracker, RunningCheck};
 
 impl Items {
@@ -97,6 +98,7 @@ impl Items {
     /// return to a server on which they have just failed.
     fn skip_check(&mut self, base: &mut LowerLayers, index: usize) {
         let tracker = &mut self.health.trackers[index];
+        let was_old = tracker.fault() == Some(FaultKind::Old);
         base.cx.timers.set(NodeTimer::Check(index), base.cx.now + tracker.spec.interval);
         // With this, `end_hold_down_if_harmful` makes the check healthy if no fit peer is left.
         tracker.recovering_since = Some(base.cx.now);
@@ -109,7 +111,14 @@ impl Items {
         let is_left_to_peer =
             has_failed && self.items_of_check(base, index).all(|at| self.is_placed_on_fit_peer(base, at));
         if !is_left_to_peer {
-            self.set_fitness(base, index, Fitness::Fit);
+            return self.set_fitness(base, index, Fitness::Fit);
+        }
+
+        let tracker = &mut self.health.trackers[index];
+        if tracker.state == Fitness::Unhealthy && !was_old {
+            let wait = "it failed here recently, so this server takes over only if no other one can";
+            tracker.error = Some((wait.to_owned(), base.cx.now));
+            self.table.mark_fitness_changed();
         }
     }
 
@@ -170,7 +179,12 @@ impl Items {
             // The failure of a check that an edit has added counts as inconclusive until the check
             // has passed on some server.
             let result = self.downgrade_failure_of_new_check(base, index, result);
+            let fault_before = self.health.trackers[index].fault();
             self.count_run(base, index, result);
+            if self.health.trackers[index].fault() != fault_before {
+                self.table.mark_fitness_changed();
+            }
+            self.note_result_for_moves(base, index, run.since);
         }
 
         while self.health.running.len() < limits::MAX_CONCURRENT_CHECKS
@@ -212,9 +226,16 @@ impl Items {
     /// lost the role.
     pub(crate) fn recheck_roles(&mut self, base: &mut LowerLayers) {
         for (index, tracker) in self.health.trackers.iter().enumerate() {
-            if tracker.spec.tests_a_role() && tracker.run.is_none() && !self.health.waiting.contains(&index) {
-                base.cx.timers.set_earlier(NodeTimer::Check(index), base.cx.now);
+            if tracker.spec.tests_a_role() {
+                self.run_check_by(base, index, base.cx.now);
             }
+        }
+    }
+
+    /// Brings the next run of a check forward, unless it runs or waits to run.
+    pub(super) fn run_check_by(&self, base: &mut LowerLayers, index: usize, latest: Time) {
+        if self.health.trackers[index].run.is_none() && !self.health.waiting.contains(&index) {
+            base.cx.timers.set_earlier(NodeTimer::Check(index), latest.max(base.cx.now));
         }
     }
 

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::config::ReleaseMechanism;
+use crate::config::{Config, ReleaseMechanism};
 use crate::io::Command;
 use crate::testing::cluster::{MS, Provider, TestCluster};
 
@@ -11,6 +11,7 @@ fn started(interval: Option<Duration>, move_ms: u64) -> TestCluster {
         let system = &mut config.systems[0];
         system.release = ReleaseMechanism::Hook;
         system.hooks.observe_interval = interval;
+        system.hooks.cool_down = MS(10_000);
         system.hooks.timeout = Some(MS(20_000));
     });
     cluster.effects.provider = Some(Provider::default());
@@ -68,6 +69,42 @@ fn an_item_that_keeps_vanishing_moves() {
     }
     assert_eq!(cluster.state(0), ItemState::Failing);
     assert_eq!(cluster.holders().len(), 1);
+}
+
+#[test]
+fn a_service_that_crashes_after_its_start_moves_soon_and_returns_ever_less_often() {
+    let mut cluster = started(Some(MS(30_000)), 0);
+    let mut stays_elsewhere = Vec::new();
+    for _ in 0..3 {
+        cluster.run_until(|cluster| cluster.state(0) == ItemState::Active);
+        let started_at = cluster.now;
+        while cluster.state(0) != ItemState::Failing {
+            if cluster.state(0) == ItemState::Active {
+                provider(&mut cluster).routed_to = None;
+            }
+            cluster.run(MS(500));
+        }
+        assert!(cluster.now.since(started_at) < MS(20_000));
+
+        let given_up_at = cluster.now;
+        cluster.run_until(|cluster| cluster.state(0) != ItemState::Failing);
+        stays_elsewhere.push(cluster.now.since(given_up_at).as_millis().div_ceil(1000));
+    }
+    assert_eq!(stays_elsewhere, [10, 20, 40]);
+}
+
+#[test]
+fn a_freeze_of_the_checks_pauses_repairs() {
+    let mut cluster = started(Some(MS(2000)), 0);
+    provider(&mut cluster).routed_to = None;
+
+    for checks_pause in [true, false] {
+        for at in 0..3 {
+            cluster.adopt(at, Config { checks_pause, ..Config::clone(cluster.nodes[at].config()) });
+        }
+        cluster.run(MS(10_000));
+        assert_eq!(provider(&mut cluster).routed_to, (!checks_pause).then_some(0));
+    }
 }
 
 #[test]

@@ -273,7 +273,7 @@ fn a_changed_item_is_released_in_its_old_form_and_acquired_in_the_new() {
     assert_eq!(net.hosts[1].config.systems[0].items[0].own, own(), "nothing is here that could be otherwise");
     net.release_hooks();
     net.run(SECOND);
-    assert_eq!(net.ran(), [alive(0, "x", Reason::Failback)]);
+    assert_eq!(net.ran(), [alive(0, "x", Reason::Home)]);
     assert_eq!(net.hosts[0].config.systems[0].items[0].own, own());
     assert_eq!(net.holders_of("x"), [0]);
 
@@ -408,7 +408,7 @@ fn a_server_that_goes_and_is_silent_is_given_up() {
     let patience = net.nodes[0].parts.base.cx.startup_grace() + net.hosts[0].config.timing.ping_timeout;
     net.run(patience + SECOND);
     assert_eq!((net.names(0).0.as_str(), net.names(1).0.as_str()), ("ab", "ab"));
-    assert_eq!(net.ran(), [alive(0, "z", Reason::Failback)]);
+    assert_eq!(net.ran(), [alive(0, "z", Reason::Failover)]);
 }
 
 #[test]

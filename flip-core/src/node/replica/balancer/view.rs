@@ -70,7 +70,7 @@ impl BalanceSource for NodeBalanceSource<'_> {
     }
 
     fn was_never_held(&self, at: ItemRef) -> bool {
-        !self.items.table.slot(at).was_held
+        self.items.table.slot(at).last_holder.is_none()
     }
 }
 

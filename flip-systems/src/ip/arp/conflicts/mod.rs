@@ -118,6 +118,10 @@ impl IpManager {
             }
 
             let owner = self.identify_mac(&mut state, observed.mac, address_index);
+            if observed.kind == AddressUse::Claim && matches!(owner, MacOwner::Member | MacOwner::Unknown) {
+                self.report_takeover_of_group(&mut state, address_index, observed.mac);
+            }
+
             if state.on_address_use(address_index, observed, owner) != ConflictAction::Nothing {
                 self.handle_conflict(&mut state, address_index, observed.mac);
             } else if self.is_claim_of_former_holder(&state, address_index, observed) {
@@ -125,6 +129,20 @@ impl IpManager {
                 // announcements then attract clients whose requests never reach it.
                 self.defend_after_delay(&mut state, address_index);
             }
+        }
+    }
+
+    /// Reports that a peer uses an address of a group that is here, and spans several links. If the
+    /// servers talk over one of the other links and that one has died, this is the only sign of a
+    /// takeover.
+    fn report_takeover_of_group(&self, state: &mut AddressState, address_index: usize, mac: Mac) {
+        let item = state.item_of(address_index);
+        let is_held_group = state.items[item].single_holder
+            && state.items[item].addresses.len() > 1
+            && state.announcer.is_announcing(address_index);
+        if is_held_group && state.note_claim_for_other_links(address_index) {
+            let host = RespondingHost { server: state.conflicts.member_macs.member_with(mac), mac: mac.0 };
+            self.core_reports.report(state.items[item].item_ref, SystemReport::Looked(Some(host)));
         }
     }
 

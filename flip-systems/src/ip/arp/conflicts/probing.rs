@@ -26,7 +26,7 @@ use crate::ip::arp::probe::NeighbourRequest;
 use crate::ip::{AddressState, IpManager};
 use crate::linux::clock;
 use crate::linux::interfaces::KernelLink;
-use crate::system::SystemReport;
+use crate::system::{SystemReport, is_rescue};
 
 /// How many probes are sent within `probe_wait`.
 const PROBE_NUM: u32 = 3;
@@ -218,7 +218,7 @@ impl IpManager {
     /// Replies are handled like any other frame about the address.
     pub(crate) fn probe_after_failover(&self, item: usize, reason: Reason) {
         let mut state = self.lock();
-        if state.items[item].conflict.probe_wait > Duration::ZERO && matches!(reason, Reason::Failover) {
+        if state.items[item].conflict.probe_wait > Duration::ZERO && is_rescue(reason) {
             self.schedule_probes(&mut state, [item]);
         }
     }

@@ -42,10 +42,7 @@ impl IpManager {
 
     /// Starts forwarding to the former holders that asked for it, right before an item comes up.
     pub(crate) async fn start_item_forwarding(self: &Arc<Self>, item: usize, reason: Reason) {
-        // `Failover` is let through because the items of a server that stops gracefully can arrive
-        // with that reason. Such a server has sent a `ForwardRequest`. A dead server has not, so
-        // nothing is forwarded to it.
-        if !is_planned(reason) && reason != Reason::Failover {
+        if !is_planned(reason) {
             return;
         }
 

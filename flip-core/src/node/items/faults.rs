@@ -1,0 +1,163 @@
+//! Why a server is not fit for an item, or may not stay so: one `FaultKind` for each item and
+//! server. The cause of a move, the status and `flip why` all ask `Items::fault_on`.
+//!
+//! Servers exchange the kinds in their facts, which have no field for them. So a kind travels as a
+//! *marker*: an id that no item has, among those of the items for which the server is unfit. Older
+//! releases pass markers on and make none, so their faults are `Unknown`.
+//!
+//! A system's marker names the kind that most of its unfit items have. Each other item with a
+//! fault has a marker of its own.
+//!
+//! The text that says what exactly has failed may quote a setting. It is published separately
+//! (`PROBLEMS_FACT`), and read-only clients do not get it.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use crate::base::event::ItemState;
+use crate::base::fitness::Fitness;
+use crate::base::id::{ItemId, ItemRef};
+use crate::config::System;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+
+/// The most markers of single items in one system. Beyond that, a server publishes no kinds for the
+/// system, so that markers cannot crowd the items out of its facts.
+const MAX_ITEM_MARKERS: usize = 1_000;
+
+/// What is wrong with an item on one server. If several kinds apply, the first one counts.
+///
+/// The numbers are part of the wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FaultKind {
+    /// The host lacks something that the item needs: a working link, or its script.
+    Unusable = 1,
+    /// A health check fails.
+    Check = 2,
+    /// The service works, but has another role than a check asks for.
+    Role = 3,
+    /// A check has failed earlier, and nothing fails now. The server takes the item only if no
+    /// other one can.
+    Old = 4,
+    /// The `preflight` hook fails.
+    Preflight = 5,
+    /// The `notify` program is still running.
+    Notify = 6,
+    /// The checks have no result yet, or the link has only just come back.
+    Pending = 7,
+    /// The item is active, but `observe` keeps failing, so nobody knows whether it works.
+    Observe = 8,
+    /// The server has given the item up, because it failed to start or did not keep running. The
+    /// item's state says so, so this kind has no marker.
+    Hooks = 9,
+    /// The server is unfit, and does not say why.
+    Unknown = 10,
+}
+
+impl FaultKind {
+    const WITH_MARKER: [Self; 8] = [
+        Self::Unusable,
+        Self::Check,
+        Self::Role,
+        Self::Old,
+        Self::Preflight,
+        Self::Notify,
+        Self::Pending,
+        Self::Observe,
+    ];
+
+    /// Returns the marker of this kind for an item, or for a whole system.
+    const fn marker(self, subject: ItemId) -> ItemId {
+        // Ids are hashes, so the result is as unlikely to be an item's id as any other number.
+        ItemId(subject.0 ^ (self as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    }
+
+    fn find_marker(unfit: &BTreeMap<ItemId, Fitness>, subject: ItemId) -> Option<Self> {
+        Self::WITH_MARKER.into_iter().find(|kind| unfit.contains_key(&kind.marker(subject)))
+    }
+}
+
+impl Items {
+    /// Returns what is wrong with an item on a server; none if nothing is known against it.
+    pub(crate) fn fault_on(&self, base: &LowerLayers, server: usize, at: ItemRef) -> Option<FaultKind> {
+        let marked = if server == base.cx.config.me {
+            self.own_fault(base, at)
+        } else {
+            published_fault(base, server, at)
+        };
+        let is_given_up = self.state_on(base, server, at) == ItemState::Failing;
+        marked.or(is_given_up.then_some(FaultKind::Hooks))
+    }
+
+    fn own_fault(&self, base: &LowerLayers, at: ItemRef) -> Option<FaultKind> {
+        let preflight = (self.preflights.fitness(at) != Fitness::Fit).then_some(FaultKind::Preflight);
+        let observe = self.is_unobserved(base, at).then_some(FaultKind::Observe);
+        [self.links.fault(at), self.health.fault(at), preflight, observe].into_iter().flatten().min()
+    }
+
+    /// Adds the markers of this server's faults to the items for which it is `unfit`.
+    pub(super) fn add_fault_markers(&self, base: &LowerLayers, unfit: &mut BTreeMap<ItemId, Fitness>) {
+        let has_unobserved = self.table.not_in_standby.iter().any(|at| self.is_unobserved(base, *at));
+        if unfit.is_empty() && !has_unobserved {
+            return;
+        }
+
+        for (system, spec) in base.cx.config.systems.iter().enumerate() {
+            let mut by_kind: BTreeMap<FaultKind, Vec<ItemId>> = BTreeMap::new();
+            for (item, item_spec) in spec.items.iter().enumerate() {
+                if let Some(kind) = self.own_fault(base, ItemRef { system, item }) {
+                    by_kind.entry(kind).or_default().push(item_spec.id);
+                }
+            }
+            unfit.extend(markers(spec, by_kind).into_iter().map(|marker| (marker, Fitness::Unhealthy)));
+        }
+    }
+}
+
+/// Returns the markers for the faults of a system's items.
+fn markers(system: &System, mut by_kind: BTreeMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
+    // The marker of a system applies to its unfit items, and an item that cannot be observed is fit.
+    let of_unfit = by_kind.iter().filter(|(kind, _)| **kind != FaultKind::Observe);
+    let commonest = of_unfit.max_by_key(|(_, items)| items.len()).map(|(kind, _)| *kind);
+
+    let mut markers = Vec::new();
+    if let Some(kind) = commonest {
+        by_kind.remove(&kind);
+        markers.push(kind.marker(system_subject(system)));
+    }
+
+    let mut unobserved = by_kind.remove(&FaultKind::Observe).unwrap_or_default();
+    for (kind, items) in by_kind {
+        markers.extend(items.into_iter().map(|item| kind.marker(item)));
+    }
+    if markers.len() > MAX_ITEM_MARKERS {
+        markers.clear();
+    }
+
+    // Without its marker, such an item would look well. Some of them are enough to raise the alarm.
+    unobserved.truncate(MAX_ITEM_MARKERS);
+    markers.extend(unobserved.into_iter().map(|item| FaultKind::Observe.marker(item)));
+    markers
+}
+
+/// Returns the fault that another server has published for an item.
+fn published_fault(base: &LowerLayers, server: usize, at: ItemRef) -> Option<FaultKind> {
+    let unfit = &base.gossip.current_facts(&base.members, server)?.unfit;
+    let item = base.cx.item_id(at);
+    if let Some(kind) = FaultKind::find_marker(unfit, item) {
+        return Some(kind);
+    }
+    if !unfit.contains_key(&item) {
+        return None;
+    }
+
+    let system = system_subject(&base.cx.config.systems[at.system]);
+    Some(FaultKind::find_marker(unfit, system).unwrap_or(FaultKind::Unknown))
+}
+
+fn system_subject(system: &System) -> ItemId {
+    // No name of an item has a line feed.
+    ItemId::of(&system.name, "\nfault")
+}

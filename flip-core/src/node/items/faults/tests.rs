@@ -1,0 +1,115 @@
+//! The kinds of faults, as other servers learn them and as the status reports them.
+
+use super::FaultKind;
+use crate::base::id::{ItemId, ItemRef};
+use crate::config::checks::{CheckEndpoint, HttpCheck, PassesOn};
+use crate::config::{Check, CheckKind, Config, ReleaseMechanism};
+use crate::interface::NodeInput;
+use crate::report::status::{HealthLevel, Status};
+use crate::testing;
+use crate::testing::cluster::{CheckAnswer, ITEM, MS, Provider, TestCluster};
+
+fn started(change: impl Fn(&mut Config)) -> TestCluster {
+    let mut cluster = TestCluster::fixed_config("abc", change);
+    cluster.run(MS(8000));
+    cluster
+}
+
+/// Returns what the last server knows of the fault on another one.
+fn fault_on(cluster: &TestCluster, server: usize, at: ItemRef) -> Option<FaultKind> {
+    let parts = &cluster.nodes[2].parts;
+    parts.items.fault_on(&parts.base, server, at)
+}
+
+fn status(cluster: &TestCluster) -> Status {
+    cluster.nodes[2].status(cluster.now)
+}
+
+#[test]
+fn the_markers_are_part_of_the_wire_format() {
+    let markers = FaultKind::WITH_MARKER.map(|kind| kind.marker(ItemId(0)).0 >> 48);
+    assert_eq!(markers, [0x9e37, 0x3c6e, 0xdaa6, 0x78dd, 0x1715, 0xb54c, 0x5384, 0xf1bb]);
+}
+
+#[test]
+fn each_item_of_a_system_has_its_own_kind() {
+    let mut cluster = started(|config| {
+        config.systems[0].items = testing::items(3);
+        config.systems[0].checks = vec![testing::check(CheckKind::Lua { script: "x".into() })];
+    });
+    cluster.effects.check_answers[0] = CheckAnswer::Sick;
+    cluster.feed(0, NodeInput::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
+    cluster.feed(1, NodeInput::Preflight { item: ITEM, result: Err("no token".to_owned()) });
+    cluster.run(MS(5000));
+
+    let kinds = |server| [0, 1, 2].map(|item| fault_on(&cluster, server, ItemRef { system: 0, item }));
+    assert_eq!(kinds(0), [FaultKind::Unusable, FaultKind::Check, FaultKind::Check].map(Some));
+    assert_eq!(kinds(1), [Some(FaultKind::Preflight), None, None]);
+}
+
+#[test]
+fn a_dead_service_is_no_standby_for_a_role() {
+    let http = HttpCheck {
+        to: CheckEndpoint { host: "127.0.0.1".to_owned(), port: 8008 },
+        tls: None,
+        path: "/leader".to_owned(),
+        method: "GET".to_owned(),
+        headers: Vec::new(),
+        status: vec![(200, 200)],
+        body_equals: None,
+        body_contains: None,
+        identity: None,
+        token_file: None,
+    };
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
+        let check = testing::check(CheckKind::Http(http.clone().into()));
+        config.systems[0].items[0].checks = vec![Check { passes_on: Some(PassesOn::One), ..check }];
+    });
+    cluster.effects.check_answers[1..].fill(CheckAnswer::Other);
+    cluster.run(MS(8000));
+    assert_eq!(fault_on(&cluster, 1, ITEM), Some(FaultKind::Role));
+    assert_eq!(status(&cluster).level(), HealthLevel::Ok);
+
+    cluster.effects.check_answers[1..].fill(CheckAnswer::Sick);
+    cluster.run(MS(2000));
+    let summary = status(&cluster).summary;
+    assert!(summary.starts_with("degraded") && summary.contains("b: health check fails"), "{summary}");
+}
+
+#[test]
+fn two_masters_are_a_fault_unless_the_role_only_moves() {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
+        config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One);
+    });
+    cluster.effects.check_answers[1..].fill(CheckAnswer::Sick);
+    cluster.run(MS(8000));
+
+    cluster.effects.check_answers[1] = CheckAnswer::Well;
+    cluster.run(MS(3000));
+    assert!(status(&cluster).healthy());
+    cluster.run(MS(5000));
+    assert!(status(&cluster).summary.contains("a and b each pass the role check"));
+
+    cluster.effects.check_answers[1] = CheckAnswer::Sick;
+    cluster.run(MS(5000));
+    assert!(status(&cluster).healthy());
+}
+
+#[test]
+fn errors_of_observe_are_a_fault_on_every_server_and_stop_nothing() {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
+        config.systems[0].release = ReleaseMechanism::Hook;
+        config.systems[0].hooks.observe_interval = Some(MS(1000));
+    });
+    cluster.effects.provider = Some(Provider::default());
+    cluster.run(MS(8000));
+    assert!(status(&cluster).healthy());
+
+    for is_throttled in [true, false] {
+        cluster.effects.provider.as_mut().unwrap().is_throttled = is_throttled;
+        cluster.run(MS(6000));
+        assert_eq!(fault_on(&cluster, 0, ITEM), is_throttled.then_some(FaultKind::Observe));
+        assert_eq!(status(&cluster).healthy(), !is_throttled);
+        assert_eq!(cluster.holders(), [0]);
+    }
+}

@@ -1,0 +1,151 @@
+//! The cause of a move, which events, hooks, `notify` programs and metrics report.
+//!
+//! An item moves because of something that is true of the server which it leaves: that server has
+//! died, stops, is drained, and so on. The cause is decided when placement first assigns the item
+//! elsewhere, and is stored until another server has the item. So a server that has restarted
+//! meanwhile does not change the story.
+//!
+//! An item that leaves no server has the cause `Home`, even if its first holder is not its home.
+
+#[cfg(test)]
+mod tests;
+
+use crate::base::event::{ItemState, Reason};
+use crate::base::fitness::Fitness;
+use crate::base::id::{ItemRef, ServerHash};
+use crate::config::SystemKind;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
+use crate::rules::view::Liveness;
+
+impl Items {
+    /// Records that an item is active on a server.
+    pub(super) fn note_holder(&mut self, base: &LowerLayers, at: ItemRef, server: usize) {
+        // The last facts of a dead server may arrive after those of its successor.
+        let is_live = server == base.cx.config.me || base.members.view.is_live(server);
+        let slot = self.table.slot_mut(at);
+        if !is_live && slot.last_holder.is_some() {
+            return;
+        }
+
+        slot.last_holder = Some(base.cx.hash_of(server));
+        slot.move_cause = None;
+        self.decide_move_cause(base, at);
+    }
+
+    /// Decides why an item leaves its last holder, if placement assigns it elsewhere.
+    pub(super) fn decide_move_cause(&mut self, base: &LowerLayers, at: ItemRef) {
+        let slot = self.table.slot(at);
+        let Some(holder) = slot.last_holder else { return };
+
+        let stays = self.table.holders(at).iter().any(|server| base.cx.hash_of(*server) == holder);
+        let cause = if stays {
+            None
+        } else {
+            match self.reason_to_leave(base, at, holder) {
+                // Without a successor, nothing has to move only because the holder is fine.
+                Reason::Failback if self.table.holders(at).is_empty() => slot.move_cause,
+                // A holder may die, or turn out to be dead, before a planned move is complete.
+                Reason::Failover if is_down(base, holder) => Some(Reason::Failover),
+                reason => slot.move_cause.or(Some(reason)),
+            }
+        };
+        self.table.slot_mut(at).move_cause = cause;
+    }
+
+    /// Returns why an item comes to the server that takes it.
+    pub(super) fn arrival_cause(&self, base: &LowerLayers, at: ItemRef, taker: usize) -> Reason {
+        if !base.members.has_quorum {
+            return Reason::Isolated;
+        }
+        // A replica is taken from no other server.
+        if base.cx.config.systems[at.system].kind == SystemKind::Replicate {
+            return Reason::Home;
+        }
+
+        let slot = self.table.slot(at);
+        let Some(holder) = slot.last_holder.filter(|holder| *holder != base.cx.hash_of(taker)) else {
+            return Reason::Home;
+        };
+        // A peer may report its takeover before this node's own placement has decided the move.
+        slot.move_cause.unwrap_or_else(|| self.reason_to_leave(base, at, holder))
+    }
+
+    /// Returns why an item leaves this server, to which it is no longer assigned.
+    pub(super) fn departure_cause(&self, base: &LowerLayers, at: ItemRef) -> Reason {
+        if !base.members.has_quorum {
+            return Reason::Isolated;
+        }
+
+        let is_replica = base.cx.config.systems[at.system].kind == SystemKind::Replicate;
+        match self.reason_to_leave(base, at, base.cx.own_hash()) {
+            // A replica goes to no other server.
+            Reason::Failback | Reason::Failover if is_replica => Reason::Home,
+            reason => reason,
+        }
+    }
+
+    /// Returns what keeps an item from staying on `holder`. The first reason that applies counts.
+    fn reason_to_leave(&self, base: &LowerLayers, at: ItemRef, holder: ServerHash) -> Reason {
+        let LowerLayers { cx, members, gossip, .. } = base;
+        // A server that is no longer in the config has left the cluster.
+        let Some(server) = cx.server_with(holder) else { return Reason::Leave };
+
+        if is_down(base, holder) {
+            Reason::Failover
+        } else if members.view.get(server).life == Liveness::Left || gossip.is_departing(cx, members, server)
+        {
+            Reason::Leave
+        } else if gossip.is_drained(cx, server) {
+            Reason::Drain
+        } else if gossip.is_inactive(members, server) {
+            Reason::Inactive
+        } else if let Some(reason) = self.unhealthy_reason(base, at, server) {
+            reason
+        } else if self.state_on(base, server, at) == ItemState::Failing {
+            Reason::HookFailed
+        } else if self.has_been_away(base, at, server) {
+            Reason::Failover
+        } else {
+            // Nothing is wrong with the holder, so another server has the better claim: the item's
+            // home is back, or it has a new home.
+            Reason::Failback
+        }
+    }
+
+    /// Returns whether an item is kept from a server by its link or by its checks; none if it is
+    /// not unhealthy there.
+    pub(crate) fn unhealthy_reason(&self, base: &LowerLayers, at: ItemRef, server: usize) -> Option<Reason> {
+        if self.fitness_on(base, server, at) != Fitness::Unhealthy {
+            return None;
+        }
+
+        let is_unusable = self.fault_on(base, server, at) == Some(FaultKind::Unusable);
+        Some(if is_unusable || !base.cx.has_health_check(at) {
+            Reason::Unusable
+        } else {
+            Reason::HealthCheck
+        })
+    }
+
+    /// Returns whether a server loses an item to one that is not the item's home, because it is in
+    /// its hold-down: it has crashed and restarted, or was declared down and is back.
+    fn has_been_away(&self, base: &LowerLayers, at: ItemRef, server: usize) -> bool {
+        let LowerLayers { cx, members, .. } = base;
+        let goes_home = self.table.home(at).is_some_and(|home| self.table.holders(at).contains(&home));
+        !goes_home && members.hold_down_end(cx, server, cx.now) > cx.now
+    }
+
+    /// Returns why an item leaves the state `Failing`: that which has failed works again.
+    pub(super) fn recovery_cause(&self, at: ItemRef) -> Reason {
+        match self.table.item(at).failing_reason {
+            Reason::HookFailed => Reason::HookDone,
+            reason => reason,
+        }
+    }
+}
+
+fn is_down(base: &LowerLayers, server: ServerHash) -> bool {
+    base.cx.server_with(server).is_some_and(|server| base.members.view.get(server).life == Liveness::Down)
+}

@@ -131,6 +131,27 @@ impl Observer<'_> {
         reported.remove(&own).or_else(|| reported.remove(&system.name))
     }
 
+    /// Like `reported_problems`, but without the errors of failures that are over. The kinds of
+    /// faults spread at once, and their texts only a moment later.
+    pub(super) fn current_problems(&self, server: usize) -> BTreeMap<String, String> {
+        let cx = &self.base.cx;
+        let mut problems = self.reported_problems(server);
+        for (subject, text) in &mut problems {
+            let (system, item) =
+                subject.split_once('/').map_or((&subject[..], None), |(system, item)| (system, Some(item)));
+            let items = cx.item_refs().filter(|at| {
+                cx.config.systems[at.system].name == system
+                    && item.is_none_or(|item| cx.config.item_at(*at).name == item)
+            });
+
+            let mut faults = items.filter_map(|at| self.items.fault_on(self.base, server, at)).peekable();
+            if faults.peek().is_some() && faults.all(|kind| kind == FaultKind::Old) {
+                *text = "waits after an earlier failure".to_owned();
+            }
+        }
+        problems
+    }
+
     /// Returns the problems that a server reported about itself, by system or `system/item`.
     pub(crate) fn reported_problems(&self, server: usize) -> BTreeMap<String, String> {
         let facts = self.base.gossip.script_facts_of(&self.base.members, server);

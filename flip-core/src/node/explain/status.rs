@@ -118,7 +118,7 @@ impl Observer<'_> {
             drained: gossip.is_drained(cx, server),
             inactive: gossip.inactive_reasons(members, server),
             facts,
-            troubles: self.reported_problems(server),
+            troubles: self.current_problems(server),
             immature_ms: (state == MemberState::Up)
                 .then(|| millis(members.hold_down_end(cx, server, now).since(now)))
                 .filter(|left| *left > 0),

@@ -65,7 +65,7 @@ impl IpManager {
 
         // One line for each link, regardless of the number of items on it.
         for (text, items) in failed {
-            tracing::warn!(items, "{text}: moving the affected items to other servers");
+            tracing::warn!(items, "{text}: the affected items move if another server can serve them");
         }
         for (text, items) in recovered {
             tracing::info!(items, "resolved: {text}");

@@ -166,7 +166,8 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
         }
     }
 
-    // A daemon has made the directory of the read-only sockets, so one that runs would answer there.
+    // A daemon has made the directory of the read-only sockets, so one that runs would answer
+    // there.
     let is_listable = |dir: &&PathBuf| std::fs::read_dir(dir.join(READ_ONLY_SOCKET_DIR)).is_ok();
     if found.is_err()
         && let Some(dir) = dirs.iter().find(is_listable)

@@ -79,7 +79,8 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Returns the targets of all links, with their lines.
-fn links(text: &str) -> Vec<(usize, String)> {
+#[must_use]
+pub fn links(text: &str) -> Vec<(usize, String)> {
     let mut links = Vec::new();
     for (number, line) in prose(text) {
         // Text between backticks is no link.
@@ -104,7 +105,8 @@ pub fn without_links(text: &str) -> String {
 }
 
 /// Returns the anchors that GitHub gives to the headings of a page.
-fn anchors_of(text: &str) -> BTreeSet<String> {
+#[must_use]
+pub fn anchors_of(text: &str) -> BTreeSet<String> {
     let mut anchors = BTreeSet::new();
     for (_, line) in prose(text) {
         let heading = line.trim_start_matches('#');
@@ -120,19 +122,4 @@ fn anchors_of(text: &str) -> BTreeSet<String> {
         anchors.extend(free);
     }
     anchors
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn anchors_are_those_of_github() {
-        let page = "# A `key`: *two* words\n```sh\n# no heading\n```\n\
-                ## [Linked](x.md) (again)\n## Same\n## Same\n#tag\n";
-        let anchors = ["a-key-two-words", "linked-again", "same", "same-1"];
-        assert_eq!(anchors_of(page), anchors.map(str::to_owned).into());
-        let text = "see [a](b.md#c) and `[x](y)`\n```\n[d](e)\n```\n![f](g.png \"title\")\n";
-        assert_eq!(links(text), [(1, "b.md#c".to_owned()), (5, "g.png".to_owned())]);
-    }
 }

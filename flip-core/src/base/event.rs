@@ -544,8 +544,8 @@ pub enum Reason {
     HealthCheck,
     /// Its holder reports that it is unfit for items.
     Inactive,
-    /// Something that it needs is gone on its holder, or is gone or back here: its interface, or the
-    /// carrier of that interface.
+    /// Something that it needs is gone on its holder, or is gone or back here: its interface, or
+    /// the carrier of that interface.
     Unusable,
     /// A host outside of the cluster uses it, and the config says to give it up.
     Conflict,

@@ -13,7 +13,6 @@ use crate::report::hint::{join_first_names, join_names, pluralize};
 use crate::report::status::{
     ExposureCause, ItemStatus, MemberState, MemberStatus, POOL_PROBLEM_PREFIX, Status,
 };
-use crate::report::summary::HealthSummary;
 
 /// Number of inconclusive checks in a row after which an item counts as unmonitored.
 const UNMONITORED_AFTER_FAILURES: u32 = 10;
@@ -133,13 +132,6 @@ impl Status {
             let is_active_there = named.any(|item| is_active_on(item, &member.id));
             is_active_there.then(|| format!("{name} on {}: {why}", member.id))
         })
-    }
-
-    /// Returns in one line whether all is well, and whether it still would be if one more server
-    /// died.
-    #[must_use]
-    pub fn in_one_line(&self) -> String {
-        HealthSummary::of(self).line()
     }
 
     /// Returns the worst problems, and how many more there are; none if the cluster is healthy.

@@ -2,7 +2,8 @@
 //! the command line present them.
 //!
 //! - `status`: one node's view of the cluster. `health`, `level` and `item_problems` judge it,
-//!   `summary` puts that in a few words, and `link_compat` translates item states for users of the tool LINK.
+//!   `summary` puts that in a few words, and `link_compat` translates item states for users of the
+//!   tool LINK.
 //! - `why`: the reasons why an item is where it is.
 //! - `hint`: problems with their remedies. `shell` renders the commands in them.
 //! - `record`: events, as the log and event streams have them.

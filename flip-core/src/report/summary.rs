@@ -73,8 +73,8 @@ impl<'a> HealthSummary<'a> {
             Headline::Healthy
         };
 
-        // The problems begin with the items that have no holder at all. Without a quorum, the reasons
-        // for each item only repeat that.
+        // The problems begin with the items that have no holder at all. Without a quorum, the
+        // reasons for each item only repeat that.
         let has_holder = |item: &ItemStatus| {
             !item.silent_on.is_empty() || item.holders.iter().any(|holder| holder.state == ItemState::Active)
         };
@@ -101,5 +101,14 @@ impl<'a> HealthSummary<'a> {
             (None, Some(outlook)) => format!("{headline}; if one more server dies: {outlook}"),
             (None, None) => headline.to_owned(),
         }
+    }
+}
+
+impl Status {
+    /// Returns in one line whether all is well, and whether it still would be if one more server
+    /// died.
+    #[must_use]
+    pub fn in_one_line(&self) -> String {
+        HealthSummary::of(self).line()
     }
 }

@@ -17,8 +17,8 @@
 //!   recently, it takes 16 rounds. Any answer ends this state.
 //!
 //!   Two kinds of evidence decide sooner. If the other server's response itself came through this
-//!   network, the link works, and only loses packets. If another host uses an item of this server on
-//!   the item's other link, a peer has taken over, and the three silent rounds are enough.
+//!   network, the link works, and only loses packets. If another host uses an item of this server
+//!   on the item's other link, a peer has taken over, and the three silent rounds are enough.
 //! - An item is *dropped* by the network. Probes from the item's address get no answer for 15 s,
 //!   although those from another address of this server do, and no other server reaches the item.
 //!

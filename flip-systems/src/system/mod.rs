@@ -198,7 +198,8 @@ async fn wait_for<T>(ready: &Notify, take: impl Fn() -> Option<T>) -> T {
     }
 }
 
-/// Returns whether an item is taken from a server on which clients cannot use it, so that they wait.
+/// Returns whether an item is taken from a server on which clients cannot use it, so that they
+/// wait.
 pub(crate) const fn is_rescue(reason: Reason) -> bool {
     matches!(reason, Reason::Failover | Reason::HealthCheck | Reason::Unusable)
 }

@@ -3,7 +3,8 @@
 //!
 //! One server is in charge: the first of the system that is up and on which the pool does not keep
 //! failing, provided that it has a quorum. It calls the script, and edits the catalog to match the
-//! list. After an error all items stay as they are. The other servers call the script's `preflight`.
+//! list. After an error all items stay as they are. The other servers call the script's
+//! `preflight`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

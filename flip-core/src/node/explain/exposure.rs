@@ -131,7 +131,7 @@ impl Observer<'_> {
         let mut absent = Vec::new();
         for &voter in &self.base.cx.config.voters {
             if let Some(mut obstacle) = self.absence_reason(voter) {
-                obstacle.reason = format!("{}; a failover needs its vote", obstacle.reason);
+                obstacle.reason = format!("needed for a quorum, but {}", obstacle.reason);
                 absent.push((voter, obstacle));
             }
         }

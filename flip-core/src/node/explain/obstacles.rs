@@ -3,7 +3,8 @@
 //! The reasons only describe: `placement::eligible` makes the decision.
 //!
 //! This node knows the details of its own health checks and hooks. Of another server it knows the
-//! item's fitness, the kind of its fault, and the text of a problem if that server has reported one.
+//! item's fitness, the kind of its fault, and the text of a problem if that server has reported
+//! one.
 
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;

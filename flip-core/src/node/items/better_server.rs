@@ -5,10 +5,10 @@
 //! Servers notice such a fault, and its end, at different moments. In between, placement assigns
 //! the item to a *successor* that only seems fit. So each side does its part:
 //!
-//! | | the holder | the successor |
-//! | --- | --- | --- |
-//! | a fault begins | keeps the item until the successor has it | runs its checks anew, and pings the holder |
-//! | a fault ends | runs its failing checks at short intervals | gives the holder time to recover too |
+//! - When a fault begins, the holder keeps the item until the successor has it. The successor
+//!   first runs its checks anew, and pings the holder.
+//! - When a fault ends, the successor gives the holder time to recover too. The holder runs its
+//!   failing checks at short intervals meanwhile.
 //!
 //! The holder's published fitness is the request, and the takeover is the answer, so this needs no
 //! message. A server of an older release acts at once, on either side. If the successor does not
@@ -79,8 +79,8 @@ impl Items {
             return None;
         }
 
-        // The next placement may leave the item to its holder, because the holder has just recovered
-        // or this server has just failed too.
+        // The next placement may leave the item to its holder, because the holder has just
+        // recovered or this server has just failed too.
         let is_rescue =
             matches!(self.table.slot(at).move_cause, Some(Reason::HealthCheck | Reason::Unusable));
         if is_rescue && self.is_placement_outdated(base) {

@@ -118,7 +118,8 @@ impl Items {
 
 /// Returns the markers for the faults of a system's items.
 fn markers(system: &System, mut by_kind: BTreeMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
-    // The marker of a system applies to its unfit items, and an item that cannot be observed is fit.
+    // The marker of a system applies to its unfit items, and an item that cannot be observed is
+    // fit.
     let of_unfit = by_kind.iter().filter(|(kind, _)| **kind != FaultKind::Observe);
     let commonest = of_unfit.max_by_key(|(_, items)| items.len()).map(|(kind, _)| *kind);
 

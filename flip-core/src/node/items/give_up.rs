@@ -12,9 +12,9 @@
 //! - The command that `flip run` runs for the item keeps failing.
 //!
 //! `give_up_count` says how many times in a row the item has become `Failing` here. The row ends if
-//! `FLAP_WINDOW` passes after a cool-down without a further failure. The cool-down doubles with each
-//! time, because the only way to test a server is to give it the item, which interrupts the service.
-//! So does the shortened cool-down of an item that no other server can take.
+//! `FLAP_WINDOW` passes after a cool-down without a further failure. The cool-down doubles with
+//! each time, because the only way to test a server is to give it the item, which interrupts the
+//! service. So does the shortened cool-down of an item that no other server can take.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;

@@ -46,8 +46,8 @@ use crate::node::items::faults::FaultKind;
 use crate::node::items::notify::NotifyRun;
 use crate::report::status::UnusableStatus;
 
-/// How long before a link fault another host's claim of the item still belongs to that fault. A peer
-/// takes over within a second, and a link that dies behind its carrier is noticed later.
+/// How long before a link fault another host's claim of the item still belongs to that fault. A
+/// peer takes over within a second, and a link that dies behind its carrier is noticed later.
 const CLAIM_TTL: Duration = Duration::from_secs(30);
 
 /// Items that are not `Usable` here.
@@ -138,8 +138,8 @@ impl Items {
     }
 
     /// Ends the hold-down of a link that has come back, if the item would be on no server
-    /// meanwhile. Only an item with health checks needs this, because placement gives any other item
-    /// to such a server by itself.
+    /// meanwhile. Only an item with health checks needs this, because placement gives any other
+    /// item to such a server by itself.
     pub(crate) fn end_link_hold_down_if_harmful(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let is_only_obstacle =
             self.links.recovered_at(at).is_some() && self.health.fitness(at) == Fitness::Fit;

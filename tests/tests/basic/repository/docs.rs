@@ -11,7 +11,7 @@ use flip_core::config::{self, ConfigOverrides, ConfigSource, EDITION, Profile};
 use flip_core::internal::{EDITIONS, sections_of};
 
 use super::ROOT;
-use super::links::{dead_links, pages_in, without_links};
+use super::links::{anchors_of, dead_links, links, pages_in, without_links};
 
 const CONFIGURATION: &str = "docs/configuration.md";
 /// If this variable is set, the test writes the generated parts into the docs.
@@ -271,4 +271,14 @@ fn every_link_leads_somewhere() {
     pages.extend(["README.md", "CHANGELOG.md"].map(|page| root.join(page)));
     pages.extend(["docs", "examples"].iter().flat_map(|folder| pages_in(&root.join(folder))));
     assert_eq!(dead_links(&pages), [""; 0]);
+}
+
+#[test]
+fn anchors_are_those_of_github() {
+    let page = "# A `key`: *two* words\n```sh\n# no heading\n```\n\
+            ## [Linked](x.md) (again)\n## Same\n## Same\n#tag\n";
+    let anchors = ["a-key-two-words", "linked-again", "same", "same-1"];
+    assert_eq!(anchors_of(page), anchors.map(str::to_owned).into());
+    let text = "see [a](b.md#c) and `[x](y)`\n```\n[d](e)\n```\n![f](g.png \"title\")\n";
+    assert_eq!(links(text), [(1, "b.md#c".to_owned()), (5, "g.png".to_owned())]);
 }

@@ -70,6 +70,7 @@ const FOLDERS: [Folder; 10] = [
             "hint",
             "health",
             "level",
+            "summary",
         ],
     },
     Folder {
@@ -109,7 +110,7 @@ const FOLDERS: [Folder; 10] = [
             "output table",
             "export hook release simulate status",
             "check demo inspect",
-            "pending run",
+            "init pending run",
             "evict first_results operate top",
             "dc edit key",
             "drain freeze move_item trial",

@@ -68,7 +68,7 @@ fn a_server_that_was_stopped_and_forgotten_is_a_problem() {
     assert!(status(&cluster, 0).healthy(), "{:?}", status(&cluster, 0).problems().next());
     cluster.run(SECOND * 60 * 15);
     let problems: Vec<_> = status(&cluster, 0).problems().collect();
-    let forgotten = "(b: a quorum needs its vote; stopped over 15 minutes ago; on that server, run: systemctl enable --now flip)";
+    let forgotten = "(b: needed for a quorum, but stopped over 15 minutes ago; on that server, run: systemctl enable --now flip)";
     assert!(problems.iter().any(|problem| problem.contains(forgotten)), "{problems:?}");
 }
 

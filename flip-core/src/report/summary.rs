@@ -5,7 +5,7 @@ use crate::base::event::ItemState;
 use crate::report::hint::shell_operand;
 use crate::report::status::{ExposureCause, HealthLevel, ItemStatus, Status};
 
-/// What an operator needs to know first.
+/// The cluster's health in brief, for the top of a status.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct HealthSummary<'a> {
@@ -15,7 +15,7 @@ pub struct HealthSummary<'a> {
     pub headline: Headline,
     /// The worst problems in one line; none if the cluster is healthy.
     pub problems: Option<String>,
-    /// What one more failure would do; none if that is unknown, or is among the problems.
+    /// The effect of one more failure; none if it is unknown, or is among the problems.
     pub outlook: Option<String>,
     /// The items that no server is known to serve.
     pub unserved: Vec<&'a ItemStatus>,

@@ -1,4 +1,4 @@
-//! What `flip init` finds out about this host's network: the interface and the witness.
+//! Finds the interface and the witness for `flip init` in this host's network.
 
 use std::fmt::Write as _;
 use std::io;

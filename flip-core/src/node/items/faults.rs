@@ -27,7 +27,7 @@ use crate::node::items::base::LowerLayers;
 /// system, so that markers cannot crowd the items out of its facts.
 const MAX_ITEM_MARKERS: usize = 1_000;
 
-/// What is wrong with an item on one server. If several kinds apply, the first one counts.
+/// The kind of an item's fault on one server. If several kinds apply, the first one counts.
 ///
 /// The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -25,7 +25,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::faults::FaultKind;
 use crate::node::items::health::required_item;
 
-/// What this node has seen of how many servers pass the checks of each item.
+/// This node's record of how many servers have passed the checks of each item.
 #[derive(Debug, Default)]
 pub(crate) struct PassHistory {
     /// The items whose checks have no `passes_on`.

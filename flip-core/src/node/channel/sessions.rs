@@ -382,6 +382,26 @@ mod tests {
         sessions.verify_proof(&header(session, 1), &hello(challenge), None, now)
     }
 
+    /// The config has the address of a second daemon, so the first one is "at another address" too.
+    #[test]
+    fn a_restarted_daemon_is_no_duplicate_of_its_former_run() {
+        let [first, second] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 2200)));
+        let later = |ms| AT + Duration::from_millis(ms);
+        let answer_from = |sessions: &mut Sessions, session, at, now| {
+            let challenge = sessions.challenge_address(1, session, now).expect("none was sent lately");
+            assert!(sessions.verify_other_address(&header(session, 1), at, Some(hello(challenge)), now));
+        };
+
+        let mut sessions = Sessions::default();
+        let challenge = sessions.challenge(1, 5, AT);
+        sessions.verify_proof(&header(7, 1), &hello(challenge), Some(first), AT);
+        answer_from(&mut sessions, 8, second, AT);
+        assert!(sessions.is_duplicate_session(&header(8, 2), AT));
+
+        answer_from(&mut sessions, 9, first, later(500));
+        assert!(!sessions.is_duplicate_session(&header(9, 2), later(500)));
+    }
+
     #[test]
     fn only_an_echo_makes_a_session_live() {
         let mut sessions = Sessions::default();

@@ -71,13 +71,15 @@ impl Sessions {
         }
 
         let previous_addr = peer.duplicate_addr.replace(at);
-        let is_restart = previous_addr == Some(at)
-            && peer.duplicate.is_some_and(|second| second.session != header.session);
+        let is_known_addr =
+            previous_addr == Some(at) || peer.live.as_ref().is_some_and(|live| live.from == Some(at));
+        let is_restart =
+            is_known_addr && peer.duplicate.is_some_and(|second| second.session != header.session);
 
         // `is_duplicate_session` tests whether the live session still ran at `known_since`. That
         // time is kept when the same daemon or a further one answers, so that repeated answers do
-        // not put off the test. It starts anew after a restart of the second daemon, because the
-        // daemon at the config's address may have been stopped meanwhile.
+        // not put off the test. It starts anew after a restart of either daemon, because the live
+        // session may have ended meanwhile.
         let known_since = match peer.duplicate {
             Some(SecondDaemon { known_since, .. })
                 if !is_restart && now.since(known_since) <= limits::DUPLICATE_ID_WINDOW =>

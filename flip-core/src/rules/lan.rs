@@ -16,9 +16,10 @@
 //!   neighbour stays silent here for two more rounds, the fault is here. If probes were lost
 //!   recently, it takes 16 rounds. Any answer ends this state.
 //!
-//!   Two kinds of evidence decide sooner. If the other server's response itself came through this
-//!   network, the link works, and only loses packets. If another host uses an item of this server
-//!   on the item's other link, a peer has taken over, and the three silent rounds are enough.
+//!   Other evidence decides sooner. The link works, and only loses packets, if the other server's
+//!   response itself came through this network, or if that server reaches this one's own address
+//!   there. If another host uses an item of this server on the item's other link, a peer has taken
+//!   over, and the three silent rounds are enough.
 //! - An item is *dropped* by the network. Probes from the item's address get no answer for 15 s,
 //!   although those from another address of this server do, and no other server reaches the item.
 //!
@@ -290,14 +291,27 @@ impl LanWatch {
             actions.questions.push(LanProbe { asker: here.own.unwrap_or(source), neighbour: item, at: None });
         }
 
+        actions.look_for = self.indirect_probe_targets(here.own, now);
+        self.due = now + self.round_timeout();
+    }
+
+    /// Returns the hosts that the other servers have to probe in this round.
+    fn indirect_probe_targets(&mut self, own: Option<IpAddr>, now: Time) -> Vec<IpAddr> {
+        let mut targets = Vec::new();
         if self.needs_indirect_probe()
             && self.last_indirect_probe.is_none_or(|at| now.since(at) >= SILENT_PROBE_INTERVAL)
         {
             self.last_indirect_probe = Some(now);
-            actions.look_for.clone_from(&self.silent_neighbours);
+            targets.clone_from(&self.silent_neighbours);
         }
 
-        self.due = now + self.round_timeout();
+        // The rounds that decide are too few to rule out loss that has only just begun. The others'
+        // probes of this server add to them, without spending its budget of ARP packets.
+        let is_deciding = self.reached_by_peer.as_ref().is_some_and(|it| it.silent_rounds < CUT_OFF_ROUNDS);
+        if is_deciding || !targets.is_empty() {
+            targets.extend(own.filter(|own| !own.is_unspecified()));
+        }
+        targets
     }
 
     /// Returns the item whose turn it is to be the source address. Items with fewer unanswered
@@ -405,6 +419,14 @@ impl LanWatch {
     #[doc(hidden)]
     pub fn seen_by_peer_on_link(&mut self, neighbour: IpAddr) {
         if self.silent_neighbours.contains(&neighbour) {
+            self.reached_on_link();
+        }
+    }
+
+    /// Records that another server has reached this one through this network.
+    #[doc(hidden)]
+    pub fn reached_on_link(&mut self) {
+        if self.silent_rounds > 0 {
             self.end_silence();
             self.lossy_rounds_left = LOSS_FREE_ROUNDS;
         }

@@ -17,6 +17,8 @@ struct Lan {
     elsewhere: fn(&[IpAddr]) -> Option<IpAddr>,
     /// The responses of the other servers come through this network.
     has_peers_on_link: bool,
+    /// The other servers get an answer if they probe this server's own address.
+    is_reached_by_peers: bool,
     /// Another server sees the items.
     seen: bool,
     asked: Vec<(Time, LanProbe)>,
@@ -61,6 +63,7 @@ impl Lan {
             answers,
             elsewhere: |hosts| hosts.first().copied(),
             has_peers_on_link: false,
+            is_reached_by_peers: false,
             seen: false,
             asked: Vec::new(),
         }
@@ -102,6 +105,9 @@ impl Lan {
             Some(host) => self.watch.seen_elsewhere(host),
             None => {}
         }
+        if self.is_reached_by_peers && self.own.is_some_and(|own| work.look_for.contains(&own)) {
+            self.watch.reached_on_link();
+        }
         if let Some(item) = work.confirm.filter(|_| self.seen) {
             self.watch.seen(item);
         }
@@ -132,6 +138,13 @@ fn a_dead_vlan_is_found_by_an_indirect_probe() {
 fn a_response_that_comes_through_the_link_refutes_its_death() {
     let mut lan = Lan::new(|(_, _, at)| !(60_000..80_000).contains(&at));
     lan.has_peers_on_link = true;
+    assert_eq!(lan.run(100), None);
+}
+
+#[test]
+fn a_peer_that_reaches_this_server_refutes_the_death_of_its_link() {
+    let mut lan = Lan::new(|(_, _, at)| !(60_000..80_000).contains(&at));
+    lan.is_reached_by_peers = true;
     assert_eq!(lan.run(100), None);
 }
 

@@ -9,7 +9,7 @@
 //! 1. `questions`: this server *probes* other hosts on the LAN by ARP or NDP. The items' addresses
 //!    take turns as the source, because those are the addresses that clients use.
 //! 2. `look_for`: if no host replies, the hosts may simply be off. So other servers, the
-//!    *witnesses*, are asked to probe the same hosts.
+//!    *witnesses*, are asked to probe the same hosts, and this server.
 //! 3. `confirm`: if hosts reply to another address of this server, but not to an item's address,
 //!    the network may be filtering that address. So another server is asked to probe the address
 //!    itself. If that succeeds, the address is reachable after all.
@@ -61,6 +61,8 @@ pub(crate) struct LinkNetwork {
 #[derive(Debug, Default)]
 pub(crate) struct LanWatches {
     watches: BTreeMap<LinkNetwork, LanWatch>,
+    /// This server's own address in each network, and the MAC address that answers for it there.
+    own_addresses: BTreeMap<LinkNetwork, (IpAddr, Mac)>,
     /// The last reported problems.
     problems: BTreeMap<LinkNetwork, LanProblems>,
     /// When to call [`IpManager::watch_lans`] next.
@@ -82,6 +84,7 @@ impl IpManager {
         // Without a listener, every network would appear silent.
         lans_of_items.retain(|lan, _| self.ensure_reply_listener(state, lan.net.addr().is_ipv6()));
         lans.watches.retain(|lan, _| lans_of_items.contains_key(lan));
+        lans.own_addresses.clear();
         lans.due = now + NETWORK_SCAN_INTERVAL;
 
         for (lan, items) in lans_of_items {
@@ -113,6 +116,9 @@ impl IpManager {
         now: Time,
     ) {
         let own = state.source_address(lan);
+        let mac = state.links.get(&lan.ifindex).and_then(|link| link.mac);
+        lans.own_addresses.extend(own.zip(mac).map(|address| (lan, address)));
+
         let watch = lans.watches.entry(lan).or_default();
         let work = watch.work(LanAddresses { own, items }, || state.candidate_hosts(lan, now), now);
         lans.due = lans.due.min(watch.due());
@@ -156,9 +162,10 @@ impl LanWatches {
         }
     }
 
-    /// Handles a witness's response to the latest `look_for` request. If `host` has replied to the
-    /// witness, the host is running, so further silence here means `cut_off`. That does not hold
-    /// for the LAN on which the response has arrived (`arrived_on`), which evidently works.
+    /// Handles a witness's response to a `look_for` request. If `host` has replied to the witness,
+    /// the host is running, so further silence here means `cut_off`. That does not hold for a LAN
+    /// that evidently works: the response has arrived on it (`arrived_on`), or `host` is this
+    /// server.
     pub(crate) fn handle_witness_response(
         &mut self,
         request_id: u32,
@@ -166,13 +173,23 @@ impl LanWatches {
         result: &ResolveResult,
         arrived_on: Option<LinkNetwork>,
     ) {
-        let host_has_replied = matches!(result, ResolveResult::Responders(macs) if !macs.is_empty());
-        if !host_has_replied || request_id != self.last_request_id | LAN_REQUEST_BIT {
+        let ResolveResult::Responders(macs) = result else { return };
+
+        // A response may take longer than a round, in which each watch may send another request.
+        let later_requests = self.last_request_id.wrapping_sub(request_id) & !LAN_REQUEST_BIT;
+        if macs.is_empty()
+            || request_id & LAN_REQUEST_BIT == 0
+            || later_requests as usize > self.watches.len()
+        {
             return;
         }
 
         for (lan, watch) in &mut self.watches {
-            if arrived_on == Some(*lan) {
+            // Linux also answers for an address on its other links, so the MAC address has to match.
+            let own = self.own_addresses.get(lan);
+            if own.is_some_and(|(ip, mac)| *ip == host && macs.contains(mac)) {
+                watch.reached_on_link();
+            } else if arrived_on == Some(*lan) {
                 watch.seen_by_peer_on_link(host);
             } else {
                 watch.seen_elsewhere(host);

@@ -11,7 +11,7 @@
 mod limit;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flip_core::Time;
@@ -75,6 +75,10 @@ const REPEATED_REMOVAL_HINT: &str = "another program keeps removing the address,
 /// How long repeats of a line are suppressed.
 const REPEAT_SUPPRESSION_WINDOW: Duration = Duration::from_secs(60);
 
+/// How long after an item's announcement further ones are logged at the level `debug`. One move
+/// causes several.
+const ANNOUNCEMENT_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Logs records. Those that can occur many times a second are rate limited, with a count of the
 /// suppressed ones: a flood of datagrams must not fill the disk.
 #[derive(Debug, Default)]
@@ -84,6 +88,9 @@ pub struct EventLogger {
     /// all items at once, for instance when a member comes up.
     announced_limit: LogRateLimiter,
     confirmed_limit: LogRateLimiter,
+    /// The systems and items that were announced again since `announced_since`.
+    announced: BTreeSet<(Option<String>, Option<String>)>,
+    announced_since: Time,
     is_for_library: bool,
 }
 
@@ -151,7 +158,7 @@ impl EventLogger {
         self.report_suppressed(now);
 
         match record.kind.as_ref() {
-            "reannounced" => write_limited(record, &mut self.announced_limit, now),
+            "reannounced" => self.write_announcement(record, now),
             "confirmed" => write_limited(record, &mut self.confirmed_limit, now),
             "stalled" => {
                 if let Some(left_out) = self.admit_unless_repeated(RepeatKey::Stalled, now) {
@@ -175,6 +182,19 @@ impl EventLogger {
                 write_record(record, EventLevel::Debug, &record.text, None)
             }
             _ => write_record(record, record.level, &record.text, None),
+        }
+    }
+
+    fn write_announcement(&mut self, record: &Record, now: Time) {
+        if now.since(self.announced_since) >= ANNOUNCEMENT_LOG_INTERVAL {
+            self.announced.clear();
+            self.announced_since = now;
+        }
+
+        if self.announced.insert((record.system.clone(), record.item.clone())) {
+            write_limited(record, &mut self.announced_limit, now);
+        } else {
+            write_record(record, EventLevel::Debug, &record.text, None);
         }
     }
 

@@ -18,11 +18,16 @@
 
 use std::collections::BTreeSet;
 
+use std::time::Duration;
+
 use crate::base::event::Event;
 use crate::node::channel::ctx::{Ctx, fold_config_digest};
 use crate::node::membership::Membership;
 use crate::node::membership::records::{ConfigHashes, PeerConfigState, ServerRecords};
 use crate::wire::message::Ping;
+
+/// How long a config may take to reach all servers.
+const CONFIG_SPREAD_TIME: Duration = Duration::from_secs(1);
 
 impl Membership {
     /// Records the digest of the config that a server runs.
@@ -107,9 +112,10 @@ impl Membership {
         }
 
         // While a config spreads, some servers run it before others. So a difference counts only if
-        // it is advertised twice.
-        let previous = config.suspected_skew.replace(hashes);
-        if previous == Some(hashes) && !is_replicating {
+        // it is advertised again a while later.
+        let known = config.suspected_skew.filter(|(earlier, _)| *earlier == hashes);
+        let (_, since) = *config.suspected_skew.insert(known.unwrap_or((hashes, cx.now)));
+        if cx.now.since(since) >= CONFIG_SPREAD_TIME && !is_replicating {
             self.report_config_skew(cx, server);
         }
     }

@@ -42,7 +42,6 @@ fn nothing_is_taken_from_who_works_with_another_config() {
 /// A difference between configs is reported once if it stays, but not while a change spreads.
 #[test]
 fn a_lasting_difference_is_reported() {
-    // With some seeds, a config is advertised twice while the change spreads, which is reported.
     let mut net = TestCluster::empty(1, TestProtocol::FixedConfig);
     for me in ['a', 'b', 'c'] {
         net.add_node(config("abc", me, &["x", "y", "z"]));

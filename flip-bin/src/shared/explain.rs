@@ -258,7 +258,13 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
             format!("waiting for {holder} to respond before moving the item")
         }
         WaitReason::Rechecking { holder } => {
-            format!("the item is unhealthy on {holder}; {node} first makes sure that it is any better")
+            format!(
+                "the item is unhealthy on {holder}; {node} runs its own checks again before it takes over"
+            )
+        }
+        WaitReason::ReplacedSystem => {
+            "its system replaces another one, which some member still serves; update or stop that member"
+                .to_owned()
         }
         WaitReason::WordMissing { server } => {
             format!("{server} may still hold the item: its latest item list has not been received")

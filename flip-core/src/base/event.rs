@@ -31,7 +31,7 @@ pub enum Event {
         /// Its generation.
         generation: u64,
     },
-    /// A quorum agreed that a member is down.
+    /// A quorum agreed that a member is down. `after_ms` is the time since it failed.
     MemberDown {
         /// Position of the server.
         server: usize,

@@ -243,14 +243,17 @@ fn describe_unfit_servers(item: &ItemStatus) -> String {
     if causes.is_empty() { String::new() } else { format!(": {}", causes.join(", ")) }
 }
 
-/// Lists the servers that hold an item although its checks fail there, because they fail everywhere
-/// (`when_all_fail`).
+/// Lists the servers that hold an item although it does not work there.
 fn describe_unhealthy_holders(item: &ItemStatus) -> Option<String> {
     let active = servers_in_state(item, ItemState::Active);
     let servers: Vec<_> = active.filter(|server| item.unhealthy_on.contains(server)).collect();
-    (!servers.is_empty()).then(|| {
-        format!("{} is active but unhealthy on {}: no server is healthier", item.item, join_names(&servers))
-    })
+    if servers.is_empty() {
+        return None;
+    }
+
+    let fails_elsewhere = item.unhealthy_on.len() > servers.len();
+    let why = if fails_elsewhere { ": no server is healthier" } else { "" };
+    Some(format!("{} is active but unhealthy on {}{why}", item.item, join_names(&servers)))
 }
 
 /// Returns the servers on which an item is in this state.

@@ -438,7 +438,8 @@ pub struct ItemStatus {
     /// The health checks that it depends on, with their results on the answering node.
     #[serde(default)]
     pub checks: Vec<CheckStatus>,
-    /// Ids of the servers on which its checks fail or its link is down.
+    /// Ids of the servers on which its checks fail, its link is down, or `observe` has not found it
+    /// since it was started again.
     #[serde(default)]
     pub unhealthy_on: Vec<String>,
     /// Its state on the answering node, in the terms of LINK.

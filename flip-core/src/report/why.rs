@@ -284,6 +284,8 @@ pub enum WaitReason {
         /// Id of the holder.
         holder: String,
     },
+    /// Its system is to replace another one, which some member still serves.
+    ReplacedSystem,
     /// The present holder runs a different config and may keep the item, so it is not taken over.
     OtherConfig {
         /// Id of the holder.

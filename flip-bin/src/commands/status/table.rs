@@ -436,7 +436,7 @@ c       unknown  1 min 1 s  192.0.2.1:2200  -         -           -     arbiter
 
 23 open connections are still served by c for up to 9 min 58 s
 
-SYSTEM  ITEM       ISOLATED  HOLDER  STATE      SINCE    NOTES
+SYSTEM  ITEM       ISOLATED  SERVER  STATE      SINCE    NOTES
 ip      192.0.2.7  drop      a       active     2 d 1 h  unhealthy: tcp 127.0.0.1:80: cannot connect to 127.0.0.1:80: Connection refused, announced, confirmed by bee, 23 older connections at c, 1 command running, lease for 3 s
 ip      192.0.2.7  drop      bee     releasing  5 ms     not placed here
 ip      192.0.2.7  drop      c       failing    7 ms     unhealthy

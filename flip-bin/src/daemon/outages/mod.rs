@@ -111,7 +111,7 @@ impl OutageRecorder {
                 self.open_span(SpanKind::Watched, &PeerObservation::NeverSeen.subject_for(server), at);
             }
             ("member_down", Some(server)) => {
-                let since = self.estimate_failure_time(at);
+                let since = at.saturating_sub(record.after_ms.unwrap_or_default() as u64);
                 self.open_span(SpanKind::Lost, server, since);
                 // If the host still answers, only its daemon has failed, and clients may have
                 // noticed nothing.
@@ -132,8 +132,11 @@ impl OutageRecorder {
                 }
             }
             ("config_changed", _) => self.config_changed.notify_one(),
-            // The server has lost its quorum.
-            ("isolated", _) => self.open_span(SpanKind::Blind, "", self.estimate_failure_time(at)),
+            ("isolated", _) => {
+                // The server has been cut off since before its last pings, which have timed out now.
+                let timeout_ms = self.node.config().timing.ping_timeout.as_millis() as u64;
+                self.open_span(SpanKind::Blind, "", at.saturating_sub(timeout_ms));
+            }
             ("quorum_seen", _) => self.close_span(SpanKind::Blind, "", at),
             _ => {}
         }
@@ -141,14 +144,6 @@ impl OutageRecorder {
         if let (Some(system), Some(item), Some(to)) = (&record.system, &record.item, record.to) {
             self.set_span_open(SpanKind::Flip, &format!("{system}/{item}"), to == ItemState::Active, at);
         }
-    }
-
-    /// Estimates when a failure happened that was noticed at `at`, as `at - ping_timeout -
-    /// probe_interval / 3`. The first unanswered ping was sent a `ping_timeout` ago, and on average
-    /// a third of an interval after the failure.
-    fn estimate_failure_time(&self, at: u64) -> u64 {
-        let timing = &self.node.config().timing;
-        at.saturating_sub((timing.ping_timeout + timing.probe_interval / 3).as_millis() as u64)
     }
 
     /// Records until the daemon stops, and starts over after each change of the config.

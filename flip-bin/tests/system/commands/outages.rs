@@ -65,6 +65,15 @@ fn the_death_of_a_holder_counts_and_its_time_of_service_does_not() {
     let missed = client.missed(&cluster);
     let served = LONG.as_millis() as u64 - TOLERANCE;
     assert!(compare(&cluster, "dead", missed) >= served);
+
+    // The log counts from the same time. Only its end is a little later: after the whole hook.
+    let full: FullOutageReport = serde_json::from_str(&ask(&cluster, 1, &["outages", "--json"])).unwrap();
+    let log = cluster.log(1);
+    let takeover = log.lines().rfind(|line| line.contains("item is active here")).unwrap();
+    let logged: f64 = takeover.split("after_ms=").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
+    let reported = full.report.outages[0].had.nobody_ms;
+    assert!(reported.abs_diff(logged as u64) < reported / 5, "{reported} ms, but: {takeover}");
+
     let text = ask(&cluster, 1, &["outages"]);
     assert!(text.contains("h0 was declared down") && text.contains("no data (not counted)"), "{text}");
     ask(&cluster, 1, &["server", "remove", &name(0)]);

@@ -5,6 +5,7 @@
 mod downgrade;
 mod ends_alike;
 mod federation;
+mod levels;
 mod voters;
 
 /// Programs that were written against releases. They must compile as they are.

@@ -14,6 +14,10 @@ use crate::report::why::MoveKind;
 /// The shortest pause between two searches for refusals that are over.
 const PRUNING_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How many of the last moves are searched when another one is recorded. A server may publish
+/// thousands at once.
+pub(crate) const MAX_SEARCHED_MOVES: usize = 32;
+
 /// The history. It has ids instead of positions, because the config may have changed before it is
 /// read.
 #[derive(Debug, Default)]
@@ -33,6 +37,8 @@ pub(crate) struct PastMove {
     pub(crate) server: ServerHash,
     pub(crate) kind: MoveKind,
     pub(crate) trigger: Option<Reason>,
+    /// The server that a peer has taken the item from, if nothing was known against that server.
+    pub(crate) unexplained_from: Option<ServerHash>,
     /// True if the server was drained at that time.
     pub(crate) was_drained: bool,
     pub(crate) at: Time,
@@ -45,6 +51,13 @@ impl OperatorHistory {
             self.moves.pop_front();
         }
         self.moves.push_back(moved);
+    }
+
+    /// Returns whether an item has come to a server in one of the last moves, and has not left it.
+    pub(crate) fn has_stayed(&self, item: ItemId, server: ServerHash) -> bool {
+        let mut recent = self.moves.iter().rev().take(MAX_SEARCHED_MOVES);
+        let last = recent.find(|moved| moved.item == item && moved.server == server);
+        last.is_some_and(|moved| moved.kind == MoveKind::Came)
     }
 
     /// Records a voter's answer to a claim. `refuses` is the time for which it refuses; none if it

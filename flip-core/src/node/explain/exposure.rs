@@ -8,7 +8,7 @@
 //! 3. Items whose health checks have no result yet on their holder.
 //! 4. All items, while `flip freeze` pauses the health checks.
 //! 5. All items, while a server counts as up only because another one says so.
-//! 6. Items for which `observe` keeps failing on their holder.
+//! 6. Items that `observe` does not find on their holder, or for which it keeps failing.
 //! 7. Items that follow a role which several servers claim.
 //!
 //! An item of the first group is not repeated in the next four.
@@ -60,8 +60,7 @@ impl Observer<'_> {
             self.exposure_by_paused_checks(&already_reported),
             self.exposure_by_unheard_servers(&already_reported, now),
         ];
-        let unwatched =
-            self.exposure_by_failing_observe().into_iter().chain(self.exposure_by_shared_roles(now));
+        let unwatched = self.exposure_by_observe().into_iter().chain(self.exposure_by_shared_roles(now));
         Some(unwatched.chain(without_standby).chain(uncertain.into_iter().flatten()).collect())
     }
 
@@ -282,27 +281,32 @@ impl Observer<'_> {
         Some(ExposureStatus { by: ExposureCause::Trouble, text, items })
     }
 
-    /// Returns the items whose failure would go unnoticed, by holder.
-    fn exposure_by_failing_observe(&self) -> Vec<ExposureStatus> {
+    /// Returns the items of which `observe` cannot confirm that they work, by holder.
+    fn exposure_by_observe(&self) -> Vec<ExposureStatus> {
         let LowerLayers { cx, members, .. } = self.base;
-        let mut by_holder: BTreeMap<usize, Vec<&str>> = BTreeMap::new();
+        let mut groups: BTreeMap<(FaultKind, usize), Vec<&str>> = BTreeMap::new();
         for at in cx.item_refs().filter(|at| cx.config.systems[at.system].has_script()) {
             let others = self.base.other_reporters(at).filter(|server| members.view.is_up(*server));
             for server in others.chain([cx.config.me]) {
-                if self.items.fault_on(self.base, server, at) == Some(FaultKind::Observe) {
-                    by_holder.entry(server).or_default().push(&cx.config.item_at(at).name);
+                let fault = self.items.fault_on(self.base, server, at);
+                if let Some(kind) = fault.filter(|kind| kind.is_of_active_item()) {
+                    groups.entry((kind, server)).or_default().push(&cx.config.item_at(at).name);
                 }
             }
         }
 
-        let exposures = by_holder.into_iter().map(|(holder, names)| ExposureStatus {
-            by: ExposureCause::Trouble,
-            text: format!(
-                "`observe` keeps failing for {} on {}, so a failure would go unnoticed; the log there has the error",
-                join_first_names(&names),
-                cx.server_name(holder)
-            ),
-            items: names.into_iter().map(str::to_owned).collect(),
+        let exposures = groups.into_iter().map(|((kind, holder), names)| {
+            let subject = format!("{} on {}", join_first_names(&names), cx.server_name(holder));
+            let text = if kind == FaultKind::Missing {
+                format!("`observe` did not find {subject}, so flip has run `alive` again; see the log there")
+            } else {
+                format!(
+                    "`observe` keeps failing for {subject}, so a failure would go unnoticed; the log there has \
+                     the error"
+                )
+            };
+            let items = names.into_iter().map(str::to_owned).collect();
+            ExposureStatus { by: ExposureCause::Trouble, text, items }
         });
         exposures.collect()
     }
@@ -313,7 +317,7 @@ impl Observer<'_> {
         self.items.items_with_shared_role(now).map(|at| {
             let name = cx.config.item_at(at).name.clone();
             let servers = join_first_names(&cx.ids(&self.items.servers_that_pass(self.base, at)));
-            let text = format!("{servers} each pass the role check of {name}, which only one server should");
+            let text = format!("{servers} each pass the role check of {name}, which only one server should; demote all but one");
             ExposureStatus { by: ExposureCause::Trouble, text, items: vec![name] }
         })
     }

@@ -10,6 +10,7 @@ use crate::base::time::{Time, millis};
 use crate::config::{IsolationPolicy, System};
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
 use crate::report::status::{
     CaseStatus, CatalogStatus, DrainingStatus, HolderStatus, ItemStatus, MemberState, MemberStatus,
     PROBLEMS_FACT, Status,
@@ -204,9 +205,19 @@ impl Observer<'_> {
     /// Returns the servers on which an item is unhealthy.
     pub(crate) fn unhealthy_on(&self, at: ItemRef) -> impl Iterator<Item = usize> {
         (0..self.base.cx.config.servers.len()).filter(move |server| {
-            let up = *server == self.base.cx.config.me || self.base.members.view.is_up(*server);
-            up && self.items.fitness_on(self.base, *server, at) == Fitness::Unhealthy
+            let is_up = *server == self.base.cx.config.me || self.base.members.view.is_up(*server);
+            is_up && self.is_unhealthy(at, *server)
         })
+    }
+
+    fn is_unhealthy(&self, at: ItemRef, server: usize) -> bool {
+        match self.items.fault_on(self.base, server, at) {
+            None => false,
+            Some(FaultKind::Missing) => true,
+            // Its checks pass again, so its holder serves it.
+            Some(FaultKind::Old) if self.items.state_on(self.base, server, at) == ItemState::Active => false,
+            Some(_) => self.items.fitness_on(self.base, server, at) == Fitness::Unhealthy,
+        }
     }
 
     /// Returns the state of the catalog; none in a node without one.

@@ -192,7 +192,8 @@ impl Observer<'_> {
                 WaitReason::Releasing { from: cx.server_name(holder) }
             }
             AcquireBlocker::Probe(_) => self.probe_wait_reason(at, now)?,
-            AcquireBlocker::FirstHome { .. } | AcquireBlocker::OtherVersion => WaitReason::Settling,
+            AcquireBlocker::FirstHome { .. } => WaitReason::Settling,
+            AcquireBlocker::OtherVersion => WaitReason::ReplacedSystem,
             AcquireBlocker::Lease => {
                 let lease = self.base.leases.explain(cx, at, now);
                 WaitReason::Lease { granted: lease.granted.len(), needed: lease.needed }

@@ -147,6 +147,7 @@ impl Gossip {
                 server: server_hash,
                 kind: MoveKind::Died,
                 trigger: None,
+                unexplained_from: None,
                 was_drained: false,
                 at,
             });

@@ -23,6 +23,7 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::holder_probe::ProbeDecision;
 use crate::node::membership::cases::OPPOSING_BALLOT_WINDOWS;
+use crate::rules::view::Liveness;
 use crate::wire::items::ITEM_MESSAGE_VERSION;
 use crate::wire::voters::AGREEMENT_VERSION;
 
@@ -126,6 +127,18 @@ impl Items {
     /// Returns a server whose facts are missing, and which may therefore hold an item unseen.
     fn possible_unreported_holder(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<usize> {
         let LowerLayers { cx, members, gossip, .. } = base;
+        // The first member to answer gives a starting node its quorum, before anybody has told it
+        // who holds what. If that exchange fails, the item must not wait for long.
+        let has_just_started =
+            members.first_quorum_at.is_some_and(|at| now.since(at) < cx.config.timing.ping_timeout);
+        if has_just_started && !gossip.sync.knows_flags {
+            let mut peers = cx.config.allowed_servers(at).filter(|server| *server != cx.config.me);
+            let unknown = peers.find(|server| members.view.get(*server).life == Liveness::Unknown);
+            if unknown.is_some() && !members.up_others(cx).is_empty() {
+                return unknown;
+            }
+        }
+
         let servers_with_missing_facts = &gossip.missing.0;
         if servers_with_missing_facts.is_empty() {
             return None;

@@ -40,6 +40,9 @@ impl Items {
         self.table.next_placement =
             base.cx.now + placement_interval(&base.cx) * base.members.overload_factor(&base.cx);
 
+        let has_link = self.has_any_link(base);
+        base.members.set_link_up(&mut base.cx, has_link);
+
         let live = base.members.live_servers(&base.cx);
         for system in 0..base.cx.config.systems.len() {
             let placed = self.place_over(base, system, &live);

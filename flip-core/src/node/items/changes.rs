@@ -59,6 +59,8 @@ impl Items {
             if base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
                 self.note_duplicate_holder(base, base.cx.item_id(at));
             }
+        } else if from == ItemState::Active {
+            self.note_former_holder(base, at, base.cx.config.me);
         }
     }
 

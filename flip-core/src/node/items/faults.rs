@@ -45,19 +45,23 @@ pub(crate) enum FaultKind {
     Preflight = 5,
     /// The `notify` program is still running.
     Notify = 6,
-    /// The checks have no result yet, or the link has only just come back.
+    /// The checks have no result yet.
     Pending = 7,
     /// The item is active, but `observe` keeps failing, so nobody knows whether it works.
     Observe = 8,
+    /// The item is active, but `observe` has not found it since it was started again.
+    Missing = 9,
+    /// The link has only just come back.
+    Returning = 10,
     /// The server has given the item up, because it failed to start or did not keep running. The
     /// item's state says so, so this kind has no marker.
-    Hooks = 9,
+    Hooks = 11,
     /// The server is unfit, and does not say why.
-    Unknown = 10,
+    Unknown = 12,
 }
 
 impl FaultKind {
-    const WITH_MARKER: [Self; 8] = [
+    const WITH_MARKER: [Self; 10] = [
         Self::Unusable,
         Self::Check,
         Self::Role,
@@ -66,7 +70,14 @@ impl FaultKind {
         Self::Notify,
         Self::Pending,
         Self::Observe,
+        Self::Missing,
+        Self::Returning,
     ];
+
+    /// Returns whether this is a fault of an active item, for which its holder still counts as fit.
+    pub(crate) const fn is_of_active_item(self) -> bool {
+        matches!(self, Self::Missing | Self::Observe)
+    }
 
     /// Returns the marker of this kind for an item, or for a whole system.
     const fn marker(self, subject: ItemId) -> ItemId {
@@ -93,14 +104,14 @@ impl Items {
 
     fn own_fault(&self, base: &LowerLayers, at: ItemRef) -> Option<FaultKind> {
         let preflight = (self.preflights.fitness(at) != Fitness::Fit).then_some(FaultKind::Preflight);
-        let observe = self.is_unobserved(base, at).then_some(FaultKind::Observe);
+        let observe = self.monitor_fault(base, at);
         [self.links.fault(at), self.health.fault(at), preflight, observe].into_iter().flatten().min()
     }
 
     /// Adds the markers of this server's faults to the items for which it is `unfit`.
     pub(super) fn add_fault_markers(&self, base: &LowerLayers, unfit: &mut BTreeMap<ItemId, Fitness>) {
-        let has_unobserved = self.table.not_in_standby.iter().any(|at| self.is_unobserved(base, *at));
-        if unfit.is_empty() && !has_unobserved {
+        let mut held = self.table.not_in_standby.iter();
+        if unfit.is_empty() && held.all(|at| self.monitor_fault(base, *at).is_none()) {
             return;
         }
 
@@ -118,9 +129,8 @@ impl Items {
 
 /// Returns the markers for the faults of a system's items.
 fn markers(system: &System, mut by_kind: BTreeMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
-    // The marker of a system applies to its unfit items, and an item that cannot be observed is
-    // fit.
-    let of_unfit = by_kind.iter().filter(|(kind, _)| **kind != FaultKind::Observe);
+    // The marker of a system applies only to its unfit items.
+    let of_unfit = by_kind.iter().filter(|(kind, _)| !kind.is_of_active_item());
     let commonest = of_unfit.max_by_key(|(_, items)| items.len()).map(|(kind, _)| *kind);
 
     let mut markers = Vec::new();
@@ -129,17 +139,18 @@ fn markers(system: &System, mut by_kind: BTreeMap<FaultKind, Vec<ItemId>>) -> Ve
         markers.push(kind.marker(system_subject(system)));
     }
 
-    let mut unobserved = by_kind.remove(&FaultKind::Observe).unwrap_or_default();
+    let mut of_active = Vec::new();
     for (kind, items) in by_kind {
-        markers.extend(items.into_iter().map(|item| kind.marker(item)));
+        let list = if kind.is_of_active_item() { &mut of_active } else { &mut markers };
+        list.extend(items.into_iter().map(|item| kind.marker(item)));
     }
     if markers.len() > MAX_ITEM_MARKERS {
         markers.clear();
     }
 
-    // Without its marker, such an item would look well. Some of them are enough to raise the alarm.
-    unobserved.truncate(MAX_ITEM_MARKERS);
-    markers.extend(unobserved.into_iter().map(|item| FaultKind::Observe.marker(item)));
+    // Without its marker, an active item would look well. Some of them are enough to raise the alarm.
+    of_active.truncate(MAX_ITEM_MARKERS);
+    markers.extend(of_active);
     markers
 }
 

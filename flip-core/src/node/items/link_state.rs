@@ -157,13 +157,29 @@ impl Items {
             return false;
         }
         if base.members.has_quorum {
-            return !self.has_successor_up(base, at);
+            if !self.has_successor_up(base, at) {
+                return true;
+            }
+            // A server of a pair has a quorum even if it is cut off.
+            let mut others = base.cx.others();
+            if others.any(|server| base.members.is_up_and_responsive(server)) {
+                return false;
+            }
         }
 
-        // Without a quorum, only the item's other links can show that a peer has taken it.
+        // Without contact, only the item's other links can show that a peer has taken it.
         let claimed_at = self.table.item(at).holding.claimed_at;
         let fault = self.links.faults.get(&at);
         claimed_at.zip(fault).is_none_or(|(claimed_at, fault)| claimed_at + CLAIM_TTL < fault.since)
+    }
+
+    /// Returns false if this server can serve no item at all, because all are addresses on dead
+    /// links.
+    pub(super) fn has_any_link(&self, base: &LowerLayers) -> bool {
+        let config = &base.cx.config;
+        let mut own = base.cx.item_refs().filter(|at| config.takes_part(config.me, at.system));
+        self.links.faults.is_empty()
+            || own.any(|at| config.item_at(at).ip.is_none() || !self.links.is_unusable(at))
     }
 
     /// Returns the present problem of a link of this server, for the operator.
@@ -278,7 +294,7 @@ impl LinkFaults {
         match self.faults.get(&at) {
             Some(fault) if !fault.recovering => Some(FaultKind::Unusable),
             _ if self.is_notify_running(at) => Some(FaultKind::Notify),
-            Some(_) => Some(FaultKind::Pending),
+            Some(_) => Some(FaultKind::Returning),
             None => None,
         }
     }

@@ -7,8 +7,9 @@
 //! each other in turns.
 //!
 //! A service may crash right after its start, so `observe` also runs 2 s and 10 s after each
-//! `alive` hook. An error of `observe` stops nothing, but `fall` errors in a row are a fault that
-//! the status reports. `flip freeze --checks` pauses the calls, and with them the repairs.
+//! `alive` hook. An item that was missing counts as not served until `observe` finds it again. An
+//! error of `observe` stops nothing, but `fall` errors in a row are a fault that the status reports.
+//! `flip freeze --checks` pauses the calls, and with them the repairs.
 //!
 //! An item is *contested* while another server may have asked the cloud provider to route it there.
 //! That request may still take effect after the other server has gone. So when a contest ends, the
@@ -17,7 +18,7 @@
 
 use std::time::Duration;
 
-use crate::base::event::ItemState;
+use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
@@ -26,6 +27,7 @@ use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
 
 /// The shortest time between two calls after a competing server has gone.
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,6 +51,8 @@ pub(crate) struct MonitorState {
     contested_until: Option<Time>,
     /// The calls that have failed in a row.
     pub(super) failures: u32,
+    /// True if the last call that has not failed did not find the item.
+    was_missing: bool,
 }
 
 impl MonitorState {
@@ -133,15 +137,16 @@ impl Items {
         now: Time,
     ) {
         let is_sole_holder = self.is_sole_holder(base, at);
-        let was_unobserved = self.is_unobserved(base, at);
+        let fault_before = self.monitor_fault(base, at);
         self.table.schedule(at);
 
         let item = self.table.item_mut(at);
         let Some(started_at) = item.monitor.started_at.take() else { return };
         item.monitor.ended_at = Some(now);
         item.monitor.failures = if present.is_some() { 0 } else { item.monitor.failures.saturating_add(1) };
+        item.monitor.was_missing = present.map_or(item.monitor.was_missing, |is_present| !is_present);
         // The other servers learn of that from this node's facts.
-        self.table.facts_dirty |= self.is_unobserved(base, at) != was_unobserved;
+        self.table.facts_dirty |= self.monitor_fault(base, at) != fault_before;
 
         // If an `alive` hook began after this call of `observe`, the hook may have repaired the
         // item.
@@ -175,11 +180,21 @@ impl Items {
         }
     }
 
-    /// Returns whether an item is active here, and `observe` keeps failing for it.
-    pub(super) fn is_unobserved(&self, base: &LowerLayers, at: ItemRef) -> bool {
+    /// Returns what `observe` has shown against an item that is active here.
+    pub(super) fn monitor_fault(&self, base: &LowerLayers, at: ItemRef) -> Option<FaultKind> {
         let item = self.table.item(at);
+        if item.state != ItemState::Active {
+            return None;
+        }
+
         let fall = base.cx.config.systems[at.system].hooks.fall;
-        item.state == ItemState::Active && item.monitor.failures >= fall.max(1)
+        if item.monitor.failures >= fall.max(1) {
+            return Some(FaultKind::Observe);
+        }
+
+        // During a freeze, no call could show that the repair has worked.
+        let is_repaired = item.reason == Reason::Drift && !base.cx.config.checks_pause;
+        (is_repaired && item.monitor.was_missing).then_some(FaultKind::Missing)
     }
 
     /// Returns whether an item is at rest here, and no other server has it or wants it.

@@ -34,24 +34,44 @@ impl Items {
         self.decide_move_cause(base, at);
     }
 
+    /// Records that an item is not active on a server. If two servers had it, the other one is its
+    /// holder now, even if it has had the item for longer.
+    pub(super) fn note_former_holder(&mut self, base: &LowerLayers, at: ItemRef, server: usize) {
+        if self.table.slot(at).last_holder != Some(base.cx.hash_of(server)) {
+            return;
+        }
+
+        let here = (self.local_state(at) == ItemState::Active).then_some(base.cx.config.me);
+        if let Some(other) = here.or_else(|| base.gossip.other_holder(&base.cx, &base.members, at)) {
+            self.note_holder(base, at, other);
+        }
+    }
+
     /// Decides why an item leaves its last holder, if placement assigns it elsewhere.
     pub(super) fn decide_move_cause(&mut self, base: &LowerLayers, at: ItemRef) {
         let slot = self.table.slot(at);
         let Some(holder) = slot.last_holder else { return };
 
-        let stays = self.table.holders(at).iter().any(|server| base.cx.hash_of(*server) == holder);
-        let cause = if stays {
-            None
+        let mut assigned = self.table.holders(at).iter();
+        let cause = if let Some(server) = assigned.find(|server| base.cx.hash_of(**server) == holder) {
+            // A server that has let go of the item may be assigned it again, and yet not get it.
+            slot.move_cause.filter(|_| self.state_on(base, *server, at) != ItemState::Active)
         } else {
             match self.reason_to_leave(base, at, holder) {
                 // Without a successor, nothing has to move only because the holder is fine.
                 Reason::Failback if self.table.holders(at).is_empty() => slot.move_cause,
                 // A holder may die, or turn out to be dead, before a planned move is complete.
                 Reason::Failover if is_down(base, holder) => Some(Reason::Failover),
-                reason => slot.move_cause.or(Some(reason)),
+                reason => self.known_cause(at).or(Some(reason)),
             }
         };
         self.table.slot_mut(at).move_cause = cause;
+    }
+
+    /// Returns the cause that was decided, unless that only says that nothing was known against the
+    /// holder.
+    fn known_cause(&self, at: ItemRef) -> Option<Reason> {
+        self.table.slot(at).move_cause.filter(|cause| *cause != Reason::Failback)
     }
 
     /// Returns why an item comes to the server that takes it.
@@ -64,12 +84,21 @@ impl Items {
             return Reason::Home;
         }
 
+        // A node that has just started may have learned the facts of a former holder last.
         let slot = self.table.slot(at);
+        let mut others = base.gossip.other_holders(&base.cx, &base.members, at);
+        others.retain(|other| *other != taker);
+        if let [holder] = others[..]
+            && slot.last_holder != Some(base.cx.hash_of(holder))
+        {
+            return self.reason_to_leave(base, at, base.cx.hash_of(holder));
+        }
+
         let Some(holder) = slot.last_holder.filter(|holder| *holder != base.cx.hash_of(taker)) else {
             return Reason::Home;
         };
         // A peer may report its takeover before this node's own placement has decided the move.
-        slot.move_cause.unwrap_or_else(|| self.reason_to_leave(base, at, holder))
+        self.known_cause(at).unwrap_or_else(|| self.reason_to_leave(base, at, holder))
     }
 
     /// Returns why an item leaves this server, to which it is no longer assigned.
@@ -87,7 +116,7 @@ impl Items {
     }
 
     /// Returns what keeps an item from staying on `holder`. The first reason that applies counts.
-    fn reason_to_leave(&self, base: &LowerLayers, at: ItemRef, holder: ServerHash) -> Reason {
+    pub(super) fn reason_to_leave(&self, base: &LowerLayers, at: ItemRef, holder: ServerHash) -> Reason {
         let LowerLayers { cx, members, gossip, .. } = base;
         // A server that is no longer in the config has left the cluster.
         let Some(server) = cx.server_with(holder) else { return Reason::Leave };
@@ -107,6 +136,8 @@ impl Items {
             Reason::HookFailed
         } else if self.has_been_away(base, at, server) {
             Reason::Failover
+        } else if self.fault_on(base, server, at) == Some(FaultKind::Returning) {
+            Reason::Unusable
         } else {
             // Nothing is wrong with the holder, so another server has the better claim: the item's
             // home is back, or it has a new home.

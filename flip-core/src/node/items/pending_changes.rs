@@ -43,8 +43,8 @@ impl Items {
             self.on_release_confirmed(base, item);
         }
         for server in pending.servers_down {
-            let heard = base.members.last_heard(server).unwrap_or(base.cx.now);
-            base.gossip.record_lost_items(&mut base.cx, server, heard);
+            let failed_at = base.members.failed_at(server).unwrap_or(base.cx.now);
+            base.gossip.record_lost_items(&mut base.cx, server, failed_at);
         }
 
         if pending.reachability_changed {
@@ -110,6 +110,8 @@ impl Items {
             if state == Some(ItemState::Active) {
                 self.note_holder(base, at, server);
                 self.note_duplicate_holder(base, id);
+            } else {
+                self.note_former_holder(base, at, server);
             }
         }
         is_placement_outdated

@@ -40,6 +40,11 @@ pub(crate) const OPPOSING_BALLOT_WINDOWS: u32 = 3;
 /// `case_slowdown_factor`.
 const CASES_AT_FULL_RATE: usize = 2;
 
+/// The most pings that a server of a pair sends in the time of one, and the shortest pause between
+/// them. Timers are not exact enough for less.
+const MAX_PING_DENSITY: u32 = 3;
+const MIN_DENSE_PING_INTERVAL: Duration = Duration::from_millis(10);
+
 /// The messages of one round, besides the ping to the subject.
 struct Round {
     /// The voters that get a contact ping.
@@ -101,7 +106,25 @@ impl Membership {
 
         let extra_pings =
             self.extra_wait_under_overload(cx).div_duration_f32(timing.case_ping_interval()) as u32;
-        pings_needed(worst_loss, timing.case_pings) + extra_pings
+        (pings_needed(worst_loss, timing.case_pings) + extra_pings) * ping_density(cx, case)
+    }
+
+    /// Records whether any item has a working link here.
+    pub(crate) fn set_link_up(&mut self, cx: &mut Ctx, is_up: bool) {
+        let was_up = std::mem::replace(&mut self.is_link_up, is_up);
+        if was_up || !is_up {
+            return;
+        }
+
+        // The silence so far may have been this server's own, so a pair begins its windows anew.
+        if cx.config.quorum == 1 {
+            for (server, case) in &mut self.cases {
+                case.window = CaseWindow { start: cx.now, ..CaseWindow::default() };
+                case.silent_windows = case.silent_windows.min(1);
+                cx.timers.set(NodeTimer::Case(*server), cx.now);
+            }
+        }
+        self.ping_all(cx);
     }
 
     /// Ends a window without an answer: this node casts a ballot, or abstains if it may be cut off
@@ -109,8 +132,11 @@ impl Membership {
     pub(crate) fn conclude_window(&mut self, cx: &mut Ctx, server: usize) {
         let Some(case) = self.cases.get_mut(&server) else { return };
         let contacts = case.recent_contacts(cx.config.timing.window(), cx.now);
-        let has_contact = quorum::has_contact(contacts, cx.config.quorum);
         let window_start = case.window.start;
+        // With `quorum: 1`, no other voter can show that the fault is not here, but a dead link
+        // shows that it may be. Otherwise a pair would swap its items after a restart of the switch.
+        let has_contact =
+            quorum::has_contact(contacts, cx.config.quorum) && (self.is_link_up || cx.config.quorum > 1);
         let first_abstention = !case.abstained;
 
         case.silent_windows += 1;
@@ -145,7 +171,7 @@ impl Membership {
     /// Counts a new round in the case about `server`, and returns what the round sends. Returns
     /// none if there is no such case any more.
     fn begin_round(&mut self, cx: &Ctx, server: usize) -> Option<Round> {
-        let interval = cx.config.timing.case_ping_interval();
+        let interval = cx.config.timing.case_ping_interval() / ping_density(cx, self.cases.get(&server)?);
         let window = cx.config.timing.window();
         let contact_count = self.contact_pings_per_round(cx);
         let suspect_after =
@@ -306,4 +332,14 @@ impl Membership {
     pub(crate) fn up_voters(&self, cx: &Ctx, except: usize) -> Vec<usize> {
         cx.other_voters().filter(|voter| *voter != except && self.view.is_up(*voter)).collect()
     }
+}
+
+/// Returns how many pings a case sends in the time of one. In a pair, one ballot is a verdict, and
+/// no third server shows that packets are being lost. So the same window needs more pings.
+fn ping_density(cx: &Ctx, case: &Case) -> u32 {
+    if cx.config.quorum > 1 || cx.config.voters.len() != 2 || case.is_silent() {
+        return 1;
+    }
+    let most = cx.config.timing.case_ping_interval().div_duration_f32(MIN_DENSE_PING_INTERVAL);
+    (most as u32).clamp(1, MAX_PING_DENSITY)
 }

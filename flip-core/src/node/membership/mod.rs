@@ -109,6 +109,8 @@ pub(crate) struct Membership {
     earliest_discovery: Time,
     /// When the last stall of this node was noticed. Pongs from before do not prove contact.
     last_stall: Option<Time>,
+    /// False while all items of this server are addresses on dead links.
+    is_link_up: bool,
     /// Since when this node has seen no quorum in its current session.
     isolated_since: Option<Time>,
     stall_backoff: StallBackoff,
@@ -147,6 +149,7 @@ impl Membership {
             discovery_interval: INITIAL_DISCOVERY_INTERVAL,
             earliest_discovery: Time::ZERO,
             last_stall: None,
+            is_link_up: true,
             isolated_since: None,
             stall_backoff: StallBackoff::default(),
             has_quorum: false,
@@ -181,6 +184,7 @@ impl Membership {
             discovery_interval: _,
             earliest_discovery: _,
             last_stall: _,
+            is_link_up: _,
             isolated_since: _,
             stall_backoff: _,
             has_quorum: _,

@@ -20,6 +20,8 @@ pub(crate) struct ServerRecords(BTreeMap<usize, ServerRecord>);
 pub(crate) struct ServerRecord {
     /// When it was last heard.
     pub(super) last_heard: Option<Time>,
+    /// When it is taken to have failed, by the last verdict on it.
+    pub(super) failed_at: Option<Time>,
     /// When it was heard again after a silence.
     pub(super) contact_restored_at: Option<Time>,
     /// When the newest ping that it answered was sent.
@@ -56,9 +58,9 @@ pub(super) struct PeerConfigState {
     pub(super) digest: Option<u32>,
     /// The hashes that it advertised last.
     pub(super) hashes: Option<ConfigHashes>,
-    /// A copy of `hashes` if they differed from this node's; cleared when this node changes its
-    /// config. The server is reported when it advertises the same difference again.
-    pub(super) suspected_skew: Option<ConfigHashes>,
+    /// A copy of `hashes` if they differed from this node's, and since when; cleared when this node
+    /// changes its config. The server is reported when it advertises the same difference again.
+    pub(super) suspected_skew: Option<(ConfigHashes, Time)>,
     /// True if it was reported to the operator because of its config.
     pub(super) is_reported: bool,
 }

@@ -17,6 +17,7 @@ use crate::base::coverage::reached;
 use crate::base::event::Event;
 use crate::base::id::{Peer, ShortId};
 use crate::base::limits;
+use crate::base::time::Time;
 use crate::base::voter_set::SetId;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
@@ -138,6 +139,7 @@ impl Membership {
         // A *flap* is a recent verdict, which delays the return of items to that server. This
         // node's case about the server ends with the verdict.
         self.note_flap(server, generation, cx.now);
+        self.records.get_mut(server).failed_at = self.estimate_failure_time(cx, server);
         self.swim.declare_down(Peer { id: ShortId(verdict.about.id), generation }, cx.now);
         self.drop_case(cx, server);
         self.pings.gone(server);
@@ -150,6 +152,26 @@ impl Membership {
         cx.event(Event::MemberDown { server, generation, voters });
         self.broadcast_verdict(cx, server);
         self.settle_after_verdict(cx);
+    }
+
+    /// Returns when a server that was declared down has failed; none if this node has never heard
+    /// it. Every duration of an outage counts from this time.
+    pub(crate) fn failed_at(&self, server: usize) -> Option<Time> {
+        self.records.get(server).failed_at
+    }
+
+    /// Estimates when a server has failed that is declared down now.
+    fn estimate_failure_time(&self, cx: &Ctx, server: usize) -> Option<Time> {
+        let heard = self.last_heard(server)?;
+        let timing = &cx.config.timing;
+
+        // The first unanswered ping was sent a `ping_timeout` ago, and on average a third of an
+        // interval after the failure. All servers learn of a verdict together, so they agree on this.
+        let estimate = (cx.now - timing.ping_timeout - timing.probe_interval / 3).max(heard);
+
+        // A verdict can be late, as while there is no quorum. But a server that was alive would have
+        // answered the next probe.
+        Some(if self.is_full_mesh(cx) { estimate.min(heard + timing.probe_interval) } else { estimate })
     }
 
     /// Schedules the placement of items after a verdict: at once, or after `timing.settle` if other

@@ -31,8 +31,12 @@ impl EventLoop {
 
         // An event that completes a failover to this server yields the time without a holder.
         let outage = self.metrics.record_event(&event, &record, node, now);
-        if let Some(outage) = outage {
-            record.after_ms = Some((outage.as_secs_f64() * 1000.0).round());
+        let since_failure = match event {
+            Event::MemberDown { server, .. } => node.failed_at(server).map(|at| now.since(at)),
+            _ => outage,
+        };
+        if let Some(duration) = since_failure {
+            record.after_ms = Some((duration.as_secs_f64() * 1000.0).round());
         }
 
         self.notifier.handle_event(&event, root_cause, outage, &self.config);

@@ -3,11 +3,11 @@
 //!
 //! | phase | from | to |
 //! | --- | --- | --- |
-//! | `detection` | the last message of the failed server | this node's ballot |
+//! | `detection` | the failure of a server (`Node::failed_at`) | this node's ballot |
 //! | `agreement` | this node's ballot | the verdict |
 //! | `hook` | the start of an item's `alive` hook here | its end: the item is active |
 //! | `announce` | the item is active | another server confirms that it answers |
-//! | `total` | the last message of the failed server | the item is active |
+//! | `total` | the failure of a server (`Node::failed_at`) | the item is active |
 //!
 //! A node that learned the verdict from others and cast no ballot reports neither of the first two
 //! phases.
@@ -64,8 +64,7 @@ pub(super) struct ClosedCase {
 
 #[derive(Clone, Copy)]
 struct ServerFailure {
-    /// The time of the server's last message.
-    last_seen: Time,
+    failed_at: Time,
     verdict_at: Time,
 }
 
@@ -85,10 +84,9 @@ pub(super) struct FailoverMetrics {
 impl FailoverMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let phases = HistogramFamily::new_with_constructor(duration_histogram);
-        let help = "Duration of each failover phase, as seen by this node (detection: from the failed \
-            server's last message to this node's vote, agreement: from there to the verdict, hook: the alive \
-            hook, announce: until another server confirms the item, total: from the last message until the \
-            item is active)";
+        let help = "Duration of each failover phase, as seen by this node (detection: from the server's \
+            failure to this node's vote, agreement: from there to the verdict, hook: the alive hook, announce: \
+            until another server confirms the item, total: from the failure until the item is active)";
         registry.register_with_unit("failover", help, Unit::Seconds, phases.clone());
 
         // Each series exists from the start, so that rates have a starting point.
@@ -123,11 +121,12 @@ impl FailoverMetrics {
                 self.open_cases.insert(server_id.to_owned(), None);
                 None
             }
-            Event::BallotCast { server, .. } => {
-                self.record_ballot(server_id, node.last_heard(*server), now);
+            Event::BallotCast { .. } => {
+                // Only the first ballot of a case ends the phase of detection.
+                self.open_cases.entry(server_id.to_owned()).or_default().get_or_insert(now);
                 None
             }
-            Event::MemberDown { server, .. } => self.record_verdict(server_id, node.last_heard(*server), now),
+            Event::MemberDown { server, .. } => self.record_verdict(server_id, node.failed_at(*server), now),
             Event::CaseClosed { .. } => self.close_case(server_id, CaseOutcome::Refuted),
             Event::MemberLeft { .. } => self.close_case(server_id, CaseOutcome::Left),
             // A server that comes up while its case is still open has restarted.
@@ -136,26 +135,16 @@ impl FailoverMetrics {
         }
     }
 
-    /// Only the first ballot of a case ends the phase of detection.
-    fn record_ballot(&mut self, server_id: &str, last_seen: Option<Time>, now: Time) {
-        let ballot_at = self.open_cases.entry(server_id.to_owned()).or_default();
-        if ballot_at.is_some() {
-            return;
-        }
-        *ballot_at = Some(now);
-
-        if let Some(last_seen) = last_seen {
-            self.observe("detection", now.since(last_seen));
-        }
-    }
-
-    fn record_verdict(&mut self, server_id: &str, last_seen: Option<Time>, now: Time) -> Option<ClosedCase> {
-        if let Some(last_seen) = last_seen {
-            self.failures.insert(server_id.to_owned(), ServerFailure { last_seen, verdict_at: now });
+    fn record_verdict(&mut self, server_id: &str, failed_at: Option<Time>, now: Time) -> Option<ClosedCase> {
+        if let Some(failed_at) = failed_at {
+            self.failures.insert(server_id.to_owned(), ServerFailure { failed_at, verdict_at: now });
         }
 
         let case = self.close_case(server_id, CaseOutcome::Verdict)?;
         if let Some(ballot_at) = case.ballot_at {
+            if let Some(failed_at) = failed_at {
+                self.observe("detection", ballot_at.since(failed_at));
+            }
             self.observe("agreement", now.since(ballot_at));
         }
         Some(case)
@@ -220,7 +209,7 @@ impl FailoverMetrics {
             return None;
         }
 
-        let outage = now.since(failure.last_seen);
+        let outage = now.since(failure.failed_at);
         self.observe("total", outage);
         Some(outage)
     }

@@ -53,7 +53,7 @@ pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
         }
     }
 
-    let mut table = vec![header_row(&["SYSTEM", "ITEM", "ISOLATED", "HOLDER", "STATE", "SINCE", "NOTES"])];
+    let mut table = vec![header_row(&["SYSTEM", "ITEM", "ISOLATED", "SERVER", "STATE", "SINCE", "NOTES"])];
     for (item, row, group) in rows {
         let count = match group {
             Some(group) => group_sizes.remove(&group),

@@ -169,14 +169,8 @@ impl Observer<'_> {
     /// Returns the split-brain hint for one item; none if at most one server is fit for it. The
     /// item's check passes only on a primary, so each fit server claims that role.
     fn split_brain_hint(&self, at: ItemRef) -> Option<OperatorHint> {
-        let LowerLayers { cx, members, .. } = self.base;
-        let primaries: Vec<_> = (0..cx.config.servers.len())
-            .filter(|server| {
-                cx.config.takes_part(*server, at.system)
-                    && members.view.is_up(*server)
-                    && self.items.fitness_on(self.base, *server, at) == Fitness::Fit
-            })
-            .collect();
+        let cx = &self.base.cx;
+        let primaries = self.items.servers_that_pass(self.base, at);
         if primaries.len() < 2 {
             return None;
         }

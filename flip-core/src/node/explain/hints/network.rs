@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
+use crate::base::limits::PLANNED_STOP_PERIOD;
 use crate::base::time::Time;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
@@ -72,6 +73,14 @@ impl Observer<'_> {
             return Some(OperatorHint::new(problem).act(act));
         }
 
+        if self.is_at_first_start() {
+            let absent = join_first_names(&cx.ids(&members.unreachable_voters(cx)));
+            let problem = format!("no quorum yet: waiting for {absent}");
+            let port = cx.local_addr().port();
+            let act = format!("start flip there; if it runs, open UDP and TCP port {port} in the firewalls");
+            return Some(OperatorHint::new(problem).act(act));
+        }
+
         let lost = cx.item_refs().filter(|at| !self.silent_holders(*at).is_empty());
         let lost: Vec<_> = lost.map(|at| cx.config.item_at(at).name.as_str()).collect();
         if !lost.is_empty() {
@@ -82,6 +91,15 @@ impl Observer<'_> {
             );
         }
         Some(hint)
+    }
+
+    /// Returns whether this server has never been part of a quorum, and the others may still be
+    /// being installed. A forced removal would then begin a second cluster.
+    fn is_at_first_start(&self) -> bool {
+        let LowerLayers { cx, members, .. } = self.base;
+        !members.ever_had_quorum
+            && self.cluster.catalog().is_some_and(|catalog| !catalog.is_complete())
+            && cx.now.since(cx.started) < PLANNED_STOP_PERIOD
     }
 
     /// Returns the servers that last reported holding an item and are now unreachable. They still

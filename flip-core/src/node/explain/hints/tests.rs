@@ -14,6 +14,17 @@ fn commands(status: &Status) -> Vec<String> {
 }
 
 #[test]
+fn the_first_server_of_a_new_cluster_is_not_told_to_force_anything() {
+    let mut cluster = TestCluster::daemons(1, "abc");
+    cluster.isolate_all();
+    cluster.run(SECOND * 60);
+
+    let shown = status(&cluster, 0);
+    assert!(shown.hints[0].starts_with("no quorum yet: waiting for b and c"), "{:?}", shown.hints);
+    assert_eq!(commands(&shown), Vec::<String>::new());
+}
+
+#[test]
 fn with_two_of_three_dead_it_is_clear_what_is_lost_and_what_to_do() {
     let mut cluster = TestCluster::daemons(1, "abc");
     cluster.run(SECOND * 5);

@@ -286,6 +286,7 @@ fn the_history_is_bounded() {
     for n in 0..2 * limits::MOVE_HISTORY_LEN.max(limits::LEASE_REFUSAL_HISTORY_LEN) {
         let (item, server, at) = (ItemId(n as u64), ServerHash(1), cluster.now);
         history.record_move(PastMove {
+            unexplained_from: None,
             item,
             server,
             kind: MoveKind::Came,

@@ -28,7 +28,7 @@ fn status(cluster: &TestCluster) -> Status {
 #[test]
 fn the_markers_are_part_of_the_wire_format() {
     let markers = FaultKind::WITH_MARKER.map(|kind| kind.marker(ItemId(0)).0 >> 48);
-    assert_eq!(markers, [0x9e37, 0x3c6e, 0xdaa6, 0x78dd, 0x1715, 0xb54c, 0x5384, 0xf1bb]);
+    assert_eq!(markers, [0x9e37, 0x3c6e, 0xdaa6, 0x78dd, 0x1715, 0xb54c, 0x5384, 0xf1bb, 0x8ff3, 0x2e2a]);
 }
 
 #[test]
@@ -112,4 +112,24 @@ fn errors_of_observe_are_a_fault_on_every_server_and_stop_nothing() {
         assert_eq!(status(&cluster).healthy(), !is_throttled);
         assert_eq!(cluster.holders(), [0]);
     }
+}
+
+#[test]
+fn an_item_that_was_missing_is_not_served_until_observe_finds_it() {
+    let mut cluster = TestCluster::fixed_config("abc", |config| {
+        config.systems[0].release = ReleaseMechanism::Hook;
+        config.systems[0].hooks.observe_interval = Some(MS(5000));
+    });
+    cluster.effects.provider = Some(Provider::default());
+    cluster.run(MS(20_000));
+
+    cluster.effects.provider.as_mut().unwrap().routed_to = None;
+    cluster.run_until(|cluster| fault_on(cluster, 0, ITEM) == Some(FaultKind::Missing));
+    let summary = status(&cluster).summary;
+    assert!(summary.starts_with("not served") && summary.contains("`observe` did not find"), "{summary}");
+
+    cluster.run(MS(2500));
+    assert_eq!(status(&cluster).level(), HealthLevel::Ok);
+    let last_cause = |at: usize| cluster.nodes[at].moves(cluster.now).pop().unwrap().trigger;
+    assert_eq!((last_cause(0).as_deref(), last_cause(2)), (Some("drift"), None));
 }

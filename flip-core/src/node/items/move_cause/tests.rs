@@ -82,3 +82,18 @@ fn the_end_of_a_link_fault_is_not_reported_as_a_health_check() {
     });
     assert_eq!(recovery, Some(Reason::Unusable));
 }
+
+#[test]
+fn an_outage_counts_from_the_death_and_not_from_the_verdict() {
+    let mut cluster = started(|_| {});
+    let death = cluster.now;
+    cluster.power_off(0);
+    cluster.run(MS(5000));
+
+    for at in 1..4 {
+        let mut moves = cluster.nodes[at].parts.base.cx.history.moves.iter();
+        let died = moves.find(|moved| moved.kind == MoveKind::Died).expect("it had the item").at;
+        assert_eq!(Some(died), cluster.nodes[at].failed_at(0));
+        assert!(died.since(death).max(death.since(died)) < MS(200), "on server {at}");
+    }
+}

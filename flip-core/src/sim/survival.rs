@@ -12,8 +12,9 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use serde_json::{Map, Value, json};
 
-use super::fleet::Fleet;
 use super::fleet::files::{address_of, name_of};
+use super::fleet::{CheckFailure, Fleet};
+use crate::base::id::CheckRef;
 use crate::catalog::Edit;
 use crate::config::ClusterFreeze;
 use crate::interface::NodeInput;
@@ -141,7 +142,7 @@ impl Week {
 
         for item in &self.items {
             let holders = self.fleet.holders(item);
-            if !holders.iter().any(|holder| self.fleet.machines[*holder].failing_checks.is_empty()) {
+            if !holders.iter().any(|holder| self.fleet.machines[*holder].services.failing_checks.is_empty()) {
                 let [claimant, victim] = [claimant, victim].map(name_of);
                 return Err(format!(
                     "{claimant} said ok, but {item} is not served after the death of {victim}"
@@ -187,16 +188,17 @@ impl Week {
             Step::Boot { at, has_service } => {
                 self.fleet.power_off(at);
                 let failing = if has_service { 0 } else { self.check_count };
-                self.fleet.machines[at].failing_checks = (0..failing).collect();
+                self.fleet.machines[at].services.failing_checks.clear();
+                (0..failing).for_each(|check| self.fail_check(at, check));
                 self.fleet.start(at);
                 ((failing > 0).then_some(Step::ServiceStarts(at)), GOSSIP_TIME)
             }
             Step::ServiceDies(at, check) => {
-                self.fleet.machines[at].failing_checks.insert(check);
+                self.fail_check(at, check);
                 (Some(Step::ServiceStarts(at)), FALL_TIME)
             }
             Step::ServiceStarts(at) => {
-                self.fleet.machines[at].failing_checks.clear();
+                self.fleet.machines[at].services.failing_checks.clear();
                 (None, Duration::ZERO)
             }
             Step::Drain(at) => {
@@ -220,6 +222,12 @@ impl Week {
 
         self.repairs.extend(repair.filter(|repair| !self.repairs.contains(repair)));
         self.run(delay);
+    }
+
+    /// Makes the check at this position fail on a machine, in both systems.
+    fn fail_check(&mut self, at: usize, check: usize) {
+        let failures = [0, 1].map(|system| (CheckRef { system, item: None, check }, CheckFailure::Refused));
+        self.fleet.machines[at].services.failing_checks.extend(failures);
     }
 
     fn type_command(&mut self, command: Command) {

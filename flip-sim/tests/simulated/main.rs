@@ -7,6 +7,7 @@ mod corpus;
 mod file_edits;
 mod orchestrator;
 mod snapshots;
+mod story;
 mod survival;
 mod user_cluster;
 mod world;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::disk::{Disk, WRITE_TIME};
 use super::force::Force;
 use super::program::Program;
+use super::services::Services;
 use super::startup::{Startup, read_file};
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, SetId, VoterSet};
@@ -62,8 +63,7 @@ pub struct Machine {
     /// When its timer is due, by the clock of the world.
     pub(super) wake_at: Option<Time>,
     pub held: BTreeSet<String>,
-    /// The positions of the health checks that fail here.
-    pub(in crate::sim) failing_checks: BTreeSet<usize>,
+    pub(in crate::sim) services: Services,
     /// The last error that its node has logged about the cluster.
     pub(in crate::sim) last_alert: Option<Alert>,
     pub(super) last_force: Option<Force>,
@@ -94,7 +94,7 @@ impl Machine {
             last_set: None,
             wake_at: None,
             held: BTreeSet::new(),
-            failing_checks: BTreeSet::new(),
+            services: Services::default(),
             last_alert: None,
             last_force: None,
         }

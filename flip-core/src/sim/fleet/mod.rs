@@ -4,7 +4,8 @@
 //!
 //! ```text
 //!  churn, orchestrator, ─ start, stop, cut, commands ─► Fleet ─ Observation ─► their judges
-//!  admin, survival, file_edits
+//!  admin, survival, story,
+//!  file_edits
 //! ```
 //!
 //! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot
@@ -21,6 +22,7 @@ mod machine;
 mod network;
 mod node;
 mod program;
+mod services;
 mod startup;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -40,14 +42,17 @@ pub(super) use self::{
     disk::WRITE_TIME,
     node::describe,
     program::{Program, Role},
+    services::CheckFailure,
+    startup::read_file,
 };
 use super::clock::SimClock;
 use super::queue::WorldQueue;
 use crate::base::event::{Event, Reason};
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
 use crate::interface::{Alert, CommandFailure, NodeInput, StopReason};
-use crate::io::{CheckFault, HookAction};
+use crate::io::{CheckFault, HookAction, Neighbour};
 use crate::lifecycle::{ExchangeError, LifecycleInput};
 
 /// The clock of the world at the beginning, which is also its wall clock.
@@ -150,6 +155,14 @@ enum RunEvent {
     Checked {
         id: u64,
         result: Result<(), CheckFault>,
+    },
+    Monitored {
+        item: ItemId,
+        present: Option<bool>,
+    },
+    Probed {
+        item: ItemRef,
+        answered: Option<Neighbour>,
     },
     CatalogWritten {
         id: u64,
@@ -261,6 +274,8 @@ impl Fleet {
             RunEvent::Reply { connection, result } => self.on_reply(connection, result),
             RunEvent::HookDone { id, released, result } => self.on_hook_done(at, id, released, result),
             RunEvent::Checked { id, result } => self.feed(at, NodeInput::Checked { id, result }),
+            RunEvent::Monitored { item, present } => self.feed(at, NodeInput::Monitored { item, present }),
+            RunEvent::Probed { item, answered } => self.feed(at, NodeInput::Probed { item, answered }),
             RunEvent::CatalogWritten { id, bytes, whole } => self.on_catalog_written(at, id, bytes, whole),
             RunEvent::VoterStateWritten(bytes) => self.on_voter_state_written(at, bytes),
             RunEvent::LoadedFileWritten(bytes) => self.machines[at].disk.loaded_file = bytes,

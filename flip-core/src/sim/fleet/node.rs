@@ -8,15 +8,19 @@ use rand::RngExt;
 use super::force::Force;
 use super::network::ConnectionPurpose;
 use super::program::{DECLARATION_REQUEST, Role};
+use super::services::CheckFailure;
 use super::{Exit, Fleet, Observation, ObservedHook, RunEvent};
 use crate::base::event::Event;
+use crate::base::id::ItemRef;
 use crate::base::voter_set::Voter;
 use crate::interface::{Effect, NodeInput, NodeOutput};
-use crate::io::{CheckFault, HookAction, HookCall};
+use crate::io::{CheckCall, CheckFault, HookAction, HookCall, Neighbour};
 use crate::node::Node;
 
 /// How long each hook takes.
 const HOOK_TIME: Duration = Duration::from_millis(1);
+/// How long an ARP probe takes.
+const ARP_PROBE_TIME: Duration = Duration::from_millis(100);
 /// How long a health check takes.
 const CHECK_TIME: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(300);
 
@@ -88,22 +92,49 @@ impl Fleet {
             }
             // Hooks end within a millisecond.
             Effect::Cancel { .. } => {}
-            Effect::Check(call) => {
-                let fails = self.machines[at].failing_checks.contains(&call.check.check);
-                let result =
-                    if fails { Err(CheckFault::Failed("connection refused".into())) } else { Ok(()) };
-                let duration = self.rng.random_range(CHECK_TIME);
-                self.schedule_in_run(at, duration, RunEvent::Checked { id: call.id, result });
+            Effect::Check(call) => self.run_check(at, &call),
+            Effect::Monitor { id, item } => {
+                let machine = &self.machines[at];
+                let Some(config) = &machine.config else { return };
+                let present = machine.services.observe(&config.item_at(item).name);
+                self.schedule_in_run(at, HOOK_TIME, RunEvent::Monitored { item: id, present });
             }
-            // The items are no addresses, and have no scripts.
+            Effect::Probe { item } => self.probe_for_holder(at, item),
+            // There are no clients, and no programs that exchange messages.
             Effect::Post(_)
-            | Effect::Monitor { .. }
             | Effect::StopAnnouncing { .. }
-            | Effect::Probe { .. }
             | Effect::PingWitness { .. }
             | Effect::Message { .. }
             | Effect::Query { .. } => {}
         }
+    }
+
+    fn run_check(&mut self, at: usize, call: &CheckCall) {
+        let mut duration = self.rng.random_range(CHECK_TIME);
+        let result = match self.machines[at].services.failing_checks.get(&call.check) {
+            None => Ok(()),
+            Some(CheckFailure::Refused) => Err(CheckFault::Failed("connection refused".into())),
+            Some(CheckFailure::OtherRole) => Err(CheckFault::OtherRole("status 503".into())),
+            Some(CheckFailure::TimesOut) => {
+                duration = call.timeout;
+                Err(CheckFault::Failed("timed out".into()))
+            }
+        };
+        self.schedule_in_run(at, duration, RunEvent::Checked { id: call.id, result });
+    }
+
+    /// Asks by ARP which other machine has an address.
+    fn probe_for_holder(&mut self, at: usize, item: ItemRef) {
+        let Some(config) = &self.machines[at].config else { return };
+        let is_on_lan = |machine: usize| !self.machines[machine].services.is_off_lan;
+        let mut holders = self.holders(&config.item_at(item).name).into_iter();
+        let holder = holders.find(|holder| *holder != at && is_on_lan(*holder) && is_on_lan(at));
+
+        let answered = holder.map(|holder| {
+            let server = config.servers.iter().position(|server| server.id == self.machines[holder].name);
+            Neighbour { server, mac: [2, 0, 0, 0, 0, holder.to_le_bytes()[0]] }
+        });
+        self.schedule_in_run(at, ARP_PROBE_TIME, RunEvent::Probed { item, answered });
     }
 
     fn on_event(&mut self, at: usize, event: Event) {
@@ -161,6 +192,7 @@ impl Fleet {
 
         if call.action == HookAction::Alive {
             self.machines[at].held.insert(item.clone());
+            self.machines[at].services.crashed.remove(&item);
         }
         let released = (call.action == HookAction::Down).then_some(item);
         self.schedule_in_run(at, HOOK_TIME, RunEvent::HookDone { id: call.id, released, result: Ok(()) });

@@ -24,6 +24,11 @@ const NEVER: Duration = Duration::from_secs(15);
 /// The announcements of a start are over after this.
 const CALM: Duration = Duration::from_secs(6);
 
+/// How long after its onset loss could be taken for a dead link.
+const ONSET_SPAN: Duration = Duration::from_secs(12);
+/// The most labs that run at the same time.
+const MAX_LABS: usize = 25;
+
 /// The group of the client while the network is split: that of host 0, or that of the others.
 const MINORITY: usize = 0;
 const MAJORITY: usize = 1;
@@ -45,12 +50,11 @@ pub fn measure(what: What, kind: &Kind, options: &Options, flip: &Path) -> anyho
         What::Sigterm => one_by_one(kind, options, flip, sigterm),
         What::Sigkill => one_by_one(kind, options, flip, sigkill),
         What::Deaf => one_by_one(kind, options, flip, deaf),
-        What::Loss20 => at_once(kind, options, flip, |subject, _| loss(subject, 20, options.span)),
-        What::Loss40 => at_once(kind, options, flip, |subject, _| loss(subject, 40, options.span)),
-        What::Heal => at_once(kind, options, flip, |subject, _| heal(subject, MAJORITY, options.span)),
-        What::HealMinority => {
-            at_once(kind, options, flip, |subject, _| heal(subject, MINORITY, options.span))
-        }
+        What::LossOnset => loss_onsets(kind, options, flip),
+        What::Loss20 => at_once(kind, options, flip, |subject| loss(subject, 20, options.span)),
+        What::Loss40 => at_once(kind, options, flip, |subject| loss(subject, 40, options.span)),
+        What::Heal => at_once(kind, options, flip, |subject| heal(subject, MAJORITY, options.span)),
+        What::HealMinority => at_once(kind, options, flip, |subject| heal(subject, MINORITY, options.span)),
         What::Busy => one_by_one(kind, options, flip, |subject| busy(subject, options.span)),
         What::Idle => idle(kind, flip),
     }
@@ -109,20 +113,25 @@ fn at_once(
     kind: &Kind,
     options: &Options,
     flip: &Path,
-    each: impl Fn(&mut Subject, usize) -> anyhow::Result<Run> + Sync,
+    each: impl Fn(&mut Subject) -> anyhow::Result<Run> + Sync,
 ) -> anyhow::Result<Figures> {
-    let run = |run| {
-        let mut subject = Subject::start(kind, flip)?;
-        each(&mut subject, run)
-    };
-    let runs = thread::scope(|scope| {
-        let threads: Vec<_> = (0..options.runs).map(|n| scope.spawn(move || run(n))).collect();
-        threads
-            .into_iter()
-            .map(|thread| thread.join().map_err(|_| anyhow!("a run panicked"))?)
-            .collect::<anyhow::Result<Vec<_>>>()
-    })?;
-    Ok(collect(runs))
+    let run = || each(&mut Subject::start(kind, flip)?);
+    Ok(collect(side_by_side(options.runs, run)?))
+}
+
+/// Calls `run` so many times, in threads.
+fn side_by_side<T: Send>(runs: usize, run: impl Fn() -> anyhow::Result<T> + Sync) -> anyhow::Result<Vec<T>> {
+    let threads = runs.min(MAX_LABS);
+    let share_of = |first| (first..runs).step_by(threads).map(|_| run()).collect::<anyhow::Result<Vec<_>>>();
+
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..threads).map(|first| scope.spawn(move || share_of(first))).collect();
+        let mut results = Vec::new();
+        for thread in threads {
+            results.extend(thread.join().map_err(|_| anyhow!("a run panicked"))??);
+        }
+        Ok(results)
+    })
 }
 
 fn host_cut(subject: &mut Subject) -> anyhow::Result<Run> {
@@ -182,6 +191,24 @@ fn loss(subject: &mut Subject, percent: u8, span: Duration) -> anyhow::Result<Ru
     let to = Instant::now();
     subject.lab().heal()?;
     watch.stop(from, to)
+}
+
+/// Counts the moves after loss has begun. There is no client, so that many labs fit on a machine.
+fn loss_onsets(kind: &Kind, options: &Options, flip: &Path) -> anyhow::Result<Figures> {
+    let moves = side_by_side(options.runs, || {
+        let subject = Subject::start(kind, flip)?;
+        thread::sleep(CALM);
+
+        let holders = Holders::start(subject.lab())?;
+        let from = Instant::now();
+        subject.lab().loss(40)?;
+        thread::sleep(ONSET_SPAN);
+        let held = holders.stop()?;
+        Ok((0..VIPS).map(|k| held.taken_in(vip(k), from, Instant::now())).sum::<usize>() as f64)
+    })?;
+
+    let remark = format!("{} runs with a move", moves.iter().filter(|count| **count > 0.0).count());
+    Ok(Figures { moves: Some(moves), remark, ..Figures::default() })
 }
 
 /// Puts host 0 alone on one side of a partition, and measures after it has healed. `client` is the

@@ -28,6 +28,8 @@ pub enum What {
     Loss20,
     /// Two fifths of all datagrams are lost.
     Loss40,
+    /// The same loss begins on a link that has lost nothing so far. Each run has new daemons.
+    LossOnset,
     /// A partition has healed in which the client was with the two hosts that had a quorum.
     Heal,
     /// A partition has healed in which the client was with the host that was alone, so that it
@@ -41,13 +43,14 @@ pub enum What {
 
 impl What {
     /// All measurements, with their names on the command line.
-    pub const ALL: [(&'static str, Self); 10] = [
+    pub const ALL: [(&'static str, Self); 11] = [
         ("host-cut", Self::HostCut),
         ("sigterm", Self::Sigterm),
         ("sigkill", Self::Sigkill),
         ("deaf", Self::Deaf),
         ("loss20", Self::Loss20),
         ("loss40", Self::Loss40),
+        ("loss-onset", Self::LossOnset),
         ("heal", Self::Heal),
         ("heal-minority", Self::HealMinority),
         ("busy", Self::Busy),

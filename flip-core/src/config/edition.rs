@@ -179,26 +179,33 @@ pub(super) fn apply(
     }
 }
 
-/// Lets items stay where they are if their checks fail everywhere.
+/// Lets items stay where they are if their checks or their links fail everywhere.
 fn apply_when_all_fail(system: &mut ParsedSystem, edition: &mut Edition) {
     if system.given_keys.has("when_all_fail") {
         return;
     }
 
+    // The setting is in the config's hash if any item of the system has a check. So beside such
+    // items, an address without checks keeps the default that older releases give it.
+    let has_only_links = ip::is_ip(system)
+        && system.checks.is_empty()
+        && system.items.iter().all(|item| item.checks.is_empty());
+
     for item in &mut system.items {
-        if !item.given_keys.has("when_all_fail") && may_stay_unhealthy(item, &system.checks) {
-            let change = "an item stays where it is if its checks fail on all servers (`when_all_fail`)";
+        let can_fail = has_only_links || !system.checks.is_empty() || !item.checks.is_empty();
+        if can_fail && !item.given_keys.has("when_all_fail") && may_stay_unhealthy(item, &system.checks) {
+            let change =
+                "an item stays where it is if its checks or links fail on all servers (`when_all_fail`)";
             edition.set_default(&mut item.policy.when_all_fail, WhenAllFail::Keep, change);
         }
     }
 }
 
-/// Returns whether an item has checks, and may stay on a server that fails them. Having no holder
-/// is safer for an item that needs a lease (`"isolated": "drop"`), or that has a role check.
+/// Returns whether an item may stay on a server on which it fails. Having no holder is safer for an
+/// item that needs a lease (`"isolated": "drop"`), or that has a role check.
 fn may_stay_unhealthy(item: &ParsedItem, system_checks: &[Check]) -> bool {
-    let has_checks = !system_checks.is_empty() || !item.checks.is_empty();
     let follows_role = system_checks.iter().chain(&item.checks).any(Check::tests_a_role);
-    has_checks && !follows_role && item.policy.isolated != IsolationPolicy::Drop
+    !follows_role && item.policy.isolated != IsolationPolicy::Drop
 }
 
 /// Turns failback off for the items of `flip run`, so that a running job is not stopped only to
@@ -297,6 +304,21 @@ mod tests {
     fn kept(config: &Config) -> Vec<&str> {
         let items = config.systems.iter().flat_map(|system| &system.items);
         items.filter(|item| item.policy.when_all_fail == WhenAllFail::Keep).map(|item| &*item.name).collect()
+    }
+
+    #[test]
+    fn addresses_without_checks_stay_on_a_dead_link_unless_that_changes_the_hash() {
+        let with_second = |item: &str| {
+            let text = format!(
+                r#"{{"edition": 2027, "id": "a", "servers": {{"a": {{"ip": "10.0.0.1", "systems": ["ip"]}}}},
+                "cluster": {{"system": {{"ip": {{"config": {{"interface": "eth0"}}, "data": ["10.0.0.10", {item}]}}}}}}}}"#
+            );
+            load(&ConfigSource { file: "", text: &text }, &ConfigOverrides::default()).expect("valid").config
+        };
+
+        assert_eq!(kept(&with_second(r#"{"ip": "10.0.0.11", "isolated": "drop"}"#)), ["10.0.0.10"]);
+        let checked = r#"{"ip": "10.0.0.11", "checks": [{"type": "tcp", "port": 1}]}"#;
+        assert_eq!(kept(&with_second(checked)), ["10.0.0.11"]);
     }
 
     #[test]

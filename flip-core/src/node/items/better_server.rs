@@ -1,6 +1,6 @@
-//! With `"when_all_fail": "keep"`, or without checks, an item leaves a holder whose check or link
-//! fails only for a server that has since shown that it is better. A fault that all servers share,
-//! such as the restart of a switch or a gateway, then moves nothing.
+//! With `"when_all_fail": "keep"`, an item leaves a holder whose check or link fails only for a
+//! server that has since shown that it is better. A fault that all servers share, such as the
+//! restart of a switch or a gateway, then moves nothing.
 //!
 //! Servers notice such a fault, and its end, at different moments. In between, placement assigns
 //! the item to a *successor* that only seems fit. So each side does its part:
@@ -115,8 +115,7 @@ fn needs_better_server(base: &LowerLayers, at: ItemRef, holder: usize) -> bool {
     let is_exclusive =
         base.needs_lease(at) || !item.first.is_empty() || cx.config.item_checks(at).any(Check::tests_a_role);
 
-    // `when_all_fail` is about checks. Without any, an item always stays if no server is better.
-    (item.policy.when_all_fail == WhenAllFail::Keep || !cx.has_health_check(at))
+    item.policy.when_all_fail == WhenAllFail::Keep
         && cx.config.systems[at.system].kind == SystemKind::Shard
         && !is_exclusive
         && !gossip.must_release_all(cx, members, holder)

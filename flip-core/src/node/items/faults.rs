@@ -148,7 +148,8 @@ fn markers(system: &System, mut by_kind: BTreeMap<FaultKind, Vec<ItemId>>) -> Ve
         markers.clear();
     }
 
-    // Without its marker, an active item would look well. Some of them are enough to raise the alarm.
+    // Without its marker, an active item would look well. Some of them are enough to raise the
+    // alarm.
     of_active.truncate(MAX_ITEM_MARKERS);
     markers.extend(of_active);
     markers

@@ -8,8 +8,8 @@
 //!
 //! A service may crash right after its start, so `observe` also runs 2 s and 10 s after each
 //! `alive` hook. An item that was missing counts as not served until `observe` finds it again. An
-//! error of `observe` stops nothing, but `fall` errors in a row are a fault that the status reports.
-//! `flip freeze --checks` pauses the calls, and with them the repairs.
+//! error of `observe` stops nothing, but `fall` errors in a row are a fault that the status
+//! reports. `flip freeze --checks` pauses the calls, and with them the repairs.
 //!
 //! An item is *contested* while another server may have asked the cloud provider to route it there.
 //! That request may still take effect after the other server has gone. So when a contest ends, the

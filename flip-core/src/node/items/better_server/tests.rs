@@ -24,8 +24,6 @@ fn started(change: impl Fn(&mut Config)) -> TestCluster {
 }
 
 fn without_check(config: &mut Config) {
-    // No edition changes the default of an item without checks.
-    config.systems[0].items[0].policy.when_all_fail = WhenAllFail::Release;
     config.systems[0].items[0].checks.clear();
 }
 

@@ -164,9 +164,7 @@ fn without_any_link_the_holder_keeps_it_until_the_first_link_returns() {
     lose(&mut cluster, 0);
     cluster.run(MS(100));
     restore(&mut cluster, 2);
-    cluster.run(MS(900));
-    assert_eq!(cluster.holders(), [0], "the holder's port may be about to start too");
-    cluster.run(MS(300));
+    cluster.run(MS(100));
     assert_eq!(cluster.holders(), [2], "though it has not been well for long");
     // It stays there until another server has had no problem for long enough.
     restore(&mut cluster, 0);

@@ -133,7 +133,8 @@ impl OutageRecorder {
             }
             ("config_changed", _) => self.config_changed.notify_one(),
             ("isolated", _) => {
-                // The server has been cut off since before its last pings, which have timed out now.
+                // The server has been cut off since before its last pings, which have timed out
+                // now.
                 let timeout_ms = self.node.config().timing.ping_timeout.as_millis() as u64;
                 self.open_span(SpanKind::Blind, "", at.saturating_sub(timeout_ms));
             }

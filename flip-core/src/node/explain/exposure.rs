@@ -317,7 +317,9 @@ impl Observer<'_> {
         self.items.items_with_shared_role(now).map(|at| {
             let name = cx.config.item_at(at).name.clone();
             let servers = join_first_names(&cx.ids(&self.items.servers_that_pass(self.base, at)));
-            let text = format!("{servers} each pass the role check of {name}, which only one server should; demote all but one");
+            let text = format!(
+"{servers} each pass the role check of {name}, which only one server should; demote all but one"
+);
             ExposureStatus { by: ExposureCause::Trouble, text, items: vec![name] }
         })
     }

@@ -134,7 +134,8 @@ impl Membership {
         let contacts = case.recent_contacts(cx.config.timing.window(), cx.now);
         let window_start = case.window.start;
         // With `quorum: 1`, no other voter can show that the fault is not here, but a dead link
-        // shows that it may be. Otherwise a pair would swap its items after a restart of the switch.
+        // shows that it may be. Otherwise a pair would swap its items after a restart of the
+        // switch.
         let has_contact =
             quorum::has_contact(contacts, cx.config.quorum) && (self.is_link_up || cx.config.quorum > 1);
         let first_abstention = !case.abstained;

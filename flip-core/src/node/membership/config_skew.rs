@@ -17,7 +17,6 @@
 //! configs. This node accepts both hashes, and answers such a server in its format.
 
 use std::collections::BTreeSet;
-
 use std::time::Duration;
 
 use crate::base::event::Event;

@@ -166,11 +166,12 @@ impl Membership {
         let timing = &cx.config.timing;
 
         // The first unanswered ping was sent a `ping_timeout` ago, and on average a third of an
-        // interval after the failure. All servers learn of a verdict together, so they agree on this.
+        // interval after the failure. All servers learn of a verdict together, so they agree on
+        // this.
         let estimate = (cx.now - timing.ping_timeout - timing.probe_interval / 3).max(heard);
 
-        // A verdict can be late, as while there is no quorum. But a server that was alive would have
-        // answered the next probe.
+        // A verdict can be late, as while there is no quorum. But a server that was alive would
+        // have answered the next probe.
         Some(if self.is_full_mesh(cx) { estimate.min(heard + timing.probe_interval) } else { estimate })
     }
 

@@ -84,6 +84,13 @@ impl Story {
             HookAction::Announce => return,
         };
 
+        // A fault that begins during a handover is as true a cause for those who only watch.
+        if let Some(moved) = &mut self.history[item].unchecked_move
+            && hook.action == HookAction::Down
+        {
+            moved.true_causes.extend(&true_causes);
+        }
+
         self.outcome.moves += 1;
         if !true_causes.contains(&hook.reason) {
             let ObservedHook { action, item, reason, .. } = hook;
@@ -188,12 +195,14 @@ impl Story {
         let is_true = |cause: &Reason| faults.iter().any(|fault| fault.explains(*cause, kind, &self.plan));
         let mut causes: Vec<_> = CAUSES.into_iter().filter(is_true).collect();
 
-        // A server that was declared down lately waits out a hold-down after each start. An item that
-        // it has got meanwhile, for want of a better server, is taken from it again.
-        let is_absence = |fault| fault != Fault::Stopped && self.disconnects(fault);
-        let was_down = self.truth.faults_since(server, held_until - FLAP_WINDOW).any(is_absence);
+        // A server that was declared down lately waits out a hold-down after each return or start.
+        // An item that it has got meanwhile is taken from it again.
+        let was_down_since = |since| {
+            self.truth.faults_since(server, since).any(|it| it != Fault::Stopped && self.disconnects(it))
+        };
         let is_new = self.fleet.now.since(self.fleet.machines[server].node_since) < HOLD_DOWN;
-        if was_down && is_new && self.truth.present_on(server).all(|period| period.fault != Fault::Stopped) {
+        let is_planned = self.truth.has(server, Fault::Stopped) || self.truth.has(server, Fault::Drained);
+        if !is_planned && was_down_since(held_until - if is_new { FLAP_WINDOW } else { HOLD_DOWN }) {
             causes.push(Reason::Failover);
         }
 

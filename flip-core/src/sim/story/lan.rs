@@ -1,4 +1,5 @@
-//! Runs the [`LanWatch`] of each daemon. This is the counterpart of `ip/arp/lan.rs` in flip-systems.
+//! Runs the [`LanWatch`] of each daemon. This is the counterpart of `ip/arp/lan.rs` in
+//! flip-systems.
 
 use std::net::IpAddr;
 

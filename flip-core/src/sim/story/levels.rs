@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Story;
 use super::plan::ItemKind;
 use super::truth::{Fault, FaultPeriod};
+use crate::placement::plan::WhatIf;
 use crate::report::status::{HealthLevel, Status};
 use crate::report::summary::{Headline, HealthSummary};
 use crate::sim::fleet::files::name_of;
@@ -35,6 +36,27 @@ impl Story {
         }
     }
 
+    /// Judges that `flip drain` lets each server go while `flip status --wait` says that any may.
+    pub(super) fn judge_drain_advice(&mut self) {
+        // The primary of a database needs a switchover first, however well the cluster is.
+        if self.plan.has(ItemKind::Database) {
+            return;
+        }
+
+        for at in self.fleet.running() {
+            if !self.status(at).is_some_and(|status| status.can_spare_a_server()) {
+                continue;
+            }
+
+            let machine = &self.fleet.machines[at];
+            let Some(node) = &machine.node else { continue };
+            let plan = node.plan(&[WhatIf::Stop(name_of(at))], machine.clock.local(self.fleet.now));
+            if let Some(refusal) = plan.expect("the server is in the config").against.pop() {
+                self.fail(format!("drain: {} can spare a server, but says: {refusal}", name_of(at)));
+            }
+        }
+    }
+
     pub(super) fn status(&self, at: usize) -> Option<Status> {
         let machine = &self.fleet.machines[at];
         Some(machine.node.as_ref()?.status(machine.clock.local(self.fleet.now)))
@@ -45,6 +67,14 @@ impl Story {
         let now = self.fleet.now;
         let HealthSummary { level, headline, .. } = HealthSummary::of(status);
         let mut items = self.plan.items.iter().enumerate();
+
+        // A daemon that was cut off a moment ago hears no news, and does not know that yet.
+        let is_fresh_cut = |period: &FaultPeriod| {
+            self.disconnects(period.fault) && now.since(period.since) < Fault::PoweredOff.detection_time()
+        };
+        if self.truth.present_on(at).any(is_fresh_cut) {
+            return Ok(());
+        }
 
         if level == HealthLevel::Ok {
             let exposed = items.find(|(item, _)| !self.may_seem_protected(*item));

@@ -1,16 +1,9 @@
 //! Compares what flip says with what really happens, in an ordinary week of two to five daemons.
 //!
 //! A seed draws a [`Plan`], and then faults and repairs. The [`Truth`] records them, so it knows
-//! what works, and why an item had to move. These are the promises:
-//!
-//! | promise | meaning | judged in |
-//! | --- | --- | --- |
-//! | cause | Each hook and each daemon names a true cause of a move. | `causes.rs` |
-//! | outage | Each daemon knows when a server has died. | `causes.rs` |
-//! | shared fault | A fault of all servers, or packet loss, moves no item with `keep`. | `causes.rs` |
-//! | level | No level is better than the truth, and `critical` is never a false alarm. | `levels.rs` |
-//! | served | An item gets to a server on which it works, if there is one. | here |
-//! | recovery | After all repairs, each daemon says `ok`. | here |
+//! what works, and why an item had to move. `causes.rs` judges the moves, `levels.rs` the status,
+//! and this file that items get served and the cluster recovers. `flip-sim/README.md` lists the
+//! promises.
 
 mod causes;
 mod lan;
@@ -212,6 +205,7 @@ impl Story {
     /// Waits until the cluster has reacted, and each item is served that can be.
     fn settle(&mut self) {
         self.run(SETTLE_TIME);
+        self.judge_drain_advice();
 
         let deadline = self.fleet.now + FAILOVER_TIMEOUT;
         let is_neglected = |story: &Self, item| !story.is_served(item) && story.could_be_served(item);

@@ -138,9 +138,14 @@ impl Plan {
                 checks.push(json!({"type": "http", "url": url, "interval": 1000, "passes_on": "one"}));
             }
             ItemKind::Service => {
-                return json!({"alive": "memory_up", "down": "memory_down", "observe_interval": 5000, "data": []});
+                return json!({
+                    "alive": "memory_up", "down": "memory_down", "observe_interval": 5000, "data": [],
+                });
             }
         }
-        json!({"alive": "ip_up", "down": "ip_down", "config": {"interface": "eth0"}, "checks": checks, "data": []})
+        json!({
+            "alive": "ip_up", "down": "ip_down", "config": {"interface": "eth0"},
+            "checks": checks, "data": [],
+        })
     }
 }

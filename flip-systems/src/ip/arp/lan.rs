@@ -185,7 +185,8 @@ impl LanWatches {
         }
 
         for (lan, watch) in &mut self.watches {
-            // Linux also answers for an address on its other links, so the MAC address has to match.
+            // Linux also answers for an address on its other links, so the MAC address has to
+            // match.
             let own = self.own_addresses.get(lan);
             if own.is_some_and(|(ip, mac)| *ip == host && macs.contains(mac)) {
                 watch.reached_on_link();

@@ -23,7 +23,7 @@ impl Status {
 
     /// Returns whether any one server may be taken away. That is so at the level `Ok`, and also if
     /// the only items without a standby are those that the config binds to one server. In both
-    /// cases, the quorum must not depend on a drained server.
+    /// cases, neither the quorum nor a failover may depend on a drained server.
     #[doc(hidden)]
     #[must_use]
     pub fn can_spare_a_server(&self) -> bool {
@@ -34,11 +34,29 @@ impl Status {
         let mut exposed = self.exposed.iter().flatten();
         let is_only_config_exposed = exposed.all(|exposed| exposed.by == ExposureCause::Config);
 
+        if self.may_depend_on_drained_server() {
+            return false;
+        }
+
         match self.level() {
             HealthLevel::Ok => has_spare_voter || !has_drained_voter,
             HealthLevel::Warning => self.healthy() && has_spare_voter && is_only_config_exposed,
             HealthLevel::Critical => false,
         }
+    }
+
+    /// Returns whether a drained server, as the last resort, may be the only standby of an item.
+    fn may_depend_on_drained_server(&self) -> bool {
+        let workers = self.members.iter().filter(|member| !member.arbiter && member.state.is_up());
+        if !workers.clone().any(|member| member.drained) {
+            return false;
+        }
+
+        self.items.iter().filter(|item| item.needs_holder()).any(|item| {
+            let failing = item.holders.iter().filter(|holder| holder.state == ItemState::Failing);
+            let is_fit = |id: &String| failing.clone().all(|holder| holder.server != *id);
+            workers.clone().filter(|member| !member.drained && is_fit(&member.id)).count() < 2
+        })
     }
 }
 

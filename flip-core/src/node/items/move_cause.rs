@@ -47,6 +47,20 @@ impl Items {
         }
     }
 
+    /// Records that a server holds all that its facts list. An item may have left it and come back
+    /// while this node was cut off, which shows as no change.
+    pub(super) fn note_unchanged_holder(&mut self, base: &LowerLayers, server: usize) {
+        let Some(facts) = base.gossip.current_facts(&base.members, server) else { return };
+        let active = facts.held.iter().filter(|(_, (state, _))| *state == ItemState::Active);
+
+        for at in active.filter_map(|(id, _)| base.cx.find_item(*id)) {
+            let last = self.table.slot(at).last_holder.and_then(|holder| base.cx.server_with(holder));
+            if last.is_none_or(|last| self.state_on(base, last, at) != ItemState::Active) {
+                self.note_holder(base, at, server);
+            }
+        }
+    }
+
     /// Decides why an item leaves its last holder, if placement assigns it elsewhere.
     pub(super) fn decide_move_cause(&mut self, base: &LowerLayers, at: ItemRef) {
         let slot = self.table.slot(at);

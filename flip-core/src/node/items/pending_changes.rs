@@ -37,6 +37,7 @@ impl Items {
         // These servers have sent their whole list of items, which may have one that is here too.
         for server in pending.replaced_facts {
             self.note_duplicates_on(base, server);
+            self.note_unchanged_holder(base, server);
         }
 
         for item in pending.confirmed {

@@ -206,10 +206,10 @@ impl Story {
             causes.push(Reason::Failover);
         }
 
-        // Each server of a pair has declared the other one down, and then waits out a hold-down.
+        // Each server of a pair has gone on alone, and then waits out a hold-down.
         let was_cut_off = |at| self.truth.faults_since(at, held_until - HOLD_DOWN).any(Fault::is_of_link);
         if self.plan.is_pair() && self.plan.has_one_network && (0..self.plan.servers).any(was_cut_off) {
-            causes.extend([Reason::Failover, Reason::Failback]);
+            causes.extend([Reason::Failover, Reason::Failback, Reason::Home]);
         }
         causes
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Story;
 use super::plan::ItemKind;
 use super::truth::{Fault, FaultPeriod};
+use crate::node::items::faults::FaultKind;
 use crate::placement::plan::WhatIf;
 use crate::report::status::{HealthLevel, Status};
 use crate::report::summary::{Headline, HealthSummary};
@@ -50,6 +51,15 @@ impl Story {
 
             let machine = &self.fleet.machines[at];
             let Some(node) = &machine.node else { continue };
+
+            // A server whose checks pass again is a standby, but a drain waits for its hold-down.
+            let parts = &node.parts;
+            let is_old =
+                |server, item| parts.items.fault_on(&parts.base, server, item) == Some(FaultKind::Old);
+            if self.config.item_refs().any(|item| (0..self.plan.workers).any(|server| is_old(server, item))) {
+                continue;
+            }
+
             let plan = node.plan(&[WhatIf::Stop(name_of(at))], machine.clock.local(self.fleet.now));
             if let Some(refusal) = plan.expect("the server is in the config").against.pop() {
                 self.fail(format!("drain: {} can spare a server, but says: {refusal}", name_of(at)));

@@ -138,6 +138,12 @@ impl Story {
             let (last, released_at) = self.history[item].last_release().unwrap_or((at, now));
             causes.extend(self.causes_of_move(last, at, item, released_at));
 
+            // A successor may have died before the former holder let go.
+            let releases = self.history[item].releases.iter();
+            for (other, _) in releases.filter(|(_, at)| released_at.since(**at) < GOSSIP_TIME) {
+                causes.extend(self.causes_on(*other, item, released_at));
+            }
+
             let faults = hook.other_holders.iter().flat_map(|holder| self.truth.present_on(*holder));
             held_until = faults.map(|period| period.since).min().unwrap_or(released_at);
         }

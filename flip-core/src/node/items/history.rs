@@ -96,7 +96,7 @@ impl Items {
         let cause = self.reason_to_leave(base, at, from);
         let moved = &mut base.cx.history.moves[position];
         moved.trigger = Some(cause);
-        // What happens to that server after it has let go of the item is another story.
+        // A fault that begins after that server has let go of the item is no cause of the move.
         if cause != Reason::Failback || matches!(state, None | Some(ItemState::Failing)) {
             moved.unexplained_from = None;
         }

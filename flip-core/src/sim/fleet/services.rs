@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::CheckRef;
 
-/// What is wrong with the services on a machine. By default, nothing is.
+/// The faults of the services on a machine. By default, there are none.
 #[derive(Debug, Default)]
 pub(in crate::sim) struct Services {
     pub(in crate::sim) failing_checks: BTreeMap<CheckRef, CheckFailure>,

@@ -1,4 +1,4 @@
-//! What really works: the faults of each server, and when each one began and ended.
+//! The faults that each server really has, and when each one began and ended.
 
 use std::time::Duration;
 

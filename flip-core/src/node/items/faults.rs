@@ -49,7 +49,7 @@ pub(crate) enum FaultKind {
     Pending = 7,
     /// The item is active, but `observe` keeps failing, so nobody knows whether it works.
     Observe = 8,
-    /// The item is active, but `observe` has not found it since it was started again.
+    /// `observe` has not found the item since it was started again. It is active, or being given up.
     Missing = 9,
     /// The link has only just come back.
     Returning = 10,

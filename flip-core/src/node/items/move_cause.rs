@@ -1,9 +1,9 @@
 //! The cause of a move, which events, hooks, `notify` programs and metrics report.
 //!
 //! An item moves because of something that is true of the server which it leaves: that server has
-//! died, stops, is drained, and so on. The cause is decided when placement first assigns the item
-//! elsewhere, and is stored until another server has the item. So a server that has restarted
-//! meanwhile does not change the story.
+//! died, stops, is drained, and so on. The cause is decided when placement assigns the item
+//! elsewhere. It is final once the holder has let go, and is stored until another server has the
+//! item. So a server that has restarted meanwhile does not change the story.
 //!
 //! An item that leaves no server has the cause `Home`, even if its first holder is not its home.
 
@@ -71,11 +71,15 @@ impl Items {
             // A server that has let go of the item may be assigned it again, and yet not get it.
             slot.move_cause.filter(|_| self.state_on(base, *server, at) != ItemState::Active)
         } else {
+            let server = base.cx.server_with(holder);
+            let is_still_there = server.is_some_and(|it| self.state_on(base, it, at) == ItemState::Active);
             match self.reason_to_leave(base, at, holder) {
                 // Without a successor, nothing has to move only because the holder is fine.
                 Reason::Failback if self.table.holders(at).is_empty() => slot.move_cause,
                 // A holder may die, or turn out to be dead, before a planned move is complete.
                 Reason::Failover if is_down(base, holder) => Some(Reason::Failover),
+                // The move has not begun, so the latest news of the holder decides.
+                reason if is_still_there && reason != Reason::Failback => Some(reason),
                 reason => self.known_cause(at).or(Some(reason)),
             }
         };
@@ -146,7 +150,7 @@ impl Items {
             Reason::Inactive
         } else if let Some(reason) = self.unhealthy_reason(base, at, server) {
             reason
-        } else if self.state_on(base, server, at) == ItemState::Failing {
+        } else if self.is_given_up(base, at, server) {
             Reason::HookFailed
         } else if self.has_been_away(base, at, server) {
             Reason::Failover
@@ -172,6 +176,15 @@ impl Items {
         } else {
             Reason::HealthCheck
         })
+    }
+
+    /// Returns whether a server has given an item up, or is stopping it for that reason.
+    fn is_given_up(&self, base: &LowerLayers, at: ItemRef, server: usize) -> bool {
+        match self.state_on(base, server, at) {
+            ItemState::Failing => true,
+            ItemState::Releasing => self.fault_on(base, server, at) == Some(FaultKind::Missing),
+            _ => false,
+        }
     }
 
     /// Returns whether a server loses an item to one that is not the item's home, because it is in

@@ -14,12 +14,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::event::Event;
 use crate::base::id::{ItemId, ItemRef};
-use crate::config::Config;
+use crate::catalog::MergeScope;
+use crate::config::{Config, System};
 use crate::io::{
     AddressResponder, CheckCall, CheckFault, Command, DrainingConnections, HookCall, Neighbour, PostCall,
     RefreshCall, StreamFault,
@@ -38,10 +40,8 @@ pub enum NodeInput<'a> {
     Leave,
     /// An authorized command. The answer is a [`NodeOutput::Response`].
     Command { request: u64, command: Command },
-    /// Like a [`Command::File`], with or without [`Command::ByForce`], which loads a config file.
-    /// But instead of merging only the file's changes, it makes the running config equal to the
-    /// file. The answer is a [`NodeOutput::Response`].
-    ReplaceConfig { request: u64, command: Command },
+    /// Like [`Self::Command`], for a command with edits or a config file.
+    Change { request: u64, command: Command, options: ChangeOptions },
     /// The program vouches that the silent voters are gone. The answer is a
     /// [`NodeOutput::Response`].
     ForceQuorum { request: u64 },
@@ -83,6 +83,8 @@ pub enum NodeInput<'a> {
     Checked { id: u64, result: Result<(), CheckFault> },
     /// The result of an [`Effect::Monitor`]; none if `observe` has failed.
     Monitored { item: ItemId, present: Option<bool> },
+    /// The result of an [`Effect::InspectHost`].
+    HostInspected { id: u64, problems: Vec<HostProblem> },
     /// The result of an [`Effect::Probe`].
     Probed { item: ItemRef, answered: Option<Neighbour> },
     /// The result of an [`Effect::PingWitness`].
@@ -123,6 +125,52 @@ pub enum NodeInput<'a> {
     /// The present state of something around the node. It causes no output, so it is cheap to
     /// repeat.
     Host(HostState<'a>),
+}
+
+/// How a change of the config is made.
+#[derive(Clone, Debug, Default)]
+pub struct ChangeOptions {
+    pub mode: ChangeMode,
+    /// How much of a config file counts.
+    pub scope: MergeScope,
+    /// True to make the change even if an item loses its last server.
+    pub allows_unserved: bool,
+    /// The scripts that come with the change, if they are not those in use.
+    pub scripts: Option<Arc<dyn ScriptRules>>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ChangeMode {
+    /// The answer comes when the change is stored.
+    #[default]
+    Apply,
+    /// The answer comes when the affected items are served again.
+    ApplyAndVerify,
+    /// Nothing changes. The answer is the refusal that the change would get, or its effect.
+    DryRun,
+}
+
+/// What the driver's scripts say about a config. The methods must have no effect.
+pub trait ScriptRules: fmt::Debug + RefUnwindSafe + Send + Sync {
+    /// Calls `validate_config` of the scripts of a system.
+    ///
+    /// # Errors
+    /// The first objection.
+    fn validate(&self, system: &System) -> Result<(), String>;
+
+    /// Returns whether a script of this name reads the object `config.NAME`.
+    fn has_settings_section(&self, script: &str) -> bool;
+}
+
+/// Something that a host lacks for an item, such as an interface or a program.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostProblem {
+    /// The item's position in the config that was inspected.
+    pub item: ItemRef,
+    /// One line for the operator.
+    pub reason: String,
+    /// False if the item can come up nevertheless.
+    pub is_fatal: bool,
 }
 
 /// A state that the driver reports in each turn, whether it has changed or not.
@@ -206,6 +254,9 @@ pub enum Effect {
     Check(CheckCall),
     /// Call the `observe` of an item's script.
     Monitor { id: ItemId, item: ItemRef },
+    /// Find out what this host lacks to bring up these items of a config that is not in use. Only a
+    /// driver that has set `HostSetup::inspects_host` is asked.
+    InspectHost { id: u64, config: Arc<Config>, items: Vec<ItemRef> },
     /// Stop announcing an item, because another server is about to take it.
     StopAnnouncing { item: ItemRef },
     /// Probe with ARP or NDP whether a host still has an item.
@@ -360,8 +411,11 @@ pub enum FailureKind {
     SeedsMayRun,
     /// A concurrent edit has replaced this one.
     Overwritten,
-    /// The edit is in effect and on this disk, but has not reached a majority in time.
+    /// The edit is in effect and on this disk, but has not reached a majority in time, or its items
+    /// are not up yet.
     Late,
+    /// The edit is in effect, and has left an item unserved.
+    Unserved,
 }
 
 impl CommandFailure {

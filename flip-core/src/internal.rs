@@ -9,8 +9,8 @@ pub use crate::embedded::{
     MemberTiming, fair_share, is_shard_of, item_names, item_owner, shard_count,
 };
 pub use crate::interface::{
-    Alert, CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, RecoveryCause, StateWrite,
-    StopReason,
+    Alert, ChangeMode, ChangeOptions, CommandFailure, Effect, FailureKind, HostProblem, HostState, NodeInput,
+    NodeOutput, RecoveryCause, ScriptRules, StateWrite, StopReason,
 };
 pub use crate::lifecycle::{
     ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,
@@ -18,7 +18,6 @@ pub use crate::lifecycle::{
 };
 pub use crate::node::gossip::script_facts::{check_fact_limits, check_fact_name};
 pub use crate::node::released::{internal_input, released_output};
-pub use crate::node::replica::validation::SystemValidator;
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 pub use crate::report::shell::shell_quote;
 pub use crate::report::summary::{Headline, HealthSummary};

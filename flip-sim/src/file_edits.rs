@@ -21,6 +21,8 @@ pub fn sweep_file_edits(seeds: Range<u64>, jobs: usize) -> (String, bool) {
     let count = seeds.end - seeds.start;
     let outcomes = side_by_side(count, jobs, |n| attempt(seeds.start + n, false));
     let comparisons: usize = outcomes.iter().map(|outcome| outcome.comparisons).sum();
+    let typos: usize = outcomes.iter().map(|outcome| outcome.typos).sum();
+    let refused_typos: usize = outcomes.iter().map(|outcome| outcome.refused_typos).sum();
     let refused = outcomes.iter().filter(|outcome| outcome.refusals > 0).count();
     let (mut text, failed) = list_failures(seeds, outcomes.into_iter().map(|outcome| outcome.failure));
 
@@ -28,7 +30,10 @@ pub fn sweep_file_edits(seeds: Range<u64>, jobs: usize) -> (String, bool) {
         writeln!(text, "excused in {refused} seeds: a file came again or out of order, and needed --replace");
 
     let verdict = if failed == 0 { "ok" } else { "FAILED" };
-    let _ = write!(text, "{verdict}: {count} seeds, {comparisons} comparisons, {failed} failed");
+    let _ = write!(
+        text,
+        "{verdict}: {count} seeds, {comparisons} comparisons, {typos} typos ({refused_typos} refused), {failed} failed"
+    );
     (text, failed == 0)
 }
 

@@ -155,6 +155,10 @@ pub struct EditArgs {
     /// are down.
     #[arg(long, requires = "force")]
     pub without_seeds: bool,
+    /// Makes the change even if no server could hold an item that is served now, and does not wait
+    /// for the items.
+    #[arg(long)]
+    pub allow_unserved: bool,
     /// Time to wait until a majority of the voters has saved the change: 1 to 60.
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=60))]
     pub timeout: u64,
@@ -182,7 +186,7 @@ impl ForceArgs {
 
 #[derive(Debug, Args)]
 pub struct ReloadArgs {
-    /// Only shows what would change, and which changes made by commands the file would revert.
+    /// Only shows what would change, and fails if the reload would be refused.
     #[arg(long)]
     pub dry_run: bool,
     /// Makes the running config equal to the file. That undoes commands, and removes servers that
@@ -195,6 +199,10 @@ pub struct ReloadArgs {
     /// are down.
     #[arg(long, requires = "force")]
     pub without_seeds: bool,
+    /// Applies the file even if no server could hold an item that is served now, and does not wait
+    /// for the items.
+    #[arg(long)]
+    pub allow_unserved: bool,
     #[command(flatten)]
     pub daemon: ClientArgs,
 }

@@ -4,7 +4,7 @@
 //! 2. `names` resolves the host names.
 //! 3. [`host`] finds the problems that depend on this host. This is skipped if this host is not one
 //!    of the servers (`elsewhere`).
-//! 4. `reload` compares the file with the catalog as this server has stored it.
+//! 4. `reload` asks the daemon what a reload would do with the file.
 //! 5. A summary is printed or, with `--downgrade-to`, the result of `downgrade`.
 //!
 //! Despite its name, `bundle.warnings` collects all problems, errors included.
@@ -45,15 +45,19 @@ pub fn run(args: &CheckArgs) -> Outcome {
     }
 
     let stored = stored_catalog(args, &bundle);
+    if let Some(release) = &args.downgrade_to {
+        if !bundle.warnings.is_empty() {
+            config::print_problems(&bundle.warnings);
+        }
+        return downgrade::run(release, &bundle, stored.as_ref());
+    }
+
     let mut effect = reload::effect(&bundle, stored.as_ref(), &args.state);
     if let Ok(effect) = &mut effect {
         bundle.warnings.append(&mut effect.warnings);
     }
     if !bundle.warnings.is_empty() {
         config::print_problems(&bundle.warnings);
-    }
-    if let Some(release) = &args.downgrade_to {
-        return downgrade::run(release, &bundle.files.file(), bundle.files.text(), stored.as_ref());
     }
 
     let effect = match effect {

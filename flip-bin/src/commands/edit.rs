@@ -187,8 +187,10 @@ pub(super) fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) ->
         "edits": edits, "local": args.local, "force": args.force, "timeout_ms": args.timeout * 1000,
     });
     // A daemon of an older release refuses a key that it does not know.
-    if args.without_seeds {
-        body["without_seeds"] = true.into();
+    for (key, is_set) in [("without_seeds", args.without_seeds), ("allow_unserved", args.allow_unserved)] {
+        if is_set {
+            body[key] = true.into();
+        }
     }
 
     let began = Instant::now();

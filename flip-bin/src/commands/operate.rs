@@ -32,8 +32,12 @@ fn send_item_command(args: ItemArgs, action: &str) -> Outcome {
 pub fn reload(args: &ReloadArgs) -> Outcome {
     // A daemon of an older release refuses a flag that it does not know, so only those that are set
     // are sent.
-    let flags =
-        [("replace", args.replace), ("force", args.force.force), ("without_seeds", args.without_seeds)];
+    let flags = [
+        ("replace", args.replace),
+        ("force", args.force.force),
+        ("without_seeds", args.without_seeds),
+        ("allow_unserved", args.allow_unserved),
+    ];
     let query: Vec<_> =
         flags.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| format!("{name}=true")).collect();
     let path =

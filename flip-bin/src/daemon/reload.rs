@@ -12,15 +12,17 @@
 //! in the file is applied. With `"replace"`, the file with the highest `version` wins as a whole.
 //! `flip reload --replace` (`MergeScope::Everything`) is a third case: it makes the running config
 //! equal to a `"merge"` file.
+//!
+//! A dry run, for `flip check` and `flip reload --dry-run`, takes the same steps without their
+//! effects.
 
+use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
 use flip_core::Command;
-use flip_core::catalog::{
-    self, Catalog, EntryChanges, FileChange, FileLayer, FileRefusal, LocalSettings, MergePreview, MergeScope,
-    ResolvedScript,
-};
+use flip_core::catalog::{EntryChanges, FileChange, LocalSettings, MergeScope, ResolvedScript};
 use flip_core::config::{ConfigSource, ReloadMode};
+use flip_core::internal::{ChangeMode, ChangeOptions, CommandFailure, FailureKind};
 use flip_systems::Handle;
 use flip_systems::flip::CommandError;
 use flip_systems::flip::files::{ConfigFiles, ConfigReload};
@@ -40,6 +42,8 @@ pub struct ReloadOptions {
     pub force: bool,
     /// True if the operator vouches for the seeds that do not answer.
     pub without_seeds: bool,
+    /// True to proceed even if an item loses its last server.
+    pub allows_unserved: bool,
     pub scope: MergeScope,
 }
 
@@ -91,42 +95,49 @@ impl ConfigReloader {
         }
     }
 
-    /// Reads the files and reports the result: to the caller, to the log, and as an event.
-    pub async fn run(&self, options: ReloadOptions) -> Result<String, CommandError> {
+    /// Reads the files and reports the result: to the caller, to the log, and as an event. Returns
+    /// none if the node has ended.
+    pub async fn run(&self, options: ReloadOptions) -> Option<Result<String, CommandFailure>> {
         let mut applied = self.applied.lock().await;
-        match self.check_and_apply(&mut applied, options).await {
-            Ok(done) => self.node.reloaded(Ok(done)).await,
-            // `Late` means that no majority has stored the change in time. The file is in effect on
-            // this server nevertheless, so the event reports no failure.
-            Err(CommandError::Late(progress)) => {
-                Err(CommandError::Late(self.node.reloaded(Ok(progress)).await?))
-            }
-            Err(error) => self.node.reloaded(Err(error.to_string())).await,
-        }
+        let result = self.check_and_apply(&mut applied, options).await;
+
+        // After `Late`, the file is in effect on this server, so the event reports no failure.
+        let reported = match result.clone() {
+            Ok(message) | Err(CommandFailure { kind: FailureKind::Late, message }) => Ok(message),
+            Err(failure) => Err(failure.message),
+        };
+        let has_ended = self.node.reloaded(reported).await == Err(CommandError::Ended);
+        (!has_ended).then_some(result)
     }
 
-    /// Reads the files and returns what [`ConfigReloader::run`] would do with the config, and
-    /// changes nothing.
-    pub async fn preview(&self, scope: MergeScope) -> Result<String, CommandError> {
-        let files = self.files.clone();
-        let read =
-            tokio::task::spawn_blocking(move || files.reread()).await.map_err(|_| CommandError::Ended)?;
-        let reloaded = read.map_err(|problems| CommandError::Refused(problems.join("; ")))?;
-
-        let running = self.node.catalog().await?;
-        let local = self.local.clone();
-        // A large config would hold up the loop.
-        let previewed = tokio::task::spawn_blocking(move || preview_file(reloaded, local, &running, scope));
-        let effect = previewed.await.map_err(|_| CommandError::Ended)?.map_err(CommandError::Refused)?;
-        Ok(format!("flip reload {effect}"))
+    /// Fails as [`ConfigReloader::run`] would, or else returns what that would do, as the end of a
+    /// sentence that begins with `flip reload`. `text` stands in for the config file.
+    pub async fn dry_run(
+        &self,
+        text: Option<String>,
+        options: ReloadOptions,
+    ) -> Option<Result<String, CommandFailure>> {
+        let applied = self.applied.lock().await;
+        Some(self.preview(&applied, text, options).await)
     }
 
-    /// Returns what the file changes in the running cluster.
-    async fn compare(&self, file: FileLayer) -> Result<FileChange, CommandError> {
-        let catalog = self.node.catalog().await?;
-        // A large config would hold up the loop.
-        let compared = tokio::task::spawn_blocking(move || catalog.list().compare(&file));
-        compared.await.map_err(|_| CommandError::Ended)
+    async fn preview(
+        &self,
+        applied: &AppliedFiles,
+        text: Option<String>,
+        options: ReloadOptions,
+    ) -> Result<String, CommandFailure> {
+        let reloaded = self.read_files(text).await?;
+
+        let (access, plugins) = (self.access.clone(), self.plugins.clone());
+        let (engine, scripts) = (Arc::clone(&self.engine), reloaded.scripts.clone());
+        let checked = off_loop(move || {
+            access.map_or(Ok(()), |access| access.check()).map_err(|error| format!("{error:#}"))?;
+            plugins.map_or(Ok(()), |plugins| Plugins::check(&plugins, &engine, &scripts))
+        });
+        checked.await?.map_err(refusal)?;
+
+        self.submit(applied, &reloaded, options, ChangeMode::DryRun).await
     }
 
     /// Reads and checks everything before it changes anything.
@@ -134,60 +145,88 @@ impl ConfigReloader {
         &self,
         applied: &mut AppliedFiles,
         options: ReloadOptions,
-    ) -> Result<String, CommandError> {
-        let refused = |why: &str| CommandError::Refused(format!("nothing was changed: {why}"));
-        let files = self.files.clone();
-        // Reading and compiling would hold up the loop.
-        let read = tokio::task::spawn_blocking(move || files.reread());
-        let read = read.await.map_err(|error| CommandError::Refused(format!("internal error: {error}")))?;
-        let ConfigReload { text, file, scripts, known: known_scripts, other_key: has_key_changed, key_id } =
-            read.map_err(|problems| refused(&problems.join("; ")))?;
-
-        self.reload_access().await.map_err(|why| refused(&why))?;
-        let restarted = self.reload_plugins(&scripts).await.map_err(|why| refused(&why))?;
+    ) -> Result<String, CommandFailure> {
+        let reloaded = self.read_files(None).await?;
+        self.reload_access().await?;
+        let restarted = self.reload_plugins(&reloaded.scripts).await.map_err(refusal)?;
 
         let previous_scripts = self.engine.scripts();
-        // Keep the old version of scripts that were deleted: they may still have to take down their
-        // items.
-        self.engine.replace(scripts.clone().or(&applied.scripts));
-        let script_changes = describe_script_changes(&applied.scripts, &scripts, &restarted);
+        self.engine.replace(applied.scripts_after(&reloaded));
+        let script_changes = describe_script_changes(&applied.scripts, &reloaded.scripts, &restarted);
 
         if options.without_seeds {
             self.node.vouch_for_seeds().await;
         }
-        let command = Command::File { text: text.clone(), scripts: known_scripts.clone() };
-        let command = if options.force { Command::ByForce(Box::new(command)) } else { command };
-        let result = match (options.scope, ReloadMode::of_text(&text)) {
-            (MergeScope::Everything, _) => self.node.replace_config(command).await,
-            (MergeScope::Changes, ReloadMode::Merge) => self.node.command(command).await,
-            (MergeScope::Changes, ReloadMode::Replace) => {
-                let is_unchanged = text == applied.text && known_scripts == applied.known_scripts;
-                self.replace_file(file, command, is_unchanged, applied).await
+        let (done, failure) = match self.submit(applied, &reloaded, options, ChangeMode::ApplyAndVerify).await
+        {
+            Ok(done) => (done, None),
+            // The file is in effect nevertheless.
+            Err(CommandFailure { kind: kind @ (FailureKind::Late | FailureKind::Unserved), message }) => {
+                (message, Some(kind))
             }
-        };
-
-        // After `Late`, the file is in effect, although no majority has stored it yet.
-        let is_unacknowledged = matches!(result, Err(CommandError::Late(_)));
-        let done = match result {
-            Ok(done) | Err(CommandError::Late(done)) => done,
             Err(why) => {
                 self.engine.replace(previous_scripts);
                 if let Err(why) = self.reload_plugins(&applied.scripts).await {
                     tracing::error!("cannot restart some of the previous plugins: {why}");
                 }
-                return Err(CommandError::Refused(format!(
-                    "{why}; the previous config and scripts stay in use"
-                )));
+                return Err(format!("{why}; the previous config and scripts stay in use").into());
             }
         };
 
+        let ConfigReload { text, scripts, known: known_scripts, other_key: has_key_changed, key_id, .. } =
+            reloaded;
         *applied = AppliedFiles { text, known_scripts, scripts };
 
-        let mut answer = format!("{script_changes}{done}");
+        let mut message = format!("{script_changes}{done}");
         if let Some(id) = key_id {
-            answer += self.record_config_key(id, has_key_changed).await;
+            message += self.record_config_key(id, has_key_changed).await;
         }
-        if is_unacknowledged { Err(CommandError::Late(answer)) } else { Ok(answer) }
+        match failure {
+            Some(kind) => Err(CommandFailure { kind, message }),
+            None => Ok(message),
+        }
+    }
+
+    async fn read_files(&self, text: Option<String>) -> Result<ConfigReload, CommandFailure> {
+        let files = self.files.clone();
+        let read = off_loop(move || text.map_or_else(|| files.reread(), |text| files.reread_with(text)));
+        read.await?.map_err(|problems| refusal(problems.join("; ")))
+    }
+
+    /// Passes a file to the node, which admits it.
+    async fn submit(
+        &self,
+        applied: &AppliedFiles,
+        reloaded: &ConfigReload,
+        options: ReloadOptions,
+        mode: ChangeMode,
+    ) -> Result<String, CommandFailure> {
+        let ReloadOptions { force, scope, allows_unserved, .. } = options;
+        let command = Command::File { text: reloaded.text.clone(), scripts: reloaded.known.clone() };
+        let command = if force { Command::ByForce(Box::new(command)) } else { command };
+        let scripts = Some(applied.scripts_after(reloaded).rules());
+        let change = self.node.change(command, ChangeOptions { mode, scope, allows_unserved, scripts });
+        let submitted = async { change.await.unwrap_or_else(|| Err(ended())) };
+        if scope == MergeScope::Everything || ReloadMode::of_text(&reloaded.text) == ReloadMode::Merge {
+            return submitted.await;
+        }
+
+        // The file replaces the config.
+        let catalog = self.node.catalog().await.map_err(|_| ended())?;
+        let file = reloaded.file.clone();
+        let change = off_loop(move || catalog.list().compare(&file)).await?;
+
+        // An unchanged file is passed on only if the node has rejected it before: it may fit by now.
+        let running = self.node.status().await.and_then(|status| status.catalog.clone());
+        let is_rejected = running.is_some_and(|catalog| catalog.invalid.is_some());
+        let is_new = is_rejected || reloaded.text != applied.text || reloaded.known != applied.known_scripts;
+        let answer = if is_new { submitted.await? } else { self.restart_note(applied).await? };
+
+        Ok(match mode {
+            ChangeMode::DryRun => format!("{change}{answer}"),
+            _ if is_new => answer + &change.after(),
+            _ => format!("the config did not change{}{answer}", explain_difference(&change)),
+        })
     }
 
     /// Records the id of the encryption key in the file. A reload does not activate a new key, so
@@ -208,49 +247,17 @@ impl ConfigReloader {
         self.node.status().await.is_some_and(|status| status.keys.iter().any(|key| key.id == id))
     }
 
-    /// Passes a file with `"reload": "replace"` to the node. If the file `is_unchanged` since
-    /// the last reload, this only explains why the running config may differ from it.
-    async fn replace_file(
-        &self,
-        file: FileLayer,
-        command: Command,
-        is_unchanged: bool,
-        applied: &AppliedFiles,
-    ) -> Result<String, CommandError> {
-        let change = self.compare(file).await?;
-
-        // Pass an unchanged file on as well if the node has rejected it before: it may fit by now.
-        let running = self.node.status().await.and_then(|status| status.catalog.clone());
-        let is_rejected = running.is_some_and(|catalog| catalog.invalid.is_some());
-        if !is_unchanged || is_rejected {
-            return Ok(self.node.command(command).await? + &change.after());
-        }
-
-        let restart_note = self.restart_note(applied).await?;
-
-        let matches_running_config = change.here == EntryChanges::default();
-        let hint = if matches_running_config {
-            String::new()
-        } else if change.version < change.running {
-            format!("; warning: this file is ignored, because the cluster runs version {}", change.running)
-        } else {
-            "; commands have overridden this file: to return to it, raise its `version`".to_owned()
-        };
-        Ok(format!("the config did not change{hint}{restart_note}"))
-    }
-
     /// Returns a note on the settings that differ between the file in use and the file with which
     /// the daemon started, and that need a restart. It is empty if there are none.
-    async fn restart_note(&self, applied: &AppliedFiles) -> Result<String, CommandError> {
+    async fn restart_note(&self, applied: &AppliedFiles) -> Result<String, CommandFailure> {
         let at_start = self.local.clone().with_scripts(applied.known_scripts.clone());
         let text = applied.text.clone();
 
-        // A large config would hold up the loop.
-        let note = tokio::task::spawn_blocking(move || {
+        let note = off_loop(move || {
             let (_, local) = at_start.read(&ConfigSource { file: "the config file", text: &text }).ok()?;
             Some(local.restart_note())
         });
-        Ok(note.await.map_err(|_| CommandError::Ended)?.unwrap_or_default())
+        Ok(note.await?.unwrap_or_default())
     }
 
     /// Restarts the plugins whose scripts have changed, and returns their names.
@@ -259,41 +266,43 @@ impl ConfigReloader {
         Plugins::reload(plugins, &self.engine, scripts).await
     }
 
-    async fn reload_access(&self) -> Result<(), String> {
+    async fn reload_access(&self) -> Result<(), CommandFailure> {
         let Some(access) = self.access.clone() else { return Ok(()) };
-        let read = tokio::task::spawn_blocking(move || access.reload()).await;
-        read.map_err(|error| format!("internal error: {error}"))?.map_err(|error| format!("{error:#}"))
+        off_loop(move || access.reload()).await?.map_err(|error| refusal(format!("{error:#}")))
     }
 }
 
-/// Returns what a reload would do with a file, as the end of a sentence that begins with
-/// `flip reload`.
-fn preview_file(
-    reloaded: ConfigReload,
-    running_local: LocalSettings,
-    running: &Catalog,
-    scope: MergeScope,
-) -> Result<String, String> {
-    // Read the per-server settings from the new text, because the file may have changed its
-    // `reload`.
-    let source = ConfigSource { file: "the config file", text: &reloaded.text };
-    let (file, local) = running_local
-        .with_scripts(reloaded.known)
-        .read(&source)
-        .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))?;
-
-    let restart_note = local.restart_note();
-    if local.merges_file() {
-        let preview =
-            MergePreview::new(&file, &local, running, scope).map_err(|refusal| refusal.to_string())?;
-        return Ok(format!("{preview}{restart_note}"));
+impl AppliedFiles {
+    /// Returns the scripts to use after a reload. Those that were deleted stay, because they may
+    /// still have to take down their items.
+    fn scripts_after(&self, reloaded: &ConfigReload) -> Scripts {
+        reloaded.scripts.clone().or(&self.scripts)
     }
-    if scope == MergeScope::Everything {
-        return Err(FileRefusal::NotMerged.to_string());
-    }
+}
 
-    catalog::check_file(&file, &local, running).map_err(|invalid| invalid.to_string())?;
-    Ok(format!("{}{restart_note}", running.list().compare(&file)))
+/// Runs work that would hold up the loop, because it reads files or a large config.
+async fn off_loop<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, CommandFailure> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| format!("internal error: {error}").into())
+}
+
+fn refusal(why: impl Display) -> CommandFailure {
+    format!("nothing was changed: {why}").into()
+}
+
+fn ended() -> CommandFailure {
+    CommandError::Ended.to_string().into()
+}
+
+/// Explains why the running config differs from an unchanged file with `"reload": "replace"`; empty
+/// if it does not.
+fn explain_difference(change: &FileChange) -> String {
+    if change.here == EntryChanges::default() {
+        String::new()
+    } else if change.version < change.running {
+        format!("; warning: this file is ignored, because the cluster runs version {}", change.running)
+    } else {
+        "; commands have overridden this file: to return to it, raise its `version`".to_owned()
+    }
 }
 
 /// Describes the changes of the scripts to the operator, as the beginning of a longer line. It is

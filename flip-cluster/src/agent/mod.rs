@@ -345,6 +345,7 @@ impl EffectHandler for Agent {
             // These are for the daemon's addresses, health checks, scripts and federation.
             Effect::Check(_)
             | Effect::Monitor { .. }
+            | Effect::InspectHost { .. }
             | Effect::StopAnnouncing { .. }
             | Effect::Probe { .. }
             | Effect::PingWitness { .. }

@@ -135,7 +135,7 @@ impl FileLayer {
 
     /// Returns the keys of all entries: the cluster's settings, the servers, and each system before
     /// its items.
-    pub(super) fn keys_in_order(&self) -> impl Iterator<Item = CatalogKey> {
+    pub(crate) fn keys_in_order(&self) -> impl Iterator<Item = CatalogKey> {
         let servers = self.parts.servers.iter().map(|(id, _)| CatalogKey::Server(id.clone()));
         let systems = self.parts.systems.iter().flat_map(|system| {
             let items =

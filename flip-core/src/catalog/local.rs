@@ -181,6 +181,11 @@ impl LocalSettings {
         self
     }
 
+    /// Returns whether other settings leave this server's items as they are.
+    pub(crate) fn is_same_for_items(&self, other: &Self) -> bool {
+        self.interface == other.interface && self.scripts == other.scripts
+    }
+
     /// Returns whether the others may look for this server at another address than it has.
     pub(crate) const fn has_moved(&self) -> bool {
         self.address_change.is_some()

@@ -84,7 +84,7 @@ pub(crate) use local::LibrarySettings;
 pub use local::{LocalSettings, ResolvedScript, open};
 #[doc(hidden)]
 pub use merge::{FileRefusal, MergePreview, MergeScope};
-pub(crate) use merge::{LoadedFile, MergePlan};
+pub(crate) use merge::{LoadedFile, MergePlan, describe_differences, describe_effect};
 pub use records::BUCKETS;
 pub(crate) use records::bucket;
 #[doc(hidden)]

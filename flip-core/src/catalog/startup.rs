@@ -159,10 +159,12 @@ fn replace_file_layer(
     local: &LocalSettings,
 ) -> Result<Config, InvalidCatalog> {
     let snapshot = VoterSnapshot::of(catalog);
+    let merged = catalog.merged_entries();
     catalog.set_file(file.clone());
 
     let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
     let mut changes = CatalogTransaction::default();
+    changes.expire_merged_entries(catalog, merged, stamp);
     // A file without `voters` must not give a vote to servers that had none. This call and the one
     // below edit `catalog` directly, so `changes` needs no commit.
     changes.preserve_voters(catalog, &snapshot, stamp);

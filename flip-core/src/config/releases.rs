@@ -8,6 +8,8 @@
 //! Releases are compared by their *feature version*, a number that servers announce to each other
 //! and that grows when a release accepts something new.
 
+use std::fmt;
+
 use serde_json::{Map, Value};
 
 use super::edition::MERGING_EDITION;
@@ -46,8 +48,13 @@ const NEW_KEYS: [(&str, &str, u16); 21] = [
     ("local", "reload", 5),
 ];
 
+/// The highest feature version that any config needs.
+pub(crate) const NEWEST_KEY_VERSION: u16 = 7;
+
 /// The feature version that brought edition 2028.
 const MERGING_EDITION_VERSION: u16 = 5;
+/// The feature version that gave each script its own object under `config`.
+const SETTINGS_SECTION_VERSION: u16 = 5;
 
 /// Returns the feature version that brought a key of a section; zero if every release has it.
 #[must_use]
@@ -66,38 +73,67 @@ pub struct NewKey {
     pub version: u16,
     /// True if the key concerns one server alone, so that the other servers never read it.
     pub is_local: bool,
+    /// What is new about the value of an older key, as words that follow the key.
+    form: Option<&'static str>,
 }
 
-/// Returns the new keys of a config file.
+/// With `#`, the path is in backticks.
+impl fmt::Display for NewKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let quote = if f.alternate() { "`" } else { "" };
+        write!(f, "{quote}{}{quote}", self.path)?;
+        self.form.map_or(Ok(()), |form| write!(f, " {form}"))
+    }
+}
+
+/// Returns the new keys of a config file, without those that only its scripts can tell.
 #[must_use]
 pub fn new_keys(file: &Value) -> Vec<NewKey> {
-    let mut found = NewKeys::default();
+    new_keys_with_scripts(file, &|_| false)
+}
+
+/// Returns the new keys of a config file. `has_section` says whether a script of some name reads the
+/// object `config.NAME`.
+#[must_use]
+pub fn new_keys_with_scripts(file: &Value, has_section: &dyn Fn(&str) -> bool) -> Vec<NewKey> {
+    let mut found = NewKeys::new(has_section);
     if let Some(root) = file.as_object() {
         found.visit_root(root);
     }
-    found.0
+    found.into_keys()
 }
 
 /// Collects the new keys in the parts of a config. The parameter `path` of each method is the
 /// prefix for the keys that it finds: empty, or ending with a dot.
-#[derive(Default)]
-pub(crate) struct NewKeys(pub(crate) Vec<NewKey>);
+pub(crate) struct NewKeys<'a> {
+    has_section: &'a dyn Fn(&str) -> bool,
+    keys: Vec<NewKey>,
+}
 
-impl NewKeys {
-    fn visit_root(&mut self, root: &Map<String, Value>) {
+impl<'a> NewKeys<'a> {
+    pub(crate) const fn new(has_section: &'a dyn Fn(&str) -> bool) -> Self {
+        Self { has_section, keys: Vec::new() }
+    }
+
+    pub(crate) fn into_keys(self) -> Vec<NewKey> {
+        self.keys
+    }
+
+    pub(crate) fn visit_root(&mut self, root: &Map<String, Value>) {
         self.collect_from_object("", &["cluster-wide", "timings", "local"], root);
 
         // The key `edition` is older than its value 2028, which needs a later release.
         if root.get("edition").and_then(Value::as_u64) >= Some(MERGING_EDITION)
-            && let Some(key) = self.0.iter_mut().find(|key| key.path == "edition")
+            && let Some(key) = self.keys.iter_mut().find(|key| key.path == "edition")
         {
             key.version = MERGING_EDITION_VERSION;
+            key.form = Some("from 2028 on");
         }
 
         if !root.contains_key("servers") {
             // A file without `servers` is that of a joining server. Such a file has always had
             // `join`, which is new only in a full config.
-            self.0.retain(|key| key.path != "join");
+            self.keys.retain(|key| key.path != "join");
             self.collect_from_object("", &["bootstrap"], root);
         }
 
@@ -132,8 +168,15 @@ impl NewKeys {
 
     /// Visits the `config` of a server, the cluster or a system.
     pub(crate) fn visit_settings(&mut self, path: &str, owner: &Map<String, Value>) {
-        if let Some(settings) = owner.get("config").and_then(Value::as_object) {
+        let Some(settings) = owner.get("config") else { return };
+        if let Some(settings) = settings.as_object() {
             self.collect_from_object(&format!("{path}config."), &["settings"], settings);
+        }
+
+        // An older release loads such a config, but its scripts miss their settings.
+        for (script, _) in objects_in_map(Some(settings)).filter(|(name, _)| (self.has_section)(name)) {
+            let (path, form) = (format!("{path}config.{script}"), Some("as the settings of a script"));
+            self.keys.push(NewKey { path, version: SETTINGS_SECTION_VERSION, is_local: false, form });
         }
     }
 
@@ -154,7 +197,7 @@ impl NewKeys {
             // In an edit, `null` removes the key.
             if sections.contains(&section) && object.get(name).is_some_and(|value| !value.is_null()) {
                 let is_local = matches!(section, "local" | "bootstrap");
-                self.0.push(NewKey { path: format!("{path}{name}"), version, is_local });
+                self.keys.push(NewKey { path: format!("{path}{name}"), version, is_local, form: None });
             }
         }
     }

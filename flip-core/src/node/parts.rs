@@ -24,7 +24,6 @@ use std::sync::Arc;
 
 use crate::base::event::Event;
 use crate::base::time::Time;
-use crate::catalog::MergeScope;
 use crate::config::Config;
 use crate::interface::{HostState, NodeInput};
 use crate::node::discovery::Discovery;
@@ -69,8 +68,8 @@ impl NodeParts {
             NodeInput::Suspended { by } => items.on_suspended(base, by),
             NodeInput::Leave => self.on_leave(),
             NodeInput::Command { request, command } => self.on_command(request, &command),
-            NodeInput::ReplaceConfig { request, command } => {
-                self.on_catalog_command(request, &command, MergeScope::Everything);
+            NodeInput::Change { request, command, options } => {
+                self.on_catalog_command(request, &command, options)
             }
             NodeInput::ForceQuorum { request } => self.on_force_quorum(request),
             NodeInput::VouchForSeeds => self.discovery.vouch_for_seeds(),
@@ -127,6 +126,7 @@ impl NodeParts {
                     items.on_observe_result(base, at, present, now);
                 }
             }
+            NodeInput::HostInspected { id, problems } => replica.on_host_inspected(base, items, id, problems),
             NodeInput::Probed { item, answered } => items.on_probed(base, item, answered),
             NodeInput::WitnessAnswered { nonce } => base.members.witness.on_pong(nonce),
             NodeInput::QueryAnswered { id, text } => replica.on_program_response(id, text),
@@ -209,6 +209,7 @@ impl NodeParts {
             replica.schedule_balancing(base);
         }
 
+        replica.poll_inquiries(base, items);
         items.send_new_releases(base);
         base.gossip.store_flags(&mut base.cx);
         base.flush();

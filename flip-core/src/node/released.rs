@@ -282,7 +282,7 @@ fn released_effect(effect: Effect) -> Option<Output> {
         Effect::Probe { item } => Output::Look { item },
         Effect::PingWitness { nonce } => Output::PingWitness { nonce },
         Effect::Message { from, topic, data } => Output::Heard { from, topic, data },
-        Effect::Monitor { .. } | Effect::Query { .. } => return None,
+        Effect::Monitor { .. } | Effect::InspectHost { .. } | Effect::Query { .. } => return None,
     })
 }
 

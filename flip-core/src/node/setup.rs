@@ -15,6 +15,7 @@ use crate::base::time::Time;
 use crate::catalog::{Catalog, LocalSettings};
 use crate::config::Config;
 use crate::config::privileges::PrivilegePlan;
+use crate::interface::ScriptRules;
 use crate::interface::StateWrite;
 use crate::node::Node;
 use crate::node::channel::ctx::Ctx;
@@ -27,7 +28,6 @@ use crate::node::membership::Membership;
 use crate::node::membership::seeds::SeedDiscovery;
 use crate::node::parts::NodeParts;
 use crate::node::replica::ReplicaManager;
-use crate::node::replica::validation::SystemValidator;
 use crate::node::voters::VoterAgreement;
 use crate::rules::swim::Swim;
 use crate::wire::seal::PacketSealer;
@@ -89,7 +89,9 @@ pub struct HostSetup {
     /// refused.
     pub retained_privileges: Option<PrivilegePlan>,
     /// Asks the scripts of a system whether they accept an edit of it.
-    pub validator: Option<SystemValidator>,
+    pub scripts: Option<Arc<dyn ScriptRules>>,
+    /// True if the driver carries out `Effect::InspectHost`. Changes then get a precheck.
+    pub inspects_host: bool,
 }
 
 impl HostSetup {
@@ -102,7 +104,8 @@ impl HostSetup {
             leftovers: Vec::new(),
             has_leftover_commands: false,
             retained_privileges: None,
-            validator: None,
+            scripts: None,
+            inspects_host: false,
         }
     }
 }
@@ -128,7 +131,14 @@ impl Node {
             host,
             is_federation,
         } = setup;
-        let HostSetup { is_fenced, leftovers, has_leftover_commands, retained_privileges, validator } = host;
+        let HostSetup {
+            is_fenced,
+            leftovers,
+            has_leftover_commands,
+            retained_privileges,
+            scripts,
+            inspects_host,
+        } = host;
 
         let mut parts = NodeParts::new(config, generation, seed, keys, now);
         parts.base.cx.is_federation = is_federation;
@@ -167,8 +177,11 @@ impl Node {
         if let Some(privileges) = retained_privileges {
             parts.replica.set_retained_privileges(privileges);
         }
-        if let Some(validator) = validator {
-            parts.replica.set_validator(validator);
+        if let Some(scripts) = scripts {
+            parts.replica.set_script_rules(scripts);
+        }
+        if inspects_host {
+            parts.replica.enable_host_inspection();
         }
 
         parts.base.leases.set_fenced(&mut parts.base.cx, is_fenced);

@@ -157,9 +157,12 @@ impl Config {
 
     /// Returns the servers on which the config allows an item, in listed order.
     pub(crate) fn allowed_servers(&self, at: ItemRef) -> impl Iterator<Item = usize> {
-        let item = self.item_at(at);
-        (0..self.servers.len())
-            .filter(move |server| self.takes_part(*server, at.system) && item.may_be_on(*server))
+        (0..self.servers.len()).filter(move |server| self.may_hold(*server, at))
+    }
+
+    /// Returns whether the config allows an item on a server.
+    pub(crate) fn may_hold(&self, server: usize, at: ItemRef) -> bool {
+        self.takes_part(server, at.system) && self.item_at(at).may_be_on(server)
     }
 
     /// Returns the position of a server, or an error for the operator.

@@ -301,6 +301,7 @@ impl SimWorld {
                 | Effect::Refresh(_)
                 | Effect::Check(_)
                 | Effect::Monitor { .. }
+                | Effect::InspectHost { .. }
                 | Effect::StopAnnouncing { .. }
                 | Effect::Probe { .. }
                 | Effect::PingWitness { .. }

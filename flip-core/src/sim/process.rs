@@ -42,7 +42,7 @@ impl DaemonRun {
             keys: self.stored.keys,
             flags: self.stored.flags,
             longest_lease: self.stored.longest_lease,
-            host: HostSetup::in_process(),
+            host: HostSetup { inspects_host: true, ..HostSetup::in_process() },
             is_federation: false,
         }
     }
@@ -436,6 +436,10 @@ impl SimWorld {
                     self.feed(index, NodeInput::HostHas { item, found });
                 }
             }
+            // The hosts of this world have all that their items need.
+            QueuedInput::HostInspected { id } => {
+                self.feed(index, NodeInput::HostInspected { id, problems: Vec::new() })
+            }
             QueuedInput::Monitored { id } => {
                 let item = self.things.iter().position(|thing| thing.id == id);
                 let present = item.map(|item| self.hosts[index].addresses[item].is_some());
@@ -699,6 +703,9 @@ impl SimWorld {
             // trace.
             Effect::Message { data, .. } => self.trace.bytes(&data),
             Effect::Monitor { id, .. } => self.hosts[index].inbox.push_back(QueuedInput::Monitored { id }),
+            Effect::InspectHost { id, .. } => {
+                self.hosts[index].inbox.push_back(QueuedInput::HostInspected { id })
+            }
             // No simulated program answers queries.
             Effect::Query { .. } => {}
         }

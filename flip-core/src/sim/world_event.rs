@@ -74,6 +74,9 @@ pub(super) enum DatagramOrigin {
 pub(super) enum QueuedInput {
     /// Its timer went off.
     Tick,
+    HostInspected {
+        id: u64,
+    },
     /// A lookup has ended.
     LookedUp {
         name: String,

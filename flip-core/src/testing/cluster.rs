@@ -39,7 +39,7 @@ use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, VoterSet};
 use crate::config::Config;
-use crate::interface::{Alert, FailureKind, NodeInput, NodeOutput, StateWrite, StopReason};
+use crate::interface::{Alert, ChangeOptions, FailureKind, NodeInput, NodeOutput, StateWrite, StopReason};
 use crate::io::{Command, HookCall};
 use crate::lifecycle::LifecycleInput;
 use crate::node::Node;
@@ -280,6 +280,18 @@ impl TestCluster {
     pub(crate) fn command(&mut self, at: usize, command: Command) -> Result<String, String> {
         let request = self.ask(at, command);
         self.response(request)
+    }
+
+    /// Changes the config, and waits for the response.
+    pub(crate) fn change(
+        &mut self,
+        at: usize,
+        command: Command,
+        options: ChangeOptions,
+    ) -> Result<String, String> {
+        self.last_request += 1;
+        self.feed(at, NodeInput::Change { request: self.last_request, command, options });
+        self.response(self.last_request)
     }
 
     /// Calls `force_quorum`, and waits for its response.

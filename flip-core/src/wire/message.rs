@@ -1,7 +1,7 @@
 //! The messages between members, and their encoding. A *body*, the plain text of a datagram or TCP
 //! frame, is a sequence of `kind u8, len u16 (big-endian), bytes`. Unknown kinds are skipped by
 //! their length, so that newer releases can add kinds. `message_kinds!` below lists kinds 1 to 37.
-//! `wire::voters` and `wire::items` define the later ones.
+//! `wire::voters`, `wire::items` and `wire::inquiry` define the later ones.
 //!
 //! A claim's epoch is the session and a counter, and is never reused. Numbers such as R1 are the
 //! rules in `docs/internals/guarantees.md`.
@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use bincode::{Decode, Encode};
 
 use super::fragments::{Fragment, FragmentRequest};
+use super::inquiry::LONG_INQUIRY_KIND;
 use super::ring::RingStamp;
 pub use crate::aliases::wire_message::*;
 use crate::base::codec::{self, DecodeError};
@@ -565,8 +566,8 @@ const PADDING: u8 = 0;
 const SWIM_KIND: u8 = 1;
 const FACTS_WANTED_KIND: u8 = 11;
 // The kinds that are looked for in a body before it is decoded.
-const STATE_KIND: u8 = 13;
-const EXCHANGE_KIND: u8 = 27;
+pub(super) const STATE_KIND: u8 = 13;
+pub(super) const EXCHANGE_KIND: u8 = 27;
 const HELLO_KIND: u8 = 32;
 const DUPLICATE_KIND: u8 = 33;
 const PATH_REPORT_KIND: u8 = 37;
@@ -670,7 +671,8 @@ pub fn hello(body: &[u8]) -> Option<Hello> {
 /// Returns whether a body starts with a message that may be too long for a datagram.
 #[must_use]
 pub fn is_long(body: &[u8]) -> bool {
-    first_message(body).is_some_and(|(kind, _)| matches!(kind, STATE_KIND | EXCHANGE_KIND))
+    first_message(body)
+        .is_some_and(|(kind, _)| matches!(kind, STATE_KIND | EXCHANGE_KIND | LONG_INQUIRY_KIND))
 }
 
 /// Returns whether a body is a [`Message::Ways`].

@@ -11,8 +11,10 @@ pub mod fragments;
 #[cfg(test)]
 mod golden_tests;
 pub(crate) mod greeting;
+pub(crate) mod inquiry;
 pub(crate) mod items;
 pub mod join;
+pub(crate) mod long;
 pub mod message;
 pub mod replay;
 pub mod ring;

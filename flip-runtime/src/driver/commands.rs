@@ -6,7 +6,8 @@
 use std::fmt;
 
 use flip_core::Command;
-use flip_core::internal::{CommandFailure, FailureKind, NodeInput};
+use flip_core::catalog::MergeScope;
+use flip_core::internal::{ChangeOptions, CommandFailure, FailureKind, NodeInput};
 use tokio::sync::oneshot;
 
 use super::{Driver, EffectHandler};
@@ -24,12 +25,25 @@ impl Driver {
         self.deliver(app, NodeInput::Command { request, command });
     }
 
+    /// Like [`Driver::submit`], for a command with edits or a config file.
+    #[doc(hidden)]
+    pub fn submit_change<E: From<CommandFailure> + Send + 'static>(
+        &mut self,
+        app: &mut impl EffectHandler,
+        command: Command,
+        options: ChangeOptions,
+        reply: oneshot::Sender<Result<String, E>>,
+    ) {
+        let request = self.register_requester(reply);
+        self.deliver(app, NodeInput::Change { request, command, options });
+    }
+
     /// Like [`Driver::submit`], for a command that carries a config file. The running config is
     /// made equal to that file.
     #[doc(hidden)]
     pub fn replace_config(&mut self, app: &mut impl EffectHandler, command: Command, reply: CommandReply) {
-        let request = self.register_requester(reply);
-        self.deliver(app, NodeInput::ReplaceConfig { request, command });
+        let options = ChangeOptions { scope: MergeScope::Everything, ..ChangeOptions::default() };
+        self.submit_change(app, command, options, reply);
     }
 
     /// Makes the node go on without the voters that are silent, and later passes the result to
@@ -84,7 +98,7 @@ impl std::error::Error for CommandError {}
 impl From<CommandFailure> for CommandError {
     fn from(failure: CommandFailure) -> Self {
         match failure.kind {
-            FailureKind::Late => Self::Late(failure.message),
+            FailureKind::Late | FailureKind::Unserved => Self::Late(failure.message),
             FailureKind::Refused
             | FailureKind::CatalogIncomplete
             | FailureKind::VotersBusy

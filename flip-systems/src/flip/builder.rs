@@ -304,8 +304,7 @@ impl Builder {
         let Self { config, mut registry, checks: mut check_scripts, program, ports, handle, inbox, .. } =
             self;
 
-        // With the validator, the node asks the scripts whether they accept an edit of the config.
-        let validator = self.engine.as_ref().map(|engine| engine.validator());
+        let script_rules = self.engine.as_ref().map(|engine| engine.rules());
         if let Some(engine) = self.engine {
             if check_scripts.is_none() {
                 check_scripts = Some(Arc::new(LuaChecks::new(Arc::clone(&engine), Arc::clone(&config))));
@@ -331,7 +330,8 @@ impl Builder {
             None => RestoredNode { setup: self.state.into_setup(&config, program.is_global())?, store: None },
         };
         node.setup.host.retained_privileges = self.retained_privileges;
-        node.setup.host.validator = validator;
+        node.setup.host.scripts = script_rules;
+        node.setup.host.inspects_host = true;
 
         let sockets = HostSockets::new(port, listener)
             .map_err(|source| Error::Kernel { doing: "create a timer", source })?;

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use flip_core::config::Config;
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::{Effect, HostState, NodeInput, StateWrite};
+use flip_core::internal::{Effect, HostProblem, HostState, NodeInput, StateWrite};
 use flip_core::record::MoveCauses;
 use flip_core::status::Status;
 use flip_core::{CheckFault, Neighbour, Node, Time};
@@ -36,7 +36,7 @@ use self::bus::BusOutput;
 use self::hooks::HookCompletion;
 use super::handle::{LifecycleRequest, LoopInbox, LoopRequest};
 use super::metrics::Metrics;
-use super::{Error, NodeExit, Program, ProgramRequest, StoreCallback};
+use super::{Error, NodeExit, Program, ProgramRequest, StoreCallback, inspection};
 use crate::check::Checks;
 use crate::flip::notify::{Notifier, PreparationUpdate};
 use crate::flip::registry::Registry;
@@ -64,6 +64,10 @@ pub(super) enum Wakeup {
     Observed {
         id: ItemId,
         present: Option<bool>,
+    },
+    HostInspected {
+        id: u64,
+        problems: Vec<HostProblem>,
     },
     /// An item has appeared or vanished without a hook.
     Drift {
@@ -282,6 +286,9 @@ impl EffectHandler for EventLoop {
             Wakeup::Observed { id, present } => {
                 driver.deliver(self, NodeInput::Monitored { item: id, present })
             }
+            Wakeup::HostInspected { id, problems } => {
+                driver.deliver(self, NodeInput::HostInspected { id, problems })
+            }
             Wakeup::Drift { item, present } => {
                 if let Some(item) = self.systems.locate(item) {
                     driver.deliver(self, NodeInput::Observed { item, present });
@@ -336,6 +343,13 @@ impl EffectHandler for EventLoop {
             Effect::Monitor { id, item } => {
                 let query = self.systems.observe_item(item);
                 self.spawn_query(async move { Wakeup::Observed { id, present: query.await } });
+            }
+            Effect::InspectHost { id, config, items } => {
+                let inspected = tokio::task::spawn_blocking(move || inspection::inspect(&config, &items));
+                // After a panic, nothing is known against the items.
+                self.spawn_query(async move {
+                    Wakeup::HostInspected { id, problems: inspected.await.unwrap_or_default() }
+                });
             }
             // A holder of the cluster key has a request for the embedding program.
             Effect::Query { id, text } => self.program.asked(ProgramRequest { id, text }),
@@ -458,7 +472,7 @@ impl EventLoop {
         self.sync_members(node);
     }
 
-    /// Runs a health check or `observe` in its own task, for at most as long as the loop runs.
+    /// Runs a query, such as a health check, in its own task, for at most as long as the loop runs.
     fn spawn_query(&self, query: impl Future<Output = Wakeup> + Send + 'static) {
         let results = self.query_sender.clone();
         tokio::spawn(async move {

@@ -21,6 +21,7 @@ mod event_loop;
 pub mod files;
 mod handle;
 mod history;
+mod inspection;
 mod metrics;
 pub(crate) mod notify;
 mod program;

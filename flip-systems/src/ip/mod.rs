@@ -47,6 +47,7 @@ use tokio::task::AbortHandle;
 
 pub use self::address::PROTOCOL;
 pub use self::address::host_items::{HostItem, host_items};
+pub(crate) use self::address::inspection::HostNetwork;
 use self::address::lifetime::InstalledAddress;
 pub use self::address::release::{RemovalResult, release, release_items};
 pub(crate) use self::address::script_addresses::ScriptAddresses;

@@ -25,7 +25,7 @@ impl Engine {
         match self.0 {}
     }
 
-    pub(crate) fn validator(&self) -> flip_core::internal::SystemValidator {
+    pub(crate) fn rules(&self) -> Arc<dyn flip_core::internal::ScriptRules> {
         match self.0 {}
     }
 }

@@ -9,6 +9,7 @@
 //!   action, or returns no table.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flip_core::config::bounds::OBSERVE_INTERVAL;
@@ -17,9 +18,11 @@ use mlua::{Function, IntoLuaMulti, MultiValue, Table, Value};
 
 use super::api::ApiContext;
 use super::engine::{EngineContext, EngineSetup};
+use super::errors::describe_error;
 use super::host::{Log, ScriptLogLine};
 use super::limits::ScriptLimits;
 use super::meter::Meter;
+use super::plugin::PluginRegistry;
 use super::sandbox::Sandbox;
 use super::script::Script;
 
@@ -53,12 +56,22 @@ pub(super) struct DryRun {
 
 impl DryRun {
     pub(super) fn start(script: &Script, steps: u64, timeout: Duration) -> mlua::Result<Self> {
+        Self::start_as(script, steps, timeout, None)
+    }
+
+    fn start_as(
+        script: &Script,
+        steps: u64,
+        timeout: Duration,
+        plugin: Option<Arc<PluginRegistry>>,
+    ) -> mlua::Result<Self> {
         let limits = ScriptLimits { steps, ..ScriptLimits::default() };
         let setup = EngineSetup { log: Arc::new(NullLog), limits, ..EngineSetup::new("") };
         let shared = Arc::new(EngineContext::new(&setup)?);
 
         let meter = Arc::new(Meter::new(steps));
-        let context = Arc::new(ApiContext { is_dry_run: true, ..ApiContext::new(&shared, meter, script) });
+        let context =
+            Arc::new(ApiContext { is_dry_run: true, plugin, ..ApiContext::new(&shared, meter, script) });
         let sandbox = shared.sandbox(script.libraries, &context)?;
         sandbox.meter.start(timeout);
         Ok(Self { sandbox, context })
@@ -114,6 +127,21 @@ pub(super) fn inspect(script: &Script) -> ChunkResult {
         preflight_interval: interval(table, "preflight_interval"),
     };
     ChunkResult::Table { functions, declarations }
+}
+
+/// Returns the error with which a plugin would fail to load on the server `node`. None if it loads,
+/// or if it tries to act before it fails, because a dry run cannot tell what follows from that.
+pub(super) fn plugin_error(script: &Script, node: &str) -> Option<String> {
+    let run = DryRun::start_as(script, MAX_STEPS, DRY_RUN_TIMEOUT, Some(Arc::default())).ok()?;
+    let globals = run.sandbox.lua.create_table_from([("node", node)]).ok()?;
+    run.sandbox.set_globals.call::<()>(globals).ok()?;
+
+    let chunk = run.sandbox.load(script).ok()?;
+    let error = run.call(run.sandbox.enter.clone(), (chunk, Value::Nil)).err()?;
+    let meter = &run.sandbox.meter;
+    let was_stopped = meter.stop_reason().is_some() || meter.expired();
+    let is_certain = !was_stopped && !run.context.has_refused_call.load(Ordering::Relaxed);
+    is_certain.then(|| describe_error(&error, &run.context))
 }
 
 fn run_chunk(run: &DryRun, script: &Script) -> mlua::Result<MultiValue> {

@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use flip_core::config::Config;
-use flip_core::internal::SystemValidator;
+use flip_core::internal::ScriptRules;
 use serde_json::Map;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -251,10 +251,10 @@ impl Engine {
         self.reloads.subscribe()
     }
 
-    /// Returns the function by which a node asks the current scripts whether they accept an edit.
-    pub(crate) fn validator(self: &Arc<Self>) -> SystemValidator {
+    /// Returns the means by which a node asks the current scripts about a change of the config.
+    pub(crate) fn rules(self: &Arc<Self>) -> Arc<dyn ScriptRules> {
         let engine = Arc::clone(self);
-        Arc::new(move |system| validation::validate(system, |name| engine.script(name)))
+        validation::rules(move |name| engine.script(name))
     }
 
     pub(super) fn clear_item_state(&self, system: &str, item: &str) {

@@ -5,10 +5,13 @@
 //! The function runs on the caller's thread, which is the node's loop for an edit. So it runs in a
 //! dry run, in which it can neither wait nor act, and has far less time than a hook.
 
+use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::config::System;
+use flip_core::internal::ScriptRules;
 use mlua::{FromLuaMulti as _, LuaString};
 use serde_json::{Map, Value};
 
@@ -18,12 +21,47 @@ use super::errors::describe_error;
 use super::handler::item_arguments;
 use super::json;
 use super::meter::StopReason;
-use super::script::Script;
+use super::script::{Script, Scripts};
 
 pub(super) const VALIDATE_FUNCTION: &str = "validate_config";
 
 const MAX_STEPS: u64 = 5_000_000;
 const TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The rules of the scripts that a function finds by name. A dry run has no effects, so a panic in
+/// one leaves nothing half done.
+struct RulesOf<F>(AssertUnwindSafe<F>);
+
+impl<F> fmt::Debug for RulesOf<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ScriptRules").finish_non_exhaustive()
+    }
+}
+
+impl<F: Fn(&str) -> Option<Arc<Script>> + Send + Sync> ScriptRules for RulesOf<F> {
+    fn validate(&self, system: &System) -> Result<(), String> {
+        validate(system, &*self.0)
+    }
+
+    fn has_settings_section(&self, script: &str) -> bool {
+        (*self.0)(script).is_some_and(|script| script.has_settings_section())
+    }
+}
+
+pub(super) fn rules(
+    find: impl Fn(&str) -> Option<Arc<Script>> + Send + Sync + 'static,
+) -> Arc<dyn ScriptRules> {
+    Arc::new(RulesOf(AssertUnwindSafe(find)))
+}
+
+impl Scripts {
+    /// Returns the means by which a node asks these scripts about a change of the config.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn rules(self) -> Arc<dyn ScriptRules> {
+        rules(move |name| self.get(name).cloned())
+    }
+}
 
 /// Returns the scripts that a system names for its hooks and its pool, each once.
 pub(super) fn scripts_of(system: &System, find: impl Fn(&str) -> Option<Arc<Script>>) -> Vec<Arc<Script>> {

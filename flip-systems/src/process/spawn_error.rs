@@ -4,6 +4,7 @@
 //! interpreter in the shebang line. So this module reads the start of the file to find the cause.
 
 use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use flip_runtime::os::describe_os_error;
@@ -52,6 +53,28 @@ fn check_shebang(head: &[u8], path: &Path, exists: &dyn Fn(&str) -> bool) -> Opt
     }
     let help = "install it, or correct the shebang line";
     Some(format!("the interpreter \"{interpreter}\" is not on this host; {help}"))
+}
+
+/// Checks that a file is a program that can be run.
+///
+/// # Errors
+/// The reason, as words that follow the path.
+pub fn check_executable(path: &Path) -> Result<(), String> {
+    match std::fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && path.to_string_lossy().contains(' ') => {
+            Err("does not exist (it is not split at spaces: list the arguments separately)".to_owned())
+        }
+        Err(error) => Err(format!("cannot be read: {error}")),
+        Ok(metadata) if !metadata.is_file() => Err("is not a file".to_owned()),
+        Ok(metadata) if metadata.permissions().mode() & 0o111 == 0 => Err("is not executable".to_owned()),
+        // A privileged process refuses a file that an untrusted user may change. `diagnose` finds
+        // mistakes in the shebang line of a script.
+        Ok(_) => match (super::trust::refusal(path), diagnose(path)) {
+            (Some(why), _) => Err(format!("is refused: {why}")),
+            (None, Some(why)) => Err(format!("cannot be run: {why}")),
+            (None, None) => Ok(()),
+        },
+    }
 }
 
 #[cfg(test)]

@@ -1,20 +1,32 @@
-//! Tells `flip check` what a reload or a restart would do with a file on this server.
+//! Tells `flip check` what a reload would do with a file on this server.
 //!
-//! That depends on the file's key `reload`. With `"merge"` (`merges_file`), only what the author
-//! has changed in the file is applied. With `"replace"`, the file replaces the previous one as a
-//! whole.
-//!
-//! There are two sources for the comparison. The catalog in the state dir has the previous file,
-//! and the changes that commands have made since. The *listing* is the resulting config, as the
-//! running daemon reports it.
+//! The daemon answers that, by a dry run of the reload. Without its answer, the file is only
+//! compared with the catalog in the state dir, which has the previous file and the changes that
+//! commands have made since. The summary then says what was not checked.
 
-use flip_core::catalog::{self, Catalog, FileRefusal, Listing, MergePreview, MergeScope, ReplaceWarning};
+use std::time::Duration;
+
+use flip_core::catalog::{self, Catalog, FileRefusal, MergePreview, MergeScope, ReplaceWarning};
 use flip_core::config::{ConfigProblem, Severity};
 use flip_systems::flip::files::ConfigBundle;
+use hyper::Method;
+use serde_json::json;
 
 use crate::cli::StateArgs;
-use crate::client::ApiClient;
-use crate::commands::export::CATALOG_PATH;
+use crate::client::{ApiClient, ClientError};
+use crate::shared::api::CommandResponse;
+
+/// The dry run may have to wait for a reload that is under way.
+const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The answer of the daemon.
+enum DryRun {
+    /// The end of a sentence that begins with `flip reload`.
+    Effect(String),
+    Refused(String),
+    /// There is no answer, for this reason.
+    NotAsked(String),
+}
 
 /// The result of a comparison with the running config.
 #[derive(Default)]
@@ -39,25 +51,53 @@ pub(super) fn effect(
         return Ok(ReloadEffect::default());
     }
 
-    let summary = match stored.filter(|stored| !stored.file().is_empty()) {
-        Some(stored) if bundle.local.merges_file() => {
-            Some(format!("`flip reload` {}", preview_merge(bundle, stored)?))
+    let stored = stored.filter(|stored| !stored.file().is_empty());
+    let summary = match ask_daemon(bundle, state) {
+        DryRun::Effect(effect) => format!("`flip reload` {effect}"),
+        DryRun::Refused(why) => return Err(format!("error: `flip reload` would refuse this file: {why}")),
+        DryRun::NotAsked(why) => {
+            let effect = stored.map(|stored| compare_with_state_dir(bundle, stored)).transpose()?;
+            let effect = effect.map(|effect| format!("`flip reload` {effect}\n")).unwrap_or_default();
+            format!(
+                "{effect}not checked, because {why}: whether the other servers can read this file and hold its items"
+            )
         }
-        // A merge can be previewed only from the previous file in the state dir. The listing just
-        // shows that a daemon runs.
-        None if bundle.local.merges_file() => fetch_listing(bundle, state).map(|_| {
-            "to see what `flip reload` would change, run this as the user of the daemon, or as root"
-                .to_owned()
-        }),
-        // With "replace", the summary compares the file with the listing.
-        _ => fetch_listing(bundle, state).map(|list| format!("`flip reload` {}", list.compare(&bundle.file))),
     };
 
     let warnings = match stored {
-        Some(stored) if !bundle.local.merges_file() => replace_warnings(bundle, stored)?,
+        Some(stored) if !bundle.local.merges_file() => replace_warnings(bundle, stored),
         _ => Vec::new(),
     };
-    Ok(ReloadEffect { summary, warnings })
+    Ok(ReloadEffect { summary: Some(summary), warnings })
+}
+
+fn ask_daemon(bundle: &ConfigBundle, state: &StateArgs) -> DryRun {
+    let body = json!({ "text": bundle.files.text() });
+    let answer = ApiClient::from_state_dir(state, Some(&bundle.config.my().id))
+        .and_then(|client| client.send(Method::POST, "/v1/check", Some(&body), DRY_RUN_TIMEOUT));
+
+    let error = match answer {
+        Ok(CommandResponse { done }) => return DryRun::Effect(done),
+        Err(ClientError::NoDaemon(_)) => return DryRun::NotAsked("no daemon answers here".into()),
+        Err(ClientError::Refused(error)) => error,
+    };
+    match error.code.as_str() {
+        "refused" => DryRun::Refused(error.message.trim_start_matches("nothing was changed: ").to_owned()),
+        "not_found" => DryRun::NotAsked("the daemon runs an older release".into()),
+        "forbidden" => DryRun::NotAsked("only root and the daemon's user may ask the daemon".into()),
+        _ => DryRun::NotAsked(format!("the daemon gave no answer ({})", error.message)),
+    }
+}
+
+/// Returns the effect of a file on the stored catalog.
+fn compare_with_state_dir(bundle: &ConfigBundle, stored: &Catalog) -> Result<String, String> {
+    if bundle.local.merges_file() {
+        return Ok(preview_merge(bundle, stored)?.to_string());
+    }
+
+    catalog::check_file(&bundle.file, &bundle.local, stored)
+        .map_err(|invalid| conflict_message(bundle, &invalid.to_string()))?;
+    Ok(stored.list().compare(&bundle.file).to_string())
 }
 
 fn preview_merge(bundle: &ConfigBundle, stored: &Catalog) -> Result<MergePreview, String> {
@@ -71,25 +111,17 @@ fn preview_merge(bundle: &ConfigBundle, stored: &Catalog) -> Result<MergePreview
 
 /// Returns the warnings about a file with `"reload": "replace"`, such as that its `version` was not
 /// raised, or that it undoes a command. All of them point at the key `version`.
-fn replace_warnings(bundle: &ConfigBundle, stored: &Catalog) -> Result<Vec<ConfigProblem>, String> {
-    catalog::check_file(&bundle.file, &bundle.local, stored)
-        .map_err(|invalid| conflict_message(bundle, &invalid.to_string()))?;
-
+fn replace_warnings(bundle: &ConfigBundle, stored: &Catalog) -> Vec<ConfigProblem> {
     let file = bundle.files.file();
     let source = bundle.files.source(&file);
     let mut problems = Vec::new();
     for ReplaceWarning { message, help, .. } in ReplaceWarning::all(&bundle.file, stored) {
         problems.push(ConfigProblem::at(&source, Severity::Warning, &["version"], &message, Some(&help)));
     }
-    Ok(problems)
+    problems
 }
 
 fn conflict_message(bundle: &ConfigBundle, why: &str) -> String {
     let help = "correct the file, or undo the command; `flip export` prints the running config";
     format!("error: {} conflicts with changes made by commands: {why}\n  help: {help}", bundle.files.file())
-}
-
-/// Returns the running config, if the daemon of this server runs and this user may query it.
-fn fetch_listing(bundle: &ConfigBundle, state: &StateArgs) -> Option<Listing> {
-    ApiClient::from_state_dir(state, Some(&bundle.config.my().id)).ok()?.get(CATALOG_PATH).ok()
 }

@@ -108,6 +108,11 @@ impl AccessControl {
         Ok(())
     }
 
+    /// Fails if [`Self::reload`] would.
+    pub fn check(&self) -> anyhow::Result<()> {
+        ApiCredentials::read(&self.admin, &self.dir).map(drop)
+    }
+
     /// Waits until the token in these headers no longer has the rights of `role`.
     pub async fn wait_until_revoked(&self, headers: &HeaderMap, role: ClientRole) {
         // Subscribe before the first check, so that no reload is missed.

@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use flip_core::Command;
 use flip_core::catalog::MergeScope;
+use flip_core::internal::CommandFailure;
 use flip_systems::flip::CommandError;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -30,6 +31,15 @@ pub async fn await_command(
     command: impl Future<Output = Result<String, CommandError>>,
 ) -> ApiResult {
     with_timeout(limit, command).await.map(command_response)
+}
+
+/// Like [`await_command`], for a change of the config. Its result is none if the node has ended.
+pub async fn await_change(
+    limit: Duration,
+    change: impl Future<Output = Option<Result<String, CommandFailure>>>,
+) -> ApiResult {
+    let result = with_timeout(limit, async { change.await.ok_or(CommandError::Ended) }).await?;
+    Ok(command_response(result?))
 }
 
 /// Responds with `done`, and passes it to the guard for the audit event.
@@ -150,12 +160,21 @@ pub struct ReloadQuery {
     /// Make the running config equal to the file, which must have `"reload": "merge"`.
     #[serde(default)]
     replace: bool,
+    /// Apply the file even if no server could hold an item that is served now, and do not wait for
+    /// the items.
+    #[serde(default)]
+    allow_unserved: bool,
 }
 
 impl ReloadQuery {
     const fn options(&self) -> ReloadOptions {
         let scope = if self.replace { MergeScope::Everything } else { MergeScope::Changes };
-        ReloadOptions { force: self.force, without_seeds: self.without_seeds, scope }
+        ReloadOptions {
+            force: self.force,
+            without_seeds: self.without_seeds,
+            allows_unserved: self.allow_unserved,
+            scope,
+        }
     }
 }
 
@@ -178,10 +197,10 @@ pub async fn reload(State(api): State<ApiState>, QueryParams(query): QueryParams
     // Spawned, so that the reload continues if the client disconnects.
     let reload = reloader(&api)?;
     let run = tokio::spawn(async move { reload.run(query.options()).await });
-    await_command(RELOAD_TIMEOUT, async { run.await.unwrap_or(Err(CommandError::Ended)) }).await
+    await_change(RELOAD_TIMEOUT, async { run.await.ok().flatten() }).await
 }
 
-/// Shows what `POST` would change, without changing anything. Not for readers.
+/// Shows what `POST` would change, or fails as it would, without changing anything. Not for readers.
 #[utoipa::path(
     get, path = "/v1/reload", tag = "operate",
     params(ReloadQuery),
@@ -191,7 +210,30 @@ pub async fn reload_preview(
     State(api): State<ApiState>,
     QueryParams(query): QueryParams<ReloadQuery>,
 ) -> ApiResult {
-    await_command(RELOAD_TIMEOUT, reloader(&api)?.preview(query.options().scope)).await
+    let reloader = reloader(&api)?;
+    let preview = async {
+        Some(reloader.dry_run(None, query.options()).await?.map(|effect| format!("flip reload {effect}")))
+    };
+    await_change(RELOAD_TIMEOUT, preview).await
+}
+
+/// A config file that is not installed.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigText {
+    /// The content of the file.
+    text: String,
+}
+
+/// Shows what a reload would change if the config file had this text, or fails as it would, without
+/// changing anything.
+#[utoipa::path(
+    post, path = "/v1/check", tag = "operate",
+    request_body = ConfigText,
+    responses((status = 200, body = CommandResponse, description = "the pending changes"), ErrorResponses),
+)]
+pub async fn check(State(api): State<ApiState>, JsonBody(body): JsonBody<ConfigText>) -> ApiResult {
+    await_change(RELOAD_TIMEOUT, reloader(&api)?.dry_run(Some(body.text), ReloadOptions::default())).await
 }
 
 fn reloader(api: &ApiState) -> Result<Arc<ConfigReloader>, ApiError> {

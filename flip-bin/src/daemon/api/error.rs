@@ -3,6 +3,7 @@
 use axum::http::header::{ALLOW, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use flip_core::internal::{CommandFailure, FailureKind};
 use flip_systems::flip;
 use utoipa::IntoResponses;
 
@@ -93,6 +94,15 @@ impl From<flip::CommandError> for ApiError {
                 Self::new(StatusCode::GATEWAY_TIMEOUT, UNACKNOWLEDGED, progress)
                     .hint("the change was applied; do not repeat the request")
             }
+        }
+    }
+}
+
+impl From<CommandFailure> for ApiError {
+    fn from(failure: CommandFailure) -> Self {
+        match failure.kind {
+            FailureKind::Unserved => Self::new(StatusCode::CONFLICT, "unserved", failure.message),
+            _ => flip::CommandError::from(failure).into(),
         }
     }
 }

@@ -127,8 +127,8 @@ fn reader_cost(method: &Method, path: &str) -> Option<RequestCost> {
 
 fn may_change_state(method: &Method, path: &str) -> bool {
     let path = path.strip_prefix(FEDERATION_PREFIX).unwrap_or(path);
-    // `flip run` changes nothing. It uses POST only because it has a body.
-    !matches!(*method, Method::GET | Method::HEAD) && !path.starts_with("/v1/run/")
+    // `flip run` and `flip check` change nothing. They use POST only because they have a body.
+    !matches!(*method, Method::GET | Method::HEAD) && !path.starts_with("/v1/run/") && path != "/v1/check"
 }
 
 /// Counts an unauthorized request, and logs it unless there have been too many.

@@ -240,4 +240,5 @@ fn documented_routes() -> OpenApiRouter<ApiState> {
         .routes(routes!(commands::announce))
         .routes(routes!(commands::announce_all))
         .routes(routes!(commands::reload, commands::reload_preview))
+        .routes(routes!(commands::check))
 }

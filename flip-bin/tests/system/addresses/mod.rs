@@ -13,5 +13,6 @@ mod misconfigured;
 mod networks;
 mod on_exit;
 mod routed;
+mod typos;
 mod via;
 mod vip;

@@ -147,3 +147,22 @@ fn a_cluster_moves_to_edition_2028_and_back() {
     servers.await_items(&["x", "y"]);
     servers.flip(1, &["check", "--downgrade-to", "0.1.1"], 0);
 }
+
+#[test]
+#[ignore = "system"]
+fn after_going_back_a_file_removes_an_item_that_a_merged_file_has_added() {
+    let mut servers = Servers::start(2028);
+    servers.put(0, &["x", "y"]);
+    servers.flip(0, &["reload"], 0);
+    servers.flip(0, &["item", "add", "z"], 0);
+
+    servers.first["edition"] = json!(2027);
+    for (version, items) in [(1, &["x", "y"][..]), (2, &["x"])] {
+        servers.first["version"] = json!(version);
+        for n in 0..3 {
+            servers.put(n, items);
+            servers.flip(n, &["reload"], 0);
+        }
+        servers.await_items(&[items, &["z"]].concat());
+    }
+}

@@ -1,5 +1,6 @@
 //! Servers, their catalog and their sites.
 
+mod admission;
 mod bootstrap;
 mod catalog;
 mod departures;

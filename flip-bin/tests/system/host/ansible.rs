@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use flip_tests::lab::{Lab, Who, host_ip, vip};
@@ -64,6 +64,12 @@ impl Controller {
 
     /// Runs a playbook. Returns its recap.
     fn play(&self, playbook: &str) -> String {
+        let out = self.try_play(playbook, &[]);
+        assert!(out.status.success(), "{playbook}:\n{}", text(&out));
+        text(&out).split("PLAY RECAP").last().unwrap().to_owned()
+    }
+
+    fn try_play(&self, playbook: &str, options: &[&str]) -> Output {
         let mut command = Command::new("ansible-playbook");
         command.current_dir(self.dir.path()).stdin(Stdio::null());
         // A machine of the lab cannot reboot.
@@ -73,9 +79,7 @@ impl Controller {
         command.env("ANSIBLE_SSH_TRANSFER_METHOD", "piped").env("ANSIBLE_PIPELINING", "true");
         command.env("HOME", self.dir.path()).env("LC_ALL", "C.UTF-8");
 
-        let out = command.output().unwrap();
-        assert!(out.status.success(), "{playbook}:\n{}", text(&out));
-        text(&out).split("PLAY RECAP").last().unwrap().to_owned()
+        command.args(options).output().unwrap()
     }
 }
 
@@ -125,4 +129,32 @@ fn the_role_takes_a_cluster_through_its_first_year() {
     let outage = report.outage(installed, planned);
     println!("{} of {} requests were lost; before the death, for {outage:?}", report.lost(), report.sent());
     assert!(outage < Duration::from_millis(500), "a planned step has caused a failover: {outage:?}");
+}
+
+#[test]
+#[ignore = "long, because Ansible takes minutes"]
+fn a_canary_with_a_wrong_interface_fails_and_costs_no_request() {
+    let lab = Lab::new(3).unwrap();
+    let machines: Vec<_> = (0..3).map(|n| Some(Machine::boot(&lab, n, NAMES[n]).unwrap())).collect();
+    let controller = Controller::new();
+    controller.set_inventory(&machines, &[0, 1, 2]);
+    controller.set_addresses(2);
+    controller.play("site.yml");
+    machines[0].as_ref().unwrap().type_in("flip status --wait 50").unwrap();
+
+    let probes = [0, 1].map(|n| Probe::start(&lab, vip(n), Duration::from_millis(20)).unwrap());
+    probes.iter().for_each(|probe| probe.wait_answered(TIMEOUT).unwrap());
+    let variables = controller.dir.path().join("group_vars/flip.yml");
+    fs::write(&variables, fs::read_to_string(&variables).unwrap().replace("eth0", "ens3")).unwrap();
+
+    let out = controller.try_play("site.yml", &["--limit", "web2"]);
+    assert!(!out.status.success() && text(&out).contains("no server could hold"), "{}", text(&out));
+    let installed = machines[1].as_ref().unwrap().type_in("cat /etc/flip/cluster.json").unwrap();
+    assert!(!installed.contains("ens3"), "{installed}");
+
+    for probe in probes {
+        let report = probe.stop().unwrap();
+        println!("{} of {} requests were lost", report.lost(), report.sent());
+        assert_eq!(report.lost(), 0);
+    }
 }

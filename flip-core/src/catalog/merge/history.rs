@@ -45,16 +45,13 @@ const MAX_PREVIOUS_VALUE_LEN: usize = MAX_CATALOG_ENTRY_LEN / 8;
 struct AppliedNote {
     #[serde(flatten)]
     change: Applied,
-    /// The value that files gave the key before.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     /// The value that files gave the key before. With it, `drop_repeated_changes` recognizes a file
     /// that only repeats an earlier change, and would undo a command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     previous: Option<Value>,
-    /// True if the server that made the change had not loaded `previous`. Its file may be the older
-    /// one.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     /// True if the server that made the change had never loaded a file with `previous`. The order
     /// of the two files is then unknown: the one that was merged later may be the older one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     concurrent: bool,
 }
 
@@ -100,7 +97,23 @@ fn seen_note_key(hash: u64) -> CatalogKey {
     CatalogKey::note(&format!("{SEEN_PREFIX}{hash:016x}"))
 }
 
+/// The entries that merged files have added to a base.
+pub(crate) struct MergedEntries {
+    base_version: u64,
+    keys: Vec<CatalogKey>,
+}
+
 impl Catalog {
+    pub(crate) fn merged_entries(&self) -> MergedEntries {
+        let applied =
+            self.notes_with_prefix(APPLIED_PREFIX).into_iter().filter_map(|note| self.read_applied(note));
+        let added = applied.filter_map(|applied| match applied {
+            Applied::Entry(name, Some(_)) => Some(name.into()),
+            Applied::Entry(_, None) | Applied::Key(..) => None,
+        });
+        MergedEntries { base_version: self.file().version, keys: added.collect() }
+    }
+
     pub(super) fn read_note<T: DeserializeOwned>(&self, key: &CatalogKey) -> Option<T> {
         serde_json::from_str(&self.value(key)?).ok()
     }
@@ -281,6 +294,29 @@ impl CatalogTransaction {
             self.set_bound_note(catalog, note, &text, stamp);
         }
         Ok(())
+    }
+
+    /// Leaves it to a file that has just replaced the base whether the entries of merged files stay.
+    /// Their records look like those of commands, which outlast any file.
+    ///
+    /// They are bound to the former base instead of being removed. So a server that gets these
+    /// records before the new file does not lose the entries in between.
+    pub(crate) fn expire_merged_entries(
+        &mut self,
+        catalog: &mut Catalog,
+        merged: MergedEntries,
+        stamp: LamportStamp,
+    ) {
+        if catalog.file().version <= merged.base_version {
+            return;
+        }
+
+        for key in merged.keys {
+            if let Some(record) = catalog.active(&key).filter(|record| record.value.is_some()) {
+                let record = CatalogRecord { stamp, bound: Some(merged.base_version), ..record.clone() };
+                self.put(catalog, key, record);
+            }
+        }
     }
 
     /// Records a file as seen, and as the latest one.

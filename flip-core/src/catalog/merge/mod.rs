@@ -48,6 +48,7 @@ use std::fmt;
 use self::entries::{Entries, EntryChange, FileEdit, KeyPath};
 pub(crate) use self::loaded::LoadedFile;
 pub use self::preview::MergePreview;
+pub(crate) use self::preview::{describe_differences, describe_effect};
 use super::change::CatalogTransaction;
 use super::compare::EntryChanges;
 use super::entry::{CatalogKey, LamportStamp};

@@ -55,30 +55,38 @@ impl MergePreview {
 /// follow.
 impl fmt::Display for MergePreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// A cluster that commands have built up may differ in thousands of items.
-        const MAX_LISTED_DIFFERENCES: usize = 20;
-
-        if self.changes != EntryChanges::default() {
-            write!(f, "would, on all servers, {}", self.changes)?;
-        } else if self.differences.is_empty() {
-            f.write_str("would change nothing: the file matches the running config")?;
-        } else {
-            f.write_str("would change nothing")?;
-        }
-        if self.differences.is_empty() {
-            return Ok(());
-        }
-
-        f.write_str("\nthe running config would still differ from the file:")?;
-        for line in self.differences.iter().take(MAX_LISTED_DIFFERENCES) {
-            write!(f, "\n  {line}")?;
-        }
-        let more = self.differences.len().saturating_sub(MAX_LISTED_DIFFERENCES);
-        if more > 0 {
-            write!(f, "\n  and {more} more")?;
-        }
-        f.write_str(
-            "\n`flip export` prints the running config; `flip reload --replace` makes it equal to the file",
-        )
+        let effect = describe_effect(&self.changes, !self.differences.is_empty());
+        write!(f, "{effect}{}", describe_differences(&self.differences))
     }
+}
+
+/// Describes the changes that a reload would make, as the end of a sentence that begins with
+/// `flip reload`.
+pub(crate) fn describe_effect(changes: &EntryChanges, has_differences: bool) -> String {
+    if *changes != EntryChanges::default() {
+        format!("would, on all servers, {changes}")
+    } else if has_differences {
+        "would change nothing".into()
+    } else {
+        "would change nothing: the file matches the running config".into()
+    }
+}
+
+/// Returns the lines that follow such a sentence; empty if there are no differences.
+pub(crate) fn describe_differences(differences: &[String]) -> String {
+    /// A cluster that commands have built up may differ in thousands of items.
+    const MAX_LISTED: usize = 20;
+
+    if differences.is_empty() {
+        return String::new();
+    }
+
+    let mut text = "\nthe running config would still differ from the file:".to_owned();
+    for line in differences.iter().take(MAX_LISTED) {
+        text += &format!("\n  {line}");
+    }
+    if differences.len() > MAX_LISTED {
+        text += &format!("\n  and {} more", differences.len() - MAX_LISTED);
+    }
+    text + "\n`flip export` prints the running config; `flip reload --replace` makes it equal to the file"
 }

@@ -62,7 +62,7 @@ impl Config {
             keep.insert(Capability::SysNice);
         }
 
-        let reads_files = self.checks_of(server).any(|(_, check)| check.kind.reads_file())
+        let reads_files = self.checks_of(server).any(|(_, check)| !check.kind.files().is_empty())
             || self.pools_of(server).any(|pool| pool.reads_file())
             || self.admin.as_ref().is_some_and(|admin| admin.files().next().is_some());
         if new_user.is_none() && reads_files {

@@ -1,7 +1,7 @@
-//! Sends and receives *long messages*, which do not fit into a datagram: the state of a node, and
-//! pages of the catalog. One working transport is enough for them. `send_long_request` tries a
-//! stream (TCP) first. If the stream fails or brings no response soon, the message is also sent as
-//! UDP fragments. A response takes the transport on which its request came.
+//! Sends and receives *long messages*, which do not fit into a datagram: the state of a node, pages
+//! of the catalog, and inquiries. One working transport is enough for them. `send_long_request`
+//! tries a stream (TCP) first. If the stream fails or brings no response soon, the message is also
+//! sent as UDP fragments. A response takes the transport on which its request came.
 //!
 //! ```text
 //!  sender ── first fragment, repeated until answered ─▶ receiver
@@ -29,8 +29,7 @@ use crate::base::time::Time;
 use crate::interface::NodeOutput;
 use crate::io::StreamFault;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
-use crate::node::channel::outbox::encode;
-use crate::wire::message::Message;
+use crate::wire::long::LongMessage;
 
 /// A request that came in fragments has no TCP connection to answer on. It gets the connection
 /// number `FRAGMENTED_CONN_BASE + message id`, from which `send_long_response` recovers the id.
@@ -42,7 +41,7 @@ const LONG_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The long messages in transit.
 #[derive(Debug, Default)]
 pub(crate) struct LongMessages {
-    /// The newest request of each kind to each server, by server and `Message::kind`.
+    /// The newest request of each kind to each server, by server and `LongMessage::kind`.
     pub(crate) requests: BTreeMap<(usize, u8), LongRequest>,
     pub(crate) outgoing: Vec<OutgoingFragments>,
     pub(crate) incoming: Vec<ReassemblyBuffer>,
@@ -71,9 +70,9 @@ pub(crate) enum LongTransport {
 
 impl Ctx {
     /// Sends a long message, or one with a long response.
-    pub(crate) fn send_long_request(&mut self, server: usize, message: &Message, expects_response: bool) {
-        let body = encode(message);
-        self.counters.sent.add(message.kind(), body.len());
+    pub(crate) fn send_long_request(&mut self, server: usize, message: LongMessage, expects_response: bool) {
+        let (kind, body) = (message.kind(), message.into_body());
+        self.counters.sent.add(kind, body.len());
 
         // While streams to this server fail, they are only tried again after a backoff.
         let by_stream = self.begin_stream_attempt(server);
@@ -89,15 +88,15 @@ impl Ctx {
         let request =
             LongRequest { sent_at: self.now, fallback_delay, transport: LongTransport::Stream(body) };
 
-        self.channel.long_messages.end_request(server, message.kind());
-        self.channel.long_messages.requests.insert((server, message.kind()), request);
+        self.channel.long_messages.end_request(server, kind);
+        self.channel.long_messages.requests.insert((server, kind), request);
         self.run_fragment_timer();
     }
 
     /// Answers a request by the transport on which it came.
-    pub(crate) fn send_long_response(&mut self, conn: u64, server: usize, message: &Message) {
-        let body = encode(message);
-        self.counters.sent.add(message.kind(), body.len());
+    pub(crate) fn send_long_response(&mut self, conn: u64, server: usize, message: LongMessage) {
+        let (kind, body) = (message.kind(), message.into_body());
+        self.counters.sent.add(kind, body.len());
         if conn >= FRAGMENTED_CONN_BASE {
             let in_reply_to = u32::try_from(conn - FRAGMENTED_CONN_BASE).unwrap_or_default();
             self.send_fragmented(server, in_reply_to, body);

@@ -53,7 +53,7 @@ impl Ctx {
     }
 
     /// Queues a message of a kind that [`Message`] does not have.
-    pub(super) fn send_content(&mut self, to: usize, kind: u8, content: &[u8]) {
+    pub(crate) fn send_content(&mut self, to: usize, kind: u8, content: &[u8]) {
         self.send_encoded(to, kind, |body| {
             body.push(kind);
             body.extend(u16::try_from(content.len()).unwrap_or_default().to_be_bytes());

@@ -84,6 +84,8 @@ pub(crate) enum NodeTimer {
     DropLeftovers,
     /// Repeat entries of the catalog, and answer commands whose entries were not confirmed in time.
     Catalog,
+    /// Repeat a question about a change of the config, or stop waiting for its answers.
+    Inquiry,
     /// Write to the catalog which items stay on this node (`failback`).
     Stay,
     /// Look for holders that have stopped renewing their leases.
@@ -136,6 +138,7 @@ impl NodeTimer {
             | Self::StepAll
             | Self::DropLeftovers
             | Self::Catalog
+            | Self::Inquiry
             | Self::Stay
             | Self::OverdueRenewals
             | Self::Balance

@@ -18,9 +18,11 @@ use super::{ClusterParts, ROUND_INTERVAL};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::base::voter_set::Voter;
-use crate::catalog::{Edit, MergeScope};
+use crate::catalog::Edit;
 use crate::config::VOTES;
-use crate::interface::{Alert, CommandFailure, FailureKind, NodeOutput, RecoveryCause, list_addresses};
+use crate::interface::{
+    Alert, ChangeOptions, CommandFailure, FailureKind, NodeOutput, RecoveryCause, list_addresses,
+};
 use crate::io::Command;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::replica::requester::Requester;
@@ -60,7 +62,7 @@ struct Force {
 
 enum ForceStep {
     /// A command with `--force` that is carried out only if the seeds agree.
-    Command { request: u64, command: Box<Command>, scope: MergeScope },
+    Command { request: u64, command: Box<Command>, options: ChangeOptions },
     /// A forced change of the voters that is in the catalog.
     Change,
     /// A call of `force_quorum`.
@@ -99,7 +101,7 @@ impl Gate {
         parts: &ClusterParts<'_>,
         request: u64,
         command: &Command,
-        scope: MergeScope,
+        options: &ChangeOptions,
     ) -> bool {
         if command.split_force().1 {
             self.begin_request(parts.base.cx.now);
@@ -108,7 +110,10 @@ impl Gate {
         let is_taken = may_change_voters_by_force(command) && !parts.voters.can_agree(parts.base);
         if is_taken {
             let command = Box::new(command.clone());
-            self.begin_force(ForceStep::Command { request, command, scope }, parts.base.cx.now);
+            self.begin_force(
+                ForceStep::Command { request, command, options: options.clone() },
+                parts.base.cx.now,
+            );
         }
         is_taken
     }
@@ -191,7 +196,7 @@ impl Gate {
             Some(missing) => self.vote_on_force(parts, force, &missing, awaited),
             None => ForceVote::Carried,
         };
-        let ForceStep::Command { request, command, scope } = &force.step else { return true };
+        let ForceStep::Command { request, command, options } = &force.step else { return true };
 
         match vote {
             ForceVote::Open => false,
@@ -202,7 +207,7 @@ impl Gate {
             }
             ForceVote::Carried => {
                 self.vouched_until = parts.base.cx.now + FORCE_TIMEOUT;
-                parts.replica.on_command(parts.base, Requester::Command(*request), command, *scope);
+                parts.replica.on_command(parts.base, Requester::Command(*request), command, options.clone());
                 true
             }
         }

@@ -37,7 +37,7 @@ use self::outage::Reply;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
-use crate::catalog::MergeScope;
+use crate::interface::ChangeOptions;
 use crate::interface::NodeOutput;
 use crate::io::Command;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
@@ -300,9 +300,9 @@ impl Discovery {
         parts: &ClusterParts<'_>,
         request: u64,
         command: &Command,
-        scope: MergeScope,
+        options: &ChangeOptions,
     ) -> bool {
-        self.gate.take_command(parts, request, command, scope)
+        self.gate.take_command(parts, request, command, options)
     }
 
     /// Takes the next step of each force.

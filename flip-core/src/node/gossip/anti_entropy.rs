@@ -26,6 +26,7 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
 use crate::rules::view::Liveness;
+use crate::wire::long::LongMessage;
 use crate::wire::message::{FullState, Message, StateDigest};
 
 /// How long a node that has just started waits for a state before it asks again.
@@ -170,7 +171,7 @@ impl Gossip {
     fn send_state_request(&self, cx: &mut Ctx, members: &Membership, server: usize) {
         let state = FullState { answer: true, ..self.full_state(cx, members, cx.now) };
         let expects_response = state.answer;
-        cx.send_long_request(server, &Message::State(state), expects_response);
+        cx.send_long_request(server, LongMessage::State(state), expects_response);
     }
 
     /// Returns everything that this node knows, in a form that asks for no answer.

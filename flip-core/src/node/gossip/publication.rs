@@ -19,6 +19,7 @@ use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
 use crate::rules::facts::MemberFacts;
 use crate::wire::items::ItemMessage;
+use crate::wire::long::LongMessage;
 use crate::wire::message::{FactsMessage, FullState, Message};
 
 /// The pauses before the repetitions of new facts. The index is the number of repetitions that
@@ -127,7 +128,7 @@ impl Gossip {
             marks: Vec::new(),
         };
         let expects_response = state.answer;
-        cx.send_long_request(from, &Message::State(state), expects_response);
+        cx.send_long_request(from, LongMessage::State(state), expects_response);
     }
 
     /// Returns this node's facts, without the list of items if that is too long for a datagram.

@@ -55,6 +55,8 @@ const CLAIM_TTL: Duration = Duration::from_secs(30);
 pub(crate) struct LinkFaults {
     // Each one is an item of the config, so the map needs no limit of its own.
     faults: BTreeMap<ItemRef, ItemLinkFault>,
+    /// The items that still work with their old definition, and would not with their new one.
+    pub(super) broken_redefinitions: BTreeMap<ItemRef, ItemLinkFault>,
     /// The items whose `notify` program is running.
     pub(super) notify_runs: BTreeMap<ItemRef, NotifyRun>,
     /// The interfaces without ARP or NDP, on which items are not announced.
@@ -63,7 +65,7 @@ pub(crate) struct LinkFaults {
 
 /// The reason why an item may not be here, or not yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct ItemLinkFault {
+pub(super) struct ItemLinkFault {
     /// The last problem, for the operator.
     problem: String,
     /// Since when there has been a problem; or since when there has been none, if `recovering`.
@@ -197,7 +199,7 @@ impl Items {
         at: ItemRef,
         now: Time,
     ) -> Option<UnusableStatus> {
-        let Some(fault) = self.links.faults.get(&at) else {
+        let Some(fault) = self.links.worst_fault(at) else {
             let run = self.links.notify_runs.get(&at)?;
             return Some(UnusableStatus {
                 why: "the `notify` program is still running".to_owned(),
@@ -219,8 +221,9 @@ impl LinkFaults {
     /// Remaps positions after a config change. The fault of a redefined item is forgotten: the
     /// driver checks it again, and reports only faults. Returns whether any was forgotten.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
-        let Self { faults, notify_runs, no_arp_links } = self;
+        let Self { faults, broken_redefinitions, notify_runs, no_arp_links } = self;
         to.by_item(notify_runs);
+        to.by_item(broken_redefinitions);
 
         no_arp_links.retain(|at, _| do_driver_reports_still_apply(*at, to, old, new));
         to.by_item(no_arp_links);
@@ -252,6 +255,19 @@ impl LinkFaults {
         }
     }
 
+    /// Returns false if the problem was known.
+    pub(super) fn set_broken_redefinition(&mut self, at: ItemRef, problem: String, now: Time) -> bool {
+        let is_new = self.broken_redefinitions.get(&at).is_none_or(|fault| fault.problem != problem);
+        if is_new {
+            self.broken_redefinitions.insert(at, ItemLinkFault { problem, since: now, recovering: false });
+        }
+        is_new
+    }
+
+    fn worst_fault(&self, at: ItemRef) -> Option<&ItemLinkFault> {
+        self.broken_redefinitions.get(&at).or(self.faults.get(&at))
+    }
+
     /// Returns whether an item's `notify` program is still running.
     fn is_notify_running(&self, at: ItemRef) -> bool {
         self.notify_runs.contains_key(&at)
@@ -259,7 +275,7 @@ impl LinkFaults {
 
     /// Returns the items that have a fault, or wait for their `notify` program.
     pub(super) fn affected_items(&self) -> impl Iterator<Item = &ItemRef> {
-        self.faults.keys().chain(self.notify_runs.keys())
+        self.faults.keys().chain(self.broken_redefinitions.keys()).chain(self.notify_runs.keys())
     }
 
     /// Removes and returns the items that have had no problem for `hold_down`.
@@ -281,7 +297,7 @@ impl LinkFaults {
 
     /// Returns how fit this node is for an item, by its link state.
     pub(super) fn fitness(&self, at: ItemRef) -> Fitness {
-        match self.faults.get(&at) {
+        match self.worst_fault(at) {
             None if self.is_notify_running(at) => Fitness::Unproven,
             None => Fitness::Fit,
             Some(ItemLinkFault { recovering: true, .. }) => Fitness::Unproven,
@@ -291,7 +307,7 @@ impl LinkFaults {
 
     /// Returns the kind of an item's fault here, by its link state.
     pub(super) fn fault(&self, at: ItemRef) -> Option<FaultKind> {
-        match self.faults.get(&at) {
+        match self.worst_fault(at) {
             Some(fault) if !fault.recovering => Some(FaultKind::Unusable),
             _ if self.is_notify_running(at) => Some(FaultKind::Notify),
             Some(_) => Some(FaultKind::Returning),

@@ -79,7 +79,7 @@ impl Items {
                 // A holder may die, or turn out to be dead, before a planned move is complete.
                 Reason::Failover if is_down(base, holder) => Some(Reason::Failover),
                 // The move has not begun, so the latest news of the holder decides.
-                reason if is_still_there && reason != Reason::Failback => Some(reason),
+                reason if is_still_there => Some(reason),
                 reason => self.known_cause(at).or(Some(reason)),
             }
         };

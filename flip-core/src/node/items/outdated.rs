@@ -3,13 +3,28 @@
 //!
 //! Each pass of an item's state machine asks `Items::forced_release_reason` before anything else.
 //! The code that adopts a new config uses the other functions to find out when it may drop the old
-//! entries.
+//! entries, and may keep an outdated address until its new form works (`adoption::redefinitions`).
 
-use crate::base::event::{ItemState, Reason};
+use std::collections::BTreeSet;
+
+use crate::base::event::{Event, ItemState, Reason};
+use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
+use crate::config::WhenAllFail;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::next::ItemDemand;
+
+/// How far an item has come on this server after a change of the config.
+pub(crate) enum Adoption {
+    /// It is up with its newest definition, and stays until another server has it.
+    Served,
+    Pending,
+    /// Its `alive` hook has failed for this reason, and is tried again.
+    Retrying(String),
+    Failed(String),
+}
 
 impl Items {
     /// Returns the items of the present config that have to go from here.
@@ -54,6 +69,72 @@ impl Items {
         if item.retired {
             return Some(Reason::Removed);
         }
-        self.table.outdated.contains(&item.id).then_some(Reason::Redefined)
+        let is_kept = self.is_kept_outdated(base, at);
+        (self.table.outdated.contains(&item.id) && !is_kept).then_some(Reason::Redefined)
+    }
+
+    /// Returns whether an outdated item may stay up here in its old form.
+    pub(crate) fn is_kept_outdated(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        // It is `Acquiring` while it is being repaired.
+        self.table.kept_outdated.contains(&base.cx.item_id(at))
+            && matches!(self.local_state(at), ItemState::Active | ItemState::Acquiring)
+    }
+
+    pub(crate) fn kept_outdated(&self, base: &LowerLayers) -> impl Iterator<Item = ItemRef> {
+        self.table.kept_outdated.iter().filter_map(|id| base.cx.find_item(*id))
+    }
+
+    /// Sets the outdated items that may stay up here. The others are released.
+    pub(crate) fn keep_outdated(&mut self, base: &mut LowerLayers, kept: &BTreeSet<ItemRef>) {
+        for at in self.kept_outdated(base).filter(|at| !kept.contains(at)).collect::<Vec<_>>() {
+            self.table.schedule(at);
+            if self.links.broken_redefinitions.remove(&at).is_some() {
+                base.cx.event(Event::Usable { item: at, trouble: None });
+                self.table.mark_fitness_changed();
+            }
+        }
+        self.table.kept_outdated = kept.iter().map(|at| base.cx.item_id(*at)).collect();
+    }
+
+    /// Makes this server unfit for an item whose new form cannot come up here, so that it moves to a
+    /// server on which it can.
+    pub(crate) fn on_broken_redefinition(&mut self, base: &mut LowerLayers, at: ItemRef, reason: &str) {
+        let problem = format!("it keeps its old definition, because the new one does not work: {reason}");
+        if self.links.set_broken_redefinition(at, problem.clone(), base.cx.now) {
+            base.cx.event(Event::Usable { item: at, trouble: Some(problem) });
+            self.table.mark_fitness_changed();
+        }
+    }
+
+    pub(crate) fn adoption(&self, base: &LowerLayers, at: ItemRef) -> Adoption {
+        if self.links.fitness(at) == Fitness::Unhealthy {
+            let status = self.unusable_status(base, at, base.cx.now);
+            return Adoption::Failed(status.map(|status| status.why).unwrap_or_default());
+        }
+        if self.table.outdated.contains(&base.cx.item_id(at)) {
+            return Adoption::Pending;
+        }
+
+        let item = self.table.item(at);
+        let is_unhealthy = self.health.fitness(at) == Fitness::Unhealthy;
+        match (item.state, item.hooks.error.clone()) {
+            (ItemState::Active, _) if self.stays_served(base, at) => Adoption::Served,
+            (ItemState::Failing, _) if is_unhealthy => Adoption::Failed("its health check fails".into()),
+            (ItemState::Failing | ItemState::Unclean, Some(error)) => Adoption::Failed(error),
+            (ItemState::Acquiring | ItemState::Releasing, Some(error))
+                if item.hooks.deferred_since.is_none() =>
+            {
+                Adoption::Retrying(error)
+            }
+            _ => Adoption::Pending,
+        }
+    }
+
+    /// Returns whether nothing is about to take an active item down.
+    fn stays_served(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        // A new check takes several runs to fail, and the item may be released then.
+        let releases_if_unhealthy = base.cx.config.item_at(at).policy.when_all_fail == WhenAllFail::Release;
+        let may_fail_check = releases_if_unhealthy && self.health.has_unproven_check(at);
+        !may_fail_check && matches!(self.demand(base, at), ItemDemand::Here | ItemDemand::Elsewhere)
     }
 }

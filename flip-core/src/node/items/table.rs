@@ -67,6 +67,8 @@ pub(crate) struct ItemTable {
     pub(crate) is_startup_done: bool,
     /// Items that the config defines in a new way. Their old form has to go from here first.
     pub(crate) outdated: BTreeSet<ItemId>,
+    /// Those of them that stay up until their new form is known to work.
+    pub(crate) kept_outdated: BTreeSet<ItemId>,
     /// True while retired or redefined items, or retired servers, remain from an earlier config.
     pub(crate) has_config_leftovers: bool,
     /// Some while a batch of membership updates is being merged: whether placement has to be
@@ -141,6 +143,7 @@ impl ItemTable {
             own_change_affects_placement: _,
             is_startup_done: _,
             outdated: _,
+            kept_outdated: _,
             due_observations: _,
             has_config_leftovers: _,
             member_batch: _,

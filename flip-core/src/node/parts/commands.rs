@@ -7,7 +7,7 @@
 
 use crate::base::event::Event;
 use crate::base::limits;
-use crate::catalog::MergeScope;
+use crate::interface::{ChangeMode, ChangeOptions};
 use crate::io::Command;
 use crate::node::discovery::ClusterParts;
 use crate::node::gossip::script_facts::ScriptFactUpdate;
@@ -61,7 +61,7 @@ impl NodeParts {
             // `split_force` has removed every `ByForce`, so that pattern only completes the match.
             // The replica gets the original command, from which it reads `force` itself.
             Command::File { .. } | Command::Edit { .. } | Command::ByForce(_) => {
-                return self.on_catalog_command(request, command, MergeScope::Changes);
+                return self.on_catalog_command(request, command, ChangeOptions::default());
             }
         };
 
@@ -72,14 +72,20 @@ impl NodeParts {
 
     /// Passes an edit or a config file to the replica. One that may force a quorum has to pass the
     /// gate first.
-    pub(super) fn on_catalog_command(&mut self, request: u64, command: &Command, scope: MergeScope) {
+    pub(super) fn on_catalog_command(&mut self, request: u64, command: &Command, options: ChangeOptions) {
         let Self { base, replica, voters, discovery, .. } = self;
         if let Some(voters) = voters
-            && discovery.take_forced_command(&ClusterParts { base, replica, voters }, request, command, scope)
+            && options.mode != ChangeMode::DryRun
+            && discovery.take_forced_command(
+                &ClusterParts { base, replica, voters },
+                request,
+                command,
+                &options,
+            )
         {
             return self.schedule_voter_agreement();
         }
-        replica.on_command(base, Requester::Command(request), command, scope);
+        replica.on_command(base, Requester::Command(request), command, options);
     }
 
     pub(super) fn on_force_quorum(&mut self, request: u64) {

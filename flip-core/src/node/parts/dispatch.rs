@@ -14,6 +14,7 @@ use crate::node::channel::fragmentation::ReassembledMessage;
 use crate::node::items::base::LowerLayers;
 use crate::node::parts::NodeParts;
 use crate::wire::items::ItemMessage;
+use crate::wire::long::LongMessage;
 use crate::wire::message::{Ballot, Message};
 
 impl NodeParts {
@@ -143,39 +144,43 @@ impl NodeParts {
     }
 
     /// Handles a long message that may want an answer: the sender's whole gossip state (`State`),
-    /// or a page of a catalog or a request for one (`Exchange`). The answer goes back by `conn`.
-    pub(super) fn on_request(&mut self, conn: u64, server: usize, message: Message) {
+    /// or a page of a catalog or a request for one (`Exchange`). The answer goes back by `conn`. That
+    /// to an `Inquiry` may take a while, so it is a message of its own.
+    pub(super) fn on_request(&mut self, conn: u64, server: usize, message: LongMessage) {
         match message {
-            Message::State(state) => {
+            LongMessage::State(state) => {
                 let wants_answer = state.answer;
                 self.on_full_state(server, state);
                 if wants_answer {
                     let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-                    let own_state = Message::State(gossip.full_state(cx, members, cx.now));
-                    cx.send_long_response(conn, server, &own_state);
+                    let own_state = LongMessage::State(gossip.full_state(cx, members, cx.now));
+                    cx.send_long_response(conn, server, own_state);
                 }
             }
-            Message::Exchange(exchange) if self.replica.shares_catalog_with(&self.base, server) => {
+            LongMessage::Exchange(exchange) if self.replica.shares_catalog_with(&self.base, server) => {
                 self.replica.on_exchange_request(&mut self.base, conn, server, exchange);
             }
-            _ => {}
+            LongMessage::Exchange(_) => {}
+            LongMessage::Inquiry(message) => {
+                self.replica.on_inquiry(&mut self.base, &self.items, server, message);
+            }
         }
     }
 
     /// Handles the answer to a long message.
-    pub(super) fn on_response(&mut self, server: usize, message: Message) {
+    pub(super) fn on_response(&mut self, server: usize, message: LongMessage) {
         match message {
-            Message::State(state) => {
+            LongMessage::State(state) => {
                 self.base.gossip.sync.on_state_response(server);
                 self.on_full_state(server, state);
             }
-            Message::Exchange(exchange) if self.replica.shares_catalog_with(&self.base, server) => {
+            LongMessage::Exchange(exchange) if self.replica.shares_catalog_with(&self.base, server) => {
                 let is_due = self.replica.on_exchange_reply(&mut self.base, server, exchange);
                 if is_due {
                     self.adopt_due_config();
                 }
             }
-            _ => {}
+            LongMessage::Exchange(_) | LongMessage::Inquiry(_) => {}
         }
     }
 

@@ -20,6 +20,7 @@ use crate::node::channel::sessions::{ProofOutcome, SessionStatus};
 use crate::node::items::base::LowerLayers;
 use crate::node::parts::NodeParts;
 use crate::rules::loss::PingPurpose;
+use crate::wire::inquiry::{INQUIRY_KIND, InquiryMessage};
 use crate::wire::items::{ITEM_MESSAGE_KIND, ItemMessage};
 use crate::wire::message::{self, Hello, Message, decode_all};
 use crate::wire::voters::{VOTER_MESSAGE_KIND, VOTER_MESSAGE_PART_KIND};
@@ -205,7 +206,7 @@ impl NodeParts {
     }
 
     /// Handles all messages of a datagram in their order. `messages` has those that [`decode_all`]
-    /// has decoded. It skips the messages of the voters and of the items, which are decoded here.
+    /// has decoded. It skips the later kinds, which are decoded here.
     fn dispatch_all(&mut self, server: usize, body: &[u8], messages: Vec<Message>) {
         let mut messages = messages.into_iter();
         for (kind, content) in message::contents(body) {
@@ -215,6 +216,10 @@ impl NodeParts {
                 && let Some(message) = ItemMessage::decode(content)
             {
                 self.on_item_message(server, message);
+            } else if kind == INQUIRY_KIND
+                && let Some(message) = InquiryMessage::decode(content)
+            {
+                self.replica.on_inquiry(&mut self.base, &self.items, server, message);
             } else if message::name(kind).is_some()
                 && let Some(message) = messages.next()
             {

@@ -76,8 +76,8 @@ impl NodeParts {
             }
 
             NodeTimer::DeferredPlacement | NodeTimer::HoldDownEnd => items.compute_placement(base),
-            // The timer only wakes the node: `settle` publishes the facts at the end of each input.
-            NodeTimer::PublishFacts => {}
+            // These only wake the node: `settle` does the work at the end of each input.
+            NodeTimer::PublishFacts | NodeTimer::Inquiry => {}
             NodeTimer::Handover | NodeTimer::OwnAddress | NodeTimer::StepAll => items.table.schedule_all(),
             NodeTimer::Lease => items.on_lease_timer(base),
             NodeTimer::Item(item) => items.on_item_timer(item, base.cx.now),

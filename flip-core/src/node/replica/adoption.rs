@@ -16,6 +16,7 @@
 
 mod difference;
 mod leftovers;
+mod redefinitions;
 mod reindex;
 #[cfg(test)]
 mod tests;
@@ -46,11 +47,17 @@ pub(crate) struct ConfigAdoption {
     retired: BTreeMap<ServerHash, Time>,
     /// Earliest time for the next search for leftovers.
     next_cleanup: Time,
+    pub(super) redefinitions: redefinitions::Redefinitions,
 }
 
 impl ConfigAdoption {
-    pub(crate) const fn new(config: Arc<Config>) -> Self {
-        Self { wanted: config, retired: BTreeMap::new(), next_cleanup: Time::ZERO }
+    pub(crate) fn new(config: Arc<Config>) -> Self {
+        Self {
+            wanted: config,
+            retired: BTreeMap::new(),
+            next_cleanup: Time::ZERO,
+            redefinitions: redefinitions::Redefinitions::default(),
+        }
     }
 }
 
@@ -60,6 +67,7 @@ impl ReplicaManager {
     pub(crate) fn set_wanted_config(&mut self, config: Arc<Config>) -> String {
         let what = difference::describe_difference(&self.adoption.wanted, &config);
         self.adoption.wanted = config;
+        self.adoption.redefinitions.on_new_config();
         what
     }
 
@@ -102,6 +110,7 @@ impl ReplicaManager {
         new_checks: &[usize],
     ) {
         self.track_leftovers(base, items);
+        self.keep_old_definitions(base, items);
         // Retired and outdated items have to go, so they do not sit out a pause after a failure.
         for at in items.obsolete_items(base) {
             items.table.cancel_waits(at);

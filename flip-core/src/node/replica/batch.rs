@@ -7,17 +7,17 @@
 //! 1. It merges the entries and the config file that other servers have sent.
 //! 2. It adds the new homes of a rebalance.
 //! 3. It applies this node's requests, and checks the config that results. A request that fails is
-//!    rolled back and refused, without harm to the others. A request that changes the voters is put
-//!    aside until they have consented.
+//!    rolled back and refused, without harm to the others. One that needs a precheck, or the consent
+//!    of the voters, is put aside until then.
 //! 4. It copies the changed records into the batch, and rolls the catalog back. `on_stored` merges
 //!    the records for good when the write is done.
 
 mod apply;
 mod check;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
+use self::check::BatchDraft;
 use crate::base::id::{ServerHash, ShortId};
 use crate::base::limits;
 use crate::catalog::{
@@ -25,8 +25,9 @@ use crate::catalog::{
     LocalSettings,
 };
 use crate::config::Config;
+use crate::node::items::base::LowerLayers;
 use crate::node::replica::requester::Requester;
-use crate::node::replica::{EditRequest, QueuedChanges, Replica, WriteBatch, agreement, voter_edits};
+use crate::node::replica::{QueuedChanges, Replica, WriteBatch, agreement, voter_edits};
 
 /// Answers to requests: the requester, and the text of its success or its error.
 type EditResults = Vec<(Requester, Result<String, String>)>;
@@ -36,9 +37,6 @@ type EditResults = Vec<(Requester, Result<String, String>)>;
 /// A generation is at least the start time of its run in milliseconds. So
 /// `generation * STAMPS_PER_MS` is above every counter from before that start.
 const STAMPS_PER_MS: u64 = 1_000;
-
-/// Number of warnings in the answer to a change.
-const MAX_WARNINGS: usize = 3;
 
 /// The config file and the local settings that the requests of a batch want to put in effect. A
 /// `CatalogTransaction` covers only records, so these are collected beside it.
@@ -50,16 +48,26 @@ pub(crate) struct StagedFile {
     pub(super) local: Option<LocalSettings>,
 }
 
+impl StagedFile {
+    /// Returns the file that replaces the catalog's.
+    pub(super) const fn file(&self) -> Option<&FileLayer> {
+        self.file.as_ref()
+    }
+}
+
 impl Replica {
-    /// Turns all queued changes into a batch; none if nothing has to be written. Adds the requests
-    /// that are refused to `refusals`.
+    /// Turns the queued changes into a batch; none if nothing has to be written. Adds the answers
+    /// that are known already to `results`.
     pub(super) fn next_batch(
         &mut self,
+        base: &LowerLayers,
         running: &Config,
-        wall_clock_ms: u64,
-        refusals: &mut EditResults,
+        results: &mut EditResults,
     ) -> Option<WriteBatch> {
+        let requests = self.take_due_requests();
         let mut queued = std::mem::take(&mut self.queued);
+        self.queued.requests = std::mem::replace(&mut queued.requests, requests);
+
         let saves_completeness = self.completeness.take_unsaved();
         let is_retry = self.store.take_retry();
         // Two things in the queue only wait for the received entries to be on disk: the
@@ -97,13 +105,23 @@ impl Replica {
         // Catalogs that were edited apart are merged by the times of their edits, so these stamps
         // follow the wall clock, as those of a hybrid logical clock do.
         if queued.requests.iter().any(|request| request.change.is_timed() || request.force) {
-            self.catalog.advance_clock_to(wall_clock_ms.saturating_mul(STAMPS_PER_MS));
+            self.catalog.advance_clock_to(base.cx.wall_clock_ms().saturating_mul(STAMPS_PER_MS));
         }
         // The last composed config may be newer than the one that the node runs.
         let last_composed = self.applier.composed().map(|composed| Arc::clone(composed.config()));
         let running = last_composed.as_deref().unwrap_or(running);
-        let is_forced = queued.requests.iter().any(|request| request.force);
-        self.add_requests(queued.requests, &mut changes, &mut batch, running, refusals);
+        let mut draft = BatchDraft {
+            changes: &mut changes,
+            running,
+            staged: StagedFile::default(),
+            composed: None,
+            accepted: Vec::new(),
+            is_forced: false,
+            results,
+        };
+        self.apply_requests(base, queued.requests, &mut draft);
+        let is_forced = draft.is_forced;
+        add_requests(draft, &mut batch);
 
         batch.entries = changes.entries(&self.catalog);
         batch.entries.extend(conflict_free_entries);
@@ -178,27 +196,6 @@ impl Replica {
         }
     }
 
-    /// Adds the requests that pass their checks to the batch, and the others to `refusals`.
-    fn add_requests(
-        &mut self,
-        requests: VecDeque<EditRequest>,
-        changes: &mut CatalogTransaction,
-        batch: &mut WriteBatch,
-        running: &Config,
-        refusals: &mut EditResults,
-    ) {
-        let mut staged = StagedFile::default();
-        (batch.waiters, batch.composed) =
-            self.apply_requests(requests, changes, &mut staged, running, refusals);
-
-        if staged.file.is_some() {
-            batch.file = staged.file;
-            batch.file_sender = None;
-        }
-        batch.local = staged.local;
-        batch.merged = staged.merged;
-    }
-
     /// Records in a batch how its requests change the voters. `is_forced` is true if one of them
     /// has `--force`.
     fn record_voter_change(&self, batch: &mut WriteBatch, running: &Config, is_forced: bool) {
@@ -235,4 +232,18 @@ impl Replica {
         let own = servers.and_then(|servers| Some(servers[servers.with_id(&self.local.id)?].short));
         own.unwrap_or_else(|| ShortId::of(&self.local.id))
     }
+}
+
+/// Adds the accepted requests to a batch.
+fn add_requests(draft: BatchDraft<'_>, batch: &mut WriteBatch) {
+    let BatchDraft { staged, composed, accepted, .. } = draft;
+    batch.waiters = accepted;
+    batch.composed = composed;
+
+    if staged.file.is_some() {
+        batch.file = staged.file;
+        batch.file_sender = None;
+    }
+    batch.local = staged.local;
+    batch.merged = staged.merged;
 }

@@ -8,41 +8,50 @@
 use crate::base::limits;
 use crate::catalog::{FileLayer, LocalSettings, MergeScope, ResolvedScript};
 use crate::config::{ConfigSource, Severity};
-use crate::interface::{CommandFailure, FailureKind, NodeOutput};
+use crate::interface::{ChangeMode, ChangeOptions, CommandFailure, FailureKind};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::{
-    AnswerAfter, EditRequest, NamedStay, Replica, ReplicaManager, RequestedChange, forgetting, join, lookups,
-    older_members,
+    AnswerAfter, EditRequest, NamedStay, Replica, ReplicaManager, RequestedChange, forgetting, join,
 };
 
 impl ReplicaManager {
-    /// Handles a command with edits or with a config file. `scope` says how much of a file counts.
+    /// Handles a command with edits or with a config file.
     pub(crate) fn on_command(
         &mut self,
         base: &mut LowerLayers,
         requester: Requester,
         command: &Command,
-        scope: MergeScope,
+        options: ChangeOptions,
     ) {
-        match (command.split_force().0, scope) {
-            (Command::Edit { .. }, MergeScope::Changes) => self.on_edit_command(base, requester, command),
-            _ => self.on_file_command(base, requester, command, scope),
+        match (command.split_force().0, options.scope) {
+            (Command::Edit { .. }, MergeScope::Changes) => self.submit(base, requester, command, options),
+            _ => self.on_file_command(base, requester, command, options),
         }
     }
 
-    /// Queues the edits or the config file of a command, or refuses them. A forced command does not
-    /// wait for unreachable servers. It is also accepted if the catalog is incomplete
-    /// (`check_editable`), or if some member's release cannot read the change (`check_supported`).
+    /// Handles edits that this node makes for itself, or for a server that joins.
     pub(crate) fn on_edit_command(
         &mut self,
         base: &mut LowerLayers,
         requester: Requester,
         command: &Command,
     ) {
-        match self.queue_edit(base, requester, command) {
+        self.submit(base, requester, command, ChangeOptions::default());
+    }
+
+    /// Queues the edits or the config file of a command, or refuses them. A forced command is also
+    /// queued if the catalog is incomplete (`check_editable`).
+    pub(super) fn submit(
+        &mut self,
+        base: &mut LowerLayers,
+        requester: Requester,
+        command: &Command,
+        options: ChangeOptions,
+    ) {
+        match self.queue_edit(base, requester, command, options) {
             Ok(()) => self.write_next(base),
             Err(why) => self.answer_edit(base, requester, Err(why)),
         }
@@ -53,6 +62,7 @@ impl ReplicaManager {
         base: &LowerLayers,
         requester: Requester,
         command: &Command,
+        options: ChangeOptions,
     ) -> Result<(), CommandFailure> {
         let (command, force) = command.split_force();
         // A server that is shutting down takes no edits. But if all members are stopping, they
@@ -61,7 +71,7 @@ impl ReplicaManager {
         if !admits_successor {
             refuse_if_leaving(base)?;
         }
-        self.check_editable(force)?;
+        self.check_editable(force || options.mode == ChangeMode::DryRun)?;
 
         let (change, answer_after, timeout) = match command {
             Command::Edit { edits, .. } if edits.len() > limits::MAX_EDITS_PER_COMMAND => {
@@ -82,8 +92,14 @@ impl ReplicaManager {
         };
 
         let deadline = base.cx.now + timeout;
-        let request = EditRequest { requester, change, answer_after, force, deadline, voters_agreed: false };
-        let request = self.check_supported(base, request)?;
+        let request = EditRequest {
+            requester,
+            answer_after,
+            force,
+            deadline,
+            options,
+            ..EditRequest::internal(change, base.cx.now)
+        };
         self.replica.queued.requests.push_back(request);
         Ok(())
     }
@@ -128,19 +144,6 @@ impl ReplicaManager {
         Ok(replica)
     }
 
-    /// Passes a request on, unless the release of some member cannot read it.
-    pub(super) fn check_supported(
-        &self,
-        base: &LowerLayers,
-        request: EditRequest,
-    ) -> Result<EditRequest, CommandFailure> {
-        let unsupported = lookups::host_name_refusal(base, &self.adoption.wanted, &request.change);
-        match unsupported.or_else(|| older_members::new_key_refusal(base, &request.change)) {
-            Some(why) if !request.force => Err(why.into()),
-            _ => Ok(request),
-        }
-    }
-
     /// Queues an edit that records the stays of items after a failover.
     pub(crate) fn record_stays(&mut self, base: &mut LowerLayers, stays: &[StayUpdate]) {
         let config = &base.cx.config;
@@ -170,7 +173,7 @@ impl ReplicaManager {
         result: Result<String, CommandFailure>,
     ) {
         match requester {
-            Requester::Command(request) => base.cx.emit(NodeOutput::Response { request, result }),
+            Requester::Command(request) => self.answer_command(base, request, result),
             Requester::Join(_) => {
                 self.on_join_done(base, requester, result.map_err(|failure| failure.message))
             }

@@ -28,9 +28,9 @@ use crate::base::quorum;
 use crate::base::time::Time;
 use crate::catalog::{
     CatalogTransaction, Edit, EntryChanges, FileLayer, FileRefusal, LoadedFile, LocalSettings, MergePlan,
-    MergeScope,
+    MergeScope, describe_effect,
 };
-use crate::interface::StateWrite;
+use crate::interface::{ChangeMode, StateWrite};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 
@@ -46,6 +46,8 @@ pub(super) struct MergeRequest {
     /// The local settings in a reloaded file. None at a start, when the server has them already.
     pub(super) local: Option<LocalSettings>,
     pub(super) scope: MergeScope,
+    /// True if a dry run could not fetch the latest edits.
+    pub(super) may_lack_edits: bool,
 }
 
 /// The merges that wait.
@@ -202,10 +204,11 @@ impl Replica {
     pub(super) fn apply_merge(
         &mut self,
         merge: &MergeRequest,
+        mode: ChangeMode,
         changes: &mut CatalogTransaction,
         staged: &mut StagedFile,
     ) -> Result<String, String> {
-        let MergeRequest { file, local, scope } = merge;
+        let MergeRequest { file, local, scope, may_lack_edits } = merge;
         // Only the request of a start has no `local`. A reload may have overtaken that request,
         // either in an earlier write (nothing is unmerged any more) or in this one (`staged`).
         let is_outdated =
@@ -222,7 +225,7 @@ impl Replica {
                 // An *old copy* is a file that the cluster has seen before and has since moved
                 // past. It is refused, but still counts as loaded. Otherwise, when its author edits
                 // one key in it, the next merge would bring all of its old values along.
-                if matches!(refusal, FileRefusal::OldCopy(_)) {
+                if matches!(refusal, FileRefusal::OldCopy(_)) && mode != ChangeMode::DryRun {
                     self.set_loaded(file.clone());
                 }
                 return Err(format!("nothing was changed: {refusal}"));
@@ -230,7 +233,10 @@ impl Replica {
         };
         staged.merged = Some(file.clone());
 
-        let mut description = if made == EntryChanges::default() {
+        let has_differences = !self.catalog.differences_from(file, &self.local.id).is_empty();
+        let mut description = if mode == ChangeMode::DryRun {
+            describe_effect(&made, has_differences)
+        } else if made == EntryChanges::default() {
             "the config did not change".to_owned()
         } else {
             format!("config file applied to all servers: {made}")
@@ -239,8 +245,11 @@ impl Replica {
             description += &new_local.restart_note();
             staged.local = Some(new_local.clone().with_answers(self.local.answers().clone()));
         }
-        if !self.catalog.differences_from(file, &self.local.id).is_empty() {
+        if has_differences && mode != ChangeMode::DryRun {
             description += "; the running config differs from the file, as `flip check` shows";
+        }
+        if *may_lack_edits {
+            description += "; could not ask enough voters for the latest config, which a reload needs";
         }
         Ok(description)
     }

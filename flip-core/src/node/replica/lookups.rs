@@ -193,25 +193,25 @@ impl ReplicaManager {
     }
 }
 
-/// Returns why a change cannot add host names; none if it can. A server with an older release does
-/// not read such an entry, and after its next start it would run its config file alone.
-pub(super) fn host_name_refusal(
+/// Returns an error if a change adds a host name too early. A server with an older release does not
+/// read such an entry, and after its next start it would run its config file alone.
+pub(super) fn check_host_names(
     base: &LowerLayers,
     wanted: &Config,
     change: &RequestedChange,
-) -> Option<String> {
-    let name = new_host_name(wanted, change)?;
+) -> Result<(), String> {
+    let Some(name) = new_host_name(wanted, change) else { return Ok(()) };
 
     let mut older = base.members.up_others(&base.cx);
     older.retain(|server| base.members.may_lack_catalog_features(*server));
     if older.is_empty() {
-        return None;
+        return Ok(());
     }
 
     let ids = join_names(&base.cx.ids(&older));
     let run = pluralize(older.len(), "runs", "run");
     let why = format!("{ids} {run} an older release, which cannot look up {name}");
-    Some(format!("nothing was changed: {why}; upgrade flip there first, or use an IP address"))
+    Err(format!("nothing was changed: {why}; upgrade flip there first, or use an IP address"))
 }
 
 /// Returns the first host name in a change that the config does not have yet.

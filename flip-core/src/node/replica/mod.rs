@@ -11,13 +11,14 @@
 //! Every change takes these steps:
 //!
 //! 1. Edits, config files and the entries of other servers wait in `QueuedChanges`.
-//! 2. `write_next` turns all of them into one *batch*, refuses the invalid requests, and has the
-//!    driver write the batch to disk. Only one batch is written at a time.
+//! 2. `write_next` turns all of them into one *batch*, without the requests that `admit` refuses,
+//!    and has the driver write the batch to disk. Only one batch is written at a time.
 //! 3. `on_stored` merges the written batch into the catalog.
 //! 4. The node runs the resulting config. That is at once, unless the config is large and has
 //!    changed a moment ago (`apply`).
 //! 5. `replicate_batch` acknowledges the entries of other servers, and pushes this node's own. A
-//!    request is answered when a majority of the voters has stored its entries.
+//!    request is answered when a majority of the voters has stored its entries, or after its
+//!    `verification`.
 //!
 //! So no change takes effect or is acknowledged here before it is on this node's disk. Changes that
 //! come during a write wait for the next batch, and share one write and one new config.
@@ -25,6 +26,7 @@
 //! The steps are in `write`. The state of the disk is in `store`, that of the running config in
 //! `apply`, and that of the other servers in `push` and `exchange`.
 
+mod admit;
 pub(crate) mod adoption;
 pub(crate) mod agreement;
 mod apply;
@@ -36,11 +38,13 @@ pub(crate) mod exchange;
 mod file_merge;
 mod forgetting;
 pub(crate) mod hints;
+mod inquiry;
 pub(crate) mod join;
 mod legacy_voters;
 pub(crate) mod lookups;
 mod older_members;
 mod participation;
+mod precheck;
 mod privileges;
 mod push;
 mod readmission;
@@ -50,12 +54,12 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod tombstones;
-pub(crate) mod validation;
+mod validation;
+mod verification;
 mod voter_edits;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,6 +72,7 @@ use crate::catalog::{
 };
 use crate::config::Config;
 use crate::config::privileges::PrivilegePlan;
+use crate::interface::{ChangeMode, ChangeOptions, ScriptRules};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::adoption::ConfigAdoption;
@@ -137,10 +142,9 @@ pub(crate) struct Replica {
     // Checks of requests.
     /// The privileges that this program kept when it started; none if it gave up nothing.
     retained_privileges: Option<PrivilegePlan>,
-    /// Checks the systems of a new config against the driver's scripts; none if the driver has no
-    /// scripts. The validator has no side effects, so it is asserted to be unwind safe. That keeps
-    /// `Node` `UnwindSafe`, which is part of its released API.
-    validator: Option<AssertUnwindSafe<validation::SystemValidator>>,
+    /// None if the driver has no scripts.
+    scripts: Option<Arc<dyn ScriptRules>>,
+    inquiries: inquiry::Inquiries,
 }
 
 /// Servers whose complete catalog was pulled. If the pull fetched the whole catalog (a *full
@@ -180,6 +184,11 @@ pub(crate) struct EditRequest {
     deadline: Time,
     /// True if the voters have agreed to this change of the voters.
     voters_agreed: bool,
+    options: ChangeOptions,
+    /// The result of its precheck, which it may share with other requests.
+    answers: Option<Arc<inquiry::Answers>>,
+    /// True once it has been tried together with other requests, without success.
+    is_separate: bool,
 }
 
 impl EditRequest {
@@ -193,7 +202,19 @@ impl EditRequest {
             force: false,
             deadline,
             voters_agreed: false,
+            options: ChangeOptions::default(),
+            answers: None,
+            is_separate: false,
         }
+    }
+
+    fn is_dry_run(&self) -> bool {
+        self.options.mode == ChangeMode::DryRun
+    }
+
+    /// Returns whether it may be admitted together with other requests.
+    fn may_be_combined(&self) -> bool {
+        !self.is_separate && !self.change.is_file() && !self.is_dry_run() && !self.voters_agreed
     }
 
     const fn waiter(&self, description: String) -> EditWaiter {
@@ -484,7 +505,8 @@ impl Replica {
             agreement: agreement::AgreementState::default(),
             file_merges: file_merge::FileMerges::default(),
             retained_privileges: None,
-            validator: None,
+            scripts: None,
+            inquiries: inquiry::Inquiries::new(generation),
         }
     }
 

@@ -25,6 +25,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::exchange::is_spread_by_rumor;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::{AnswerAfter, EditWaiter, ReplicaManager, WrittenBatch, agreement};
+use crate::wire::long::LongMessage;
 use crate::wire::message::{CatalogExchange, EntriesAck, EntriesPush, Message};
 
 /// First pause before a push is sent again. It grows with each repetition.
@@ -218,7 +219,7 @@ impl ReplicaManager {
         let entries = entries.to_vec();
         let exchange =
             CatalogExchange { brief, sums: Vec::new(), after: None, file: None, entries, push, asker: 0 };
-        base.cx.send_long_request(server, &Message::Exchange(exchange), false);
+        base.cx.send_long_request(server, LongMessage::Exchange(exchange), false);
     }
 
     /// Handles the acknowledgement of a push.

@@ -16,6 +16,11 @@ pub(crate) enum Requester {
 }
 
 impl Requester {
+    /// Returns whether the change comes from an operator, a program or a file.
+    pub(super) const fn is_external(self) -> bool {
+        matches!(self, Self::Command(_) | Self::StartupMerge)
+    }
+
     pub(super) const fn is_join(self) -> bool {
         matches!(self, Self::Join(_))
     }

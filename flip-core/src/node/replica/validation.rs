@@ -1,47 +1,57 @@
 //! Lets the scripts of a system refuse a change of the config, by their `validate_config` hook. The
-//! core runs no script, so its driver passes a function that does. `batch` calls `validate_systems`
-//! before it accepts a request.
+//! core runs no script, so its driver passes [`ScriptRules`] that do.
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use crate::config::{Config, Item, System};
-use crate::node::replica::{Replica, ReplicaManager};
-
-/// Returns why the scripts of a system refuse it. It must have no effect, and depend on nothing but
-/// the system and its scripts.
-pub type SystemValidator = Arc<dyn Fn(&System) -> Result<(), String> + Send + Sync>;
+use crate::interface::ScriptRules;
+use crate::node::replica::ReplicaManager;
 
 impl ReplicaManager {
-    pub(crate) fn set_validator(&mut self, validator: SystemValidator) {
-        self.replica.validator = Some(AssertUnwindSafe(validator));
+    pub(crate) fn set_script_rules(&mut self, scripts: Arc<dyn ScriptRules>) {
+        self.replica.scripts = Some(scripts);
     }
 }
 
-impl Replica {
-    /// Returns an error if a change gives a script a new reason to refuse its system. An error that
-    /// the script had before the change blocks nothing, because it may take several edits to fix.
-    pub(super) fn validate_systems(&self, running: &Config, wanted: &Config) -> Result<(), String> {
-        let Some(AssertUnwindSafe(validate)) = &self.validator else { return Ok(()) };
-
-        for system in &wanted.systems {
-            if !system.has_script() && system.hooks.pool.is_none() {
-                continue;
-            }
-
-            let before = running.systems.iter().find(|before| before.name == system.name);
-            if before.is_some_and(|before| !needs_validation(before, system)) {
-                continue;
-            }
-
-            let Err(why) = validate(system) else { continue };
-            let is_new_error = before.is_none_or(|before| validate(before).err().as_ref() != Some(&why));
-            if is_new_error {
-                return Err(format!("nothing was changed: system {}: {why}", system.name));
-            }
+/// Returns an error if a change gives a script a new reason to refuse its system.
+pub(super) fn check_systems(
+    scripts: &dyn ScriptRules,
+    running: &Config,
+    wanted: &Config,
+) -> Result<(), String> {
+    for system in &wanted.systems {
+        if let Some(why) = new_objection(scripts, running, system) {
+            return Err(format!("nothing was changed: system {}: {why}", system.name));
         }
-        Ok(())
     }
+    Ok(())
+}
+
+/// Returns why the scripts refuse the new definition of a system. An error that they had before
+/// blocks nothing, because it may take several edits to fix.
+pub(super) fn new_objection(scripts: &dyn ScriptRules, running: &Config, system: &System) -> Option<String> {
+    let before = running.systems.iter().find(|before| before.name == system.name);
+    let has_script = system.has_script() || system.hooks.pool.is_some();
+    if !has_script || before.is_some_and(|before| !needs_validation(before, system)) {
+        return None;
+    }
+
+    let why = scripts.validate(system).err()?;
+    before.is_none_or(|before| scripts.validate(before).err().as_ref() != Some(&why)).then_some(why)
+}
+
+/// Refuses a reload that would lose a script that running systems use: their hooks could not run.
+pub(super) fn check_scripts_present(before: &Config, after: &Config) -> Result<(), String> {
+    for name in &after.lua.missing {
+        let was_present = !before.lua.missing.contains(name);
+        if was_present && before.systems.iter().any(|system| system.alive == *name || system.down == *name) {
+            return Err(format!(
+                "nothing was changed: the script \"{name}\" is missing on this server, but items still use \
+                 it; restore the script, or use --force"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether a change of a system shows its scripts anything new: other settings, or an added

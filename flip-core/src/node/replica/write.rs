@@ -33,17 +33,17 @@ impl ReplicaManager {
         self.intercept_own_removal(base);
         let replica = &mut self.replica;
 
-        let mut refusals = Vec::new();
+        let mut results = Vec::new();
         let is_due = replica.batched_joins_due(base).is_none_or(|due| due <= base.cx.now);
-        if !replica.store.is_writing() && is_due {
-            // `next_batch` has no access to the rest of the node, so it gets copies of these two
-            // facts.
+        while !replica.store.is_writing() && is_due {
             replica.agreement.awaits_first_voter_set = base.cx.voting.is_unfounded();
             replica.has_balancer = base.expects_balancer();
-            if let Some(batch) =
-                replica.next_batch(&self.adoption.wanted, base.cx.wall_clock_ms(), &mut refusals)
-            {
+            if let Some(batch) = replica.next_batch(base, &self.adoption.wanted, &mut results) {
                 base.cx.emit(replica.store.begin(batch, &replica.catalog));
+            }
+            // Requests may have waited behind others that have left nothing to write.
+            if !replica.has_due_requests() {
+                break;
             }
         }
 
@@ -54,7 +54,7 @@ impl ReplicaManager {
         let count = replica.catalog.count();
         replica.save_loaded(&mut base.cx);
 
-        for (requester, result) in refusals {
+        for (requester, result) in results {
             self.answer_edit(base, requester, result.map_err(CommandFailure::from));
         }
         self.acknowledge(base, acks, count);

@@ -10,6 +10,11 @@ use serde_json::{Map, Value, json};
 use crate::catalog::{Catalog, Edit};
 use crate::sim::fleet::files::{ITEMS, SYSTEM, name_of};
 
+/// The items of the system `ip`. Only `typos` changes them.
+pub(super) const KEPT_ADDRESS: &str = "10.9.0.50";
+/// In a pair, it has no lease either.
+pub(super) const LEASED_ADDRESS: &str = "10.9.0.51";
+
 /// Something that a file or a command can set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key {
@@ -62,7 +67,7 @@ impl Document {
                 Key::ItemSetting(at) => items[at] = json!({"name": ITEMS[at], "size": value}),
                 Key::Item(n) => items.push(json!(format!("i{n}"))),
                 Key::Server(at) => {
-                    let mut server = json!({"ip": address(at, *value).ip(), "systems": [SYSTEM]});
+                    let mut server = json!({"ip": address(at, *value).ip(), "systems": [SYSTEM, "ip"]});
                     if let Some(priority) = self.get(Key::Priority(at)) {
                         server["priority"] = json!(priority);
                     }
@@ -78,7 +83,9 @@ impl Document {
             servers.shuffle(rng);
         }
         system["data"] = items.into();
-        cluster["system"] = json!({ SYSTEM: system });
+        let addresses = json!([KEPT_ADDRESS, {"ip": LEASED_ADDRESS, "isolated": isolated}]);
+        cluster["system"] =
+            json!({SYSTEM: system, "ip": {"config": {"interface": "eth0"}, "data": addresses}});
 
         let servers = Map::from_iter(servers);
         let mut file =

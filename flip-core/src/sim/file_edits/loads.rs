@@ -7,13 +7,13 @@ use rand::seq::SliceRandom;
 use super::Admin;
 use super::document::{Document, Key};
 use super::judge::WriteId;
-use crate::catalog::FileLayer;
-use crate::interface::{CommandFailure, FailureKind, NodeInput};
+use crate::catalog::{FileLayer, MergeScope};
+use crate::interface::{ChangeMode, ChangeOptions, CommandFailure, FailureKind, NodeInput};
 use crate::io::Command;
 use crate::sim::fleet::files::name_of;
 
 /// How long the admin waits for an answer.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(25);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A change of one key in the template, or in the file of one machine.
 pub(super) struct FileWrite {
@@ -45,6 +45,11 @@ pub(super) struct Load {
     /// The start that had not merged its file when this reload began. It goes on if the reload
     /// fails.
     pending_start: Option<Box<Self>>,
+}
+
+/// Returns the options with which the daemon makes an operator's change.
+pub(super) fn daemon_options(scope: MergeScope) -> ChangeOptions {
+    ChangeOptions { mode: ChangeMode::ApplyAndVerify, scope, ..ChangeOptions::default() }
 }
 
 impl Admin {
@@ -93,7 +98,8 @@ impl Admin {
         let request = self.next_number();
         self.fleet.note(Some(at), || format!("$ flip reload ({request})"));
         self.begin_load(at, Some(request));
-        self.fleet.feed(at, NodeInput::Command { request, command: self.file_command(at) });
+        let options = daemon_options(MergeScope::Changes);
+        self.fleet.feed(at, NodeInput::Change { request, command: self.file_command(at), options });
 
         // The reload of another file cancels the merge of the start.
         let catalog = self.fleet.machines[at].node.as_ref().and_then(|node| node.catalog());
@@ -104,7 +110,7 @@ impl Admin {
         }
     }
 
-    fn file_command(&self, at: usize) -> Command {
+    pub(super) fn file_command(&self, at: usize) -> Command {
         Command::File { text: self.fleet.machines[at].file.clone(), scripts: Vec::new() }
     }
 
@@ -299,7 +305,8 @@ impl Admin {
         let request = self.next_number();
         self.fleet.note(Some(at), || format!("$ flip reload --replace ({request})"));
         self.begin_load(at, Some(request));
-        self.fleet.feed(at, NodeInput::ReplaceConfig { request, command: self.file_command(at) });
+        let options = daemon_options(MergeScope::Everything);
+        self.fleet.feed(at, NodeInput::Change { request, command: self.file_command(at), options });
         self.await_answers();
 
         self.file_writes.clear();

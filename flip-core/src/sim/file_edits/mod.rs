@@ -3,25 +3,27 @@
 //! what was asked for.
 //!
 //! In half of the seeds, one template goes to all servers, as with Ansible. In the others, the
-//! admin edits the file of whichever server is at hand, and never copies it.
+//! admin edits the file of whichever server is at hand, and never copies it. At the end, the admin
+//! makes `typos`.
 
 mod document;
 mod judge;
 mod loads;
 mod steps;
+mod typos;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand::RngExt;
 
-use self::document::{Document, Key, address};
+use self::document::{Document, KEPT_ADDRESS, Key, address};
 use self::judge::{Judge, WriteId};
 use self::loads::{FileWrite, Load};
 use super::fleet::files::name_of;
 use super::fleet::{Exit, Fleet, Observation};
 use crate::base::event::Event;
-use crate::interface::StopReason;
+use crate::interface::{CommandFailure, StopReason};
 use crate::io::HookAction;
 
 const STEPS: usize = 16;
@@ -38,6 +40,9 @@ pub struct FileEditOutcome {
     /// How often flip refused an earlier file of the template, and the admin had to use
     /// `--replace`.
     pub refusals: usize,
+    /// How many typos the admin has made, and how many reloads and commands with one were refused.
+    pub typos: usize,
+    pub refused_typos: usize,
     /// The first failure, if there was one.
     pub failure: Option<String>,
     /// One line for each notable event, if a timeline was asked for.
@@ -55,6 +60,7 @@ pub fn run_file_edits(seed: u64, with_timeline: bool) -> FileEditOutcome {
         }
     }
     admin.rest();
+    admin.make_typos();
 
     FileEditOutcome { timeline: admin.fleet.timeline.unwrap_or_default(), ..admin.outcome }
 }
@@ -82,6 +88,8 @@ struct Admin {
     loads: BTreeMap<usize, Load>,
     /// The commands that have no answer yet, by request.
     commands: BTreeMap<u64, WriteId>,
+    /// The requests of `typos`, each with its answer once that has come.
+    answers: BTreeMap<u64, Option<Result<String, CommandFailure>>>,
     /// True if, since the last rest, a file may have come after a later one, or was an earlier one
     /// again.
     may_refuse_template: bool,
@@ -114,6 +122,7 @@ impl Admin {
             removed_keys: BTreeSet::new(),
             loads: BTreeMap::new(),
             commands: BTreeMap::new(),
+            answers: BTreeMap::new(),
             may_refuse_template: false,
             needs_replace: false,
             has_fault: false,
@@ -162,6 +171,9 @@ impl Admin {
 
     fn observe(&mut self, at: usize, observation: Observation) {
         match observation {
+            Observation::Response { request, result } if self.answers.contains_key(&request) => {
+                self.answers.insert(request, Some(result));
+            }
             Observation::Response { request, result } => match self.commands.remove(&request) {
                 Some(write) if result.is_ok() => self.judge.confirm(write),
                 Some(_) => {}
@@ -175,7 +187,8 @@ impl Admin {
             }
             Observation::Hook(hook) if matches!(hook.action, HookAction::Alive | HookAction::Down) => {
                 self.moves += 1;
-                if hook.action == HookAction::Alive && !self.is_pair && !hook.other_holders.is_empty() {
+                let has_lease = !self.is_pair && hook.item != KEPT_ADDRESS;
+                if hook.action == HookAction::Alive && has_lease && !hook.other_holders.is_empty() {
                     self.fail(format!("{} has two holders", hook.item));
                 }
             }

@@ -7,7 +7,8 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::Admin;
 use super::document::{Document, Key, address};
-use super::loads::ANSWER_TIMEOUT;
+use super::loads::{ANSWER_TIMEOUT, daemon_options};
+use crate::catalog::MergeScope;
 use crate::interface::NodeInput;
 use crate::io::Command;
 use crate::sim::fleet::Disk;
@@ -69,7 +70,7 @@ impl Admin {
         self.rest();
     }
 
-    fn any_server(&mut self) -> usize {
+    pub(super) fn any_server(&mut self) -> usize {
         *self.files.keys().choose(&mut self.fleet.rng).expect("a cluster has servers")
     }
 
@@ -155,7 +156,9 @@ impl Admin {
         self.fleet.note(Some(at), || format!("$ set {key:?} to {value:?} ({request})"));
 
         self.commands.insert(request, self.judge.begin(key, value));
-        self.fleet.feed(at, NodeInput::Command { request, command: Command::from_edits(vec![edit], false) });
+        let command = Command::from_edits(vec![edit], false);
+        self.fleet
+            .feed(at, NodeInput::Change { request, command, options: daemon_options(MergeScope::Changes) });
     }
 
     /// Brings the template to some servers at once. Without a template, they load their own files

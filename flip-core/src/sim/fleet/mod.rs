@@ -51,7 +51,7 @@ use crate::base::event::{Event, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
-use crate::interface::{Alert, CommandFailure, NodeInput, StopReason};
+use crate::interface::{Alert, CommandFailure, HostProblem, NodeInput, StopReason};
 use crate::io::{CheckFault, HookAction, Neighbour};
 use crate::lifecycle::{ExchangeError, LifecycleInput};
 
@@ -152,6 +152,11 @@ enum RunEvent {
         released: Option<String>,
         result: Result<(), String>,
     },
+    HostInspected {
+        id: u64,
+        problems: Vec<HostProblem>,
+    },
+    ReportMissingInterfaces,
     Checked {
         id: u64,
         result: Result<(), CheckFault>,
@@ -275,6 +280,10 @@ impl Fleet {
             RunEvent::HookDone { id, released, result } => self.on_hook_done(at, id, released, result),
             RunEvent::Checked { id, result } => self.feed(at, NodeInput::Checked { id, result }),
             RunEvent::Monitored { item, present } => self.feed(at, NodeInput::Monitored { item, present }),
+            RunEvent::HostInspected { id, problems } => {
+                self.feed(at, NodeInput::HostInspected { id, problems })
+            }
+            RunEvent::ReportMissingInterfaces => self.report_missing_interfaces(at),
             RunEvent::Probed { item, answered } => self.feed(at, NodeInput::Probed { item, answered }),
             RunEvent::CatalogWritten { id, bytes, whole } => self.on_catalog_written(at, id, bytes, whole),
             RunEvent::VoterStateWritten(bytes) => self.on_voter_state_written(at, bytes),

@@ -78,6 +78,7 @@ impl Fleet {
             Effect::Config(config) => {
                 self.machines[at].config = Some(config);
                 self.machines[at].invalidate_owners();
+                self.watch_interfaces(at);
                 if self.machines[at].program.as_ref().is_some_and(|program| program.role != Role::Worker) {
                     self.schedule_in_run(at, Duration::ZERO, RunEvent::ReportMissingHandlers);
                 }
@@ -99,6 +100,10 @@ impl Fleet {
                 let present = machine.services.observe(&config.item_at(item).name);
                 self.schedule_in_run(at, HOOK_TIME, RunEvent::Monitored { item: id, present });
             }
+            Effect::InspectHost { id, config, items } => {
+                let problems = self.machines[at].services.inspect(&config, items.into_iter());
+                self.schedule_in_run(at, HOOK_TIME, RunEvent::HostInspected { id, problems });
+            }
             Effect::Probe { item } => self.probe_for_holder(at, item),
             // There are no clients, and no programs that exchange messages.
             Effect::Post(_)
@@ -106,6 +111,21 @@ impl Fleet {
             | Effect::PingWitness { .. }
             | Effect::Message { .. }
             | Effect::Query { .. } => {}
+        }
+    }
+
+    /// Has the missing interfaces reported for a new config, as the `ip` system does.
+    pub(super) fn watch_interfaces(&mut self, at: usize) {
+        if !self.machines[at].services.missing_interfaces.is_empty() {
+            self.schedule_in_run(at, Duration::ZERO, RunEvent::ReportMissingInterfaces);
+        }
+    }
+
+    pub(super) fn report_missing_interfaces(&mut self, at: usize) {
+        let machine = &self.machines[at];
+        let Some(config) = &machine.config else { return };
+        for problem in machine.services.inspect(config, config.item_refs()) {
+            self.feed(at, NodeInput::Usable { item: problem.item, trouble: Some(problem.reason) });
         }
     }
 
@@ -167,8 +187,10 @@ impl Fleet {
 
         let cannot_run =
             machine.program.as_ref().is_some_and(|it| it.role != Role::Worker || token.is_none());
-        if call.action == HookAction::Alive && cannot_run {
-            let result = Err("there is no handler, or no fencing token for it".into());
+        if call.action == HookAction::Alive && (cannot_run || !machine.services.can_bring_up(entry)) {
+            let why =
+                if cannot_run { "there is no handler, or no fencing token for it" } else { "bad interface" };
+            let result = Err(why.into());
             return self.schedule_in_run(
                 at,
                 HOOK_TIME,

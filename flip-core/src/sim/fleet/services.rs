@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::CheckRef;
+use crate::base::id::{CheckRef, ItemRef};
+use crate::config::{Config, Item};
+use crate::interface::HostProblem;
 
 /// The faults of the services on a machine. By default, there are none.
 #[derive(Debug, Default)]
@@ -15,6 +17,9 @@ pub(in crate::sim) struct Services {
     pub(in crate::sim) observe_fails: bool,
     /// True if the machine is cut off from the clients' network, where its ARP probes go.
     pub(in crate::sim) is_off_lan: bool,
+    pub(in crate::sim) missing_interfaces: BTreeSet<&'static str>,
+    /// The interfaces on which `alive` fails, although nothing seems wrong with them.
+    pub(in crate::sim) broken_interfaces: BTreeSet<&'static str>,
 }
 
 /// How a health check fails.
@@ -26,8 +31,23 @@ pub(in crate::sim) enum CheckFailure {
 }
 
 impl Services {
+    /// Returns the problems of those items whose interface is missing.
+    pub(super) fn inspect(&self, config: &Config, items: impl Iterator<Item = ItemRef>) -> Vec<HostProblem> {
+        let lacking = items.filter(|at| uses_one_of(config.item_at(*at), &self.missing_interfaces));
+        lacking.map(|item| HostProblem { item, reason: "no such interface".into(), is_fatal: true }).collect()
+    }
+
+    pub(super) fn can_bring_up(&self, item: &Item) -> bool {
+        !uses_one_of(item, &self.missing_interfaces) && !uses_one_of(item, &self.broken_interfaces)
+    }
+
     /// Returns the result of `observe` for an item that this machine holds; none for an error.
     pub(super) fn observe(&self, item: &str) -> Option<bool> {
         (!self.observe_fails).then(|| !self.crashes_after_start && !self.crashed.contains(item))
     }
+}
+
+fn uses_one_of(item: &Item, interfaces: &BTreeSet<&str>) -> bool {
+    let mut addresses = item.ip.iter().flat_map(|ip| &ip.parts);
+    !interfaces.is_empty() && addresses.any(|address| interfaces.contains(&*address.interface.to_string()))
 }

@@ -208,7 +208,8 @@ impl Fleet {
             wall_clock_ms,
             entropy: self.rng.random(),
         });
-        let setup = NodeSetup { protocol: machine.protocol.replace(setup.protocol), ..setup };
+        let mut setup = NodeSetup { protocol: machine.protocol.replace(setup.protocol), ..setup };
+        setup.host.inspects_host = machine.program.is_none();
 
         machine.run += 1;
         machine.wake_at = None;
@@ -220,6 +221,7 @@ impl Fleet {
         self.store_start(at, generation);
         self.feed(at, NodeInput::Timeout);
         self.report_missing_handlers(at);
+        self.watch_interfaces(at);
         self.declare(at);
         Ok(())
     }

@@ -181,7 +181,10 @@ impl Story {
         let FaultPeriod { server, fault, since, .. } = *period;
         let now = self.fleet.now;
         let news_delay = self.news_delay();
-        let detection_time = fault.detection_time() + news_delay;
+        // A daemon that stops while it is cut off cannot tell anybody.
+        let mut others = self.truth.faults_since(server, since).filter(|it| *it != fault);
+        let is_unheard = fault == Fault::Stopped && others.any(|it| self.disconnects(it));
+        let detection_time = if is_unheard { Fault::PoweredOff } else { fault }.detection_time() + news_delay;
         if now.since(since) < detection_time {
             return false;
         }

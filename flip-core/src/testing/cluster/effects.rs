@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::{MS, Pending, TestCluster};
 use crate::base::event::Reason;
 use crate::base::time::Time;
-use crate::interface::{Effect, NodeInput};
+use crate::config::{Config, Item};
+use crate::interface::{Effect, HostProblem, NodeInput};
 use crate::io::{CheckCall, CheckFault, HookAction, HookCall, Neighbour};
 
 /// The result of a node's health checks.
@@ -69,6 +70,8 @@ pub(crate) struct HostEffects {
     pub(crate) check_answers: Vec<CheckAnswer>,
     /// The host on which hooks fail to bring an item up.
     pub(crate) broken: Option<usize>,
+    /// The interfaces that hosts lack.
+    pub(crate) missing_interfaces: BTreeSet<(usize, &'static str)>,
     /// The provider of a script's item. It plays the `alive` hooks and `observe`.
     pub(crate) provider: Option<Provider>,
     /// The host that answers for the items on the network, whether its daemon runs or not.
@@ -149,7 +152,10 @@ impl TestCluster {
 
     pub(super) fn apply_effect(&mut self, at: usize, effect: Effect) {
         match effect {
-            Effect::Config(config) => self.hosts[at].config = config,
+            Effect::Config(config) => {
+                self.report_missing_interfaces(at, &config);
+                self.hosts[at].config = config;
+            }
             Effect::Event(event) => self.events.push((at, event)),
             Effect::Message { from, topic, data } => self.effects.messages[at].push((from, topic, data)),
             Effect::Hook(call) => self.begin_hook(at, call),
@@ -164,6 +170,17 @@ impl TestCluster {
                 let present = provider.routes_to(at, self.now);
                 self.schedule(at, Duration::ZERO, Pending::Input(NodeInput::Monitored { item: id, present }));
             }
+            Effect::InspectHost { id, config, items } => {
+                let problem = |item| {
+                    Some(HostProblem {
+                        item,
+                        reason: self.missing_interface(at, config.item_at(item))?,
+                        is_fatal: true,
+                    })
+                };
+                let problems = items.into_iter().filter_map(problem).collect();
+                self.schedule(at, Duration::ZERO, Pending::Input(NodeInput::HostInspected { id, problems }));
+            }
             Effect::Probe { item } => {
                 let other = self.effects.answers_on_wire.filter(|host| *host != at);
                 let answered = other.map(|server| Neighbour { server: Some(server), mac: [2; 6] });
@@ -174,6 +191,25 @@ impl TestCluster {
             | Effect::StopAnnouncing { .. }
             | Effect::PingWitness { .. }
             | Effect::Query { .. } => {}
+        }
+    }
+
+    /// Returns the problem of an item whose interface a host lacks.
+    fn missing_interface(&self, at: usize, item: &Item) -> Option<String> {
+        let mut names = item.ip.iter().flat_map(|ip| &ip.parts).map(|part| part.interface.to_string());
+        let name =
+            names.find(|name| self.effects.missing_interfaces.iter().any(|it| *it == (at, name.as_str())))?;
+        Some(format!("no interface {name}"))
+    }
+
+    /// Reports the items of a new config whose interface a host lacks, as the `ip` system does.
+    fn report_missing_interfaces(&mut self, at: usize, config: &Config) {
+        for item in config.item_refs().filter(|item| config.takes_part(config.me, item.system)) {
+            let before = &self.hosts[at].config;
+            let is_new = !before.has_item(item) || before.item_at(item).ip != config.item_at(item).ip;
+            if is_new && let trouble @ Some(_) = self.missing_interface(at, config.item_at(item)) {
+                self.schedule(at, Duration::ZERO, Pending::Input(NodeInput::Usable { item, trouble }));
+            }
         }
     }
 

@@ -234,8 +234,9 @@ impl TestCluster {
     }
 
     /// Stores what a driver stores at each start, and makes the node.
-    fn install_node(&mut self, at: usize, setup: NodeSetup) {
+    fn install_node(&mut self, at: usize, mut setup: NodeSetup) {
         let host = &mut self.hosts[at];
+        setup.host.inspects_host = matches!(&setup.protocol, Protocol::Agreement { local, .. } | Protocol::Legacy { local, .. } if local.library.is_none());
         let own = setup.config.my();
         host.disk.generation = Some(setup.generation);
         host.disk.membership.address = Some(own.addr);

@@ -5,12 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flip_core::catalog::MergeScope;
 use flip_core::hint::shell_quote;
-use flip_core::internal::CommandFailure;
+use flip_core::internal::{ChangeMode, ChangeOptions, CommandFailure};
 use flip_core::record::Record;
 use flip_core::status::Status;
 use flip_core::{Command, Node};
-use flip_runtime::driver::{CommandError, Driver};
+use flip_runtime::driver::Driver;
 use tokio::sync::oneshot;
 
 use super::EventLoop;
@@ -41,15 +42,23 @@ impl EventLoop {
         driver.submit(self, command, reply);
     }
 
-    pub(in crate::flip) fn replace_config(
+    pub(in crate::flip) fn submit_change(
         &mut self,
         driver: &mut Driver,
         command: Command,
-        reply: oneshot::Sender<Result<String, CommandError>>,
+        options: ChangeOptions,
+        reply: oneshot::Sender<Result<String, CommandFailure>>,
     ) {
-        tracing::info!("asked to make the running config equal to the config file");
+        match (options.mode, options.scope) {
+            (ChangeMode::DryRun, _) => {}
+            (_, MergeScope::Changes) => tracing::info!("asked to {command}"),
+            (_, MergeScope::Everything) => {
+                tracing::info!("asked to make the running config equal to the config file")
+            }
+        }
+
         self.cached_status = None;
-        driver.replace_config(self, command, reply);
+        driver.submit_change(self, command, options, reply);
     }
 
     /// Numbers an event of the embedding program, shows it to that program, and adds it to the

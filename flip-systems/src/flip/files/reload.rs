@@ -35,7 +35,12 @@ impl ConfigFiles {
     /// # Errors
     /// Everything that is wrong with them: one line for each problem, with file and line.
     pub fn reread(&self) -> Result<ConfigReload, Vec<String>> {
-        let text = (self.reader)(&self.path).map_err(|why| vec![why])?;
+        self.reread_with((self.reader)(&self.path).map_err(|why| vec![why])?)
+    }
+
+    /// Like [`ConfigFiles::reread`], as if the config's file had this text.
+    #[doc(hidden)]
+    pub fn reread_with(&self, text: String) -> Result<ConfigReload, Vec<String>> {
         let text = text_for_server(text, self.id.as_deref(), &self.host_name).map_err(|why| vec![why])?;
         let key = self.read_key_again(&text).map_err(|why| vec![why])?;
 

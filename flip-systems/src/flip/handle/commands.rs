@@ -4,8 +4,8 @@
 //! for the operator once it has carried the command out, or has refused it.
 
 use flip_core::Command;
-use flip_core::catalog::Edit;
-use flip_core::internal::{CommandFailure, NodeInput};
+use flip_core::catalog::{Edit, MergeScope};
+use flip_core::internal::{ChangeOptions, CommandFailure, NodeInput};
 use flip_runtime::driver::CommandError;
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -46,13 +46,24 @@ impl Handle {
         response.await.ok()
     }
 
+    /// Like [`Handle::submit`], for a command with edits or a config file.
+    #[doc(hidden)]
+    pub async fn change(
+        &self,
+        command: Command,
+        options: ChangeOptions,
+    ) -> Option<Result<String, CommandFailure>> {
+        let (reply, response) = oneshot::channel();
+        self.send(move |event_loop, driver| event_loop.submit_change(driver, command, options, reply)).await;
+        response.await.ok()
+    }
+
     /// Like [`Handle::command`], for a command that carries a config file. The running config is
     /// made equal to that file.
     #[doc(hidden)]
     pub async fn replace_config(&self, command: Command) -> Result<String, CommandError> {
-        let (reply, response) = oneshot::channel();
-        self.send(move |event_loop, driver| event_loop.replace_config(driver, command, reply)).await;
-        response.await.map_err(|_| CommandError::Ended)?
+        let options = ChangeOptions { scope: MergeScope::Everything, ..ChangeOptions::default() };
+        Ok(self.change(command, options).await.ok_or(CommandError::Ended)??)
     }
 
     /// Lets the forced command that follows go without the seeds that do not answer.

@@ -14,10 +14,9 @@ use std::io;
 
 use flip_core::config::Config;
 
-use super::InterfaceAddress;
-use super::plan::{self, AddressMatch, LinkTable};
-use crate::ip::{AddressState, IpManager, ItemAddress, address};
-use crate::linux::netlink::Netlink;
+use super::inspection::HostNetwork;
+use super::plan::{self, AddressMatch};
+use crate::ip::{AddressState, IpManager, ItemAddress};
 use crate::system::SystemReport;
 
 /// An item that this host has outside of flip.
@@ -36,16 +35,7 @@ pub struct HostItem {
 /// # Errors
 /// When the kernel cannot list its addresses.
 pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
-    let mut netlink = Netlink::open()?;
-    let links: LinkTable = netlink.links()?.into_iter().map(|link| (link.index, link)).collect();
-    // Any daemon's mark will do: an address with the mark of another flip daemon is no host copy
-    // either.
-    let mark = address::mark(0);
-    let kernel_entries: Vec<_> = netlink
-        .addresses()?
-        .iter()
-        .filter_map(|message| InterfaceAddress::from_message(message, mark))
-        .collect();
+    let HostNetwork { links, addresses: kernel_entries, .. } = HostNetwork::read()?;
 
     let mut found = Vec::new();
     for system in config.my().systems.iter().copied() {

@@ -214,7 +214,7 @@ impl WatchedLinks {
 }
 
 /// Returns why an address cannot be reached on a link that exists; `None` if it can.
-fn link_problem(link: &KernelLink, address: IpAddr, links: &LinkTable) -> Option<String> {
+pub(super) fn link_problem(link: &KernelLink, address: IpAddr, links: &LinkTable) -> Option<String> {
     let name = &link.name;
     if !link.up {
         return Some(format!("{name} is down"));
@@ -243,7 +243,7 @@ fn link_problem(link: &KernelLink, address: IpAddr, links: &LinkTable) -> Option
 }
 
 /// Returns the link of the host that an address needs.
-fn required_link<'l>(
+pub(super) fn required_link<'l>(
     wanted: &WantedAddress<'_>,
     links: &'l LinkTable,
     kernel_entries: &[InterfaceAddress],

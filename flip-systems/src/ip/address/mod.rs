@@ -12,6 +12,7 @@
 //! `removal` carry them out.
 
 pub(crate) mod host_items;
+pub(crate) mod inspection;
 mod install;
 pub(crate) mod ipv6_ready;
 pub(crate) mod lifetime;

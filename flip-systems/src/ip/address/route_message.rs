@@ -92,7 +92,7 @@ pub(crate) fn family(address: IpAddr) -> AddressFamily {
 /// The properties that identify a route.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct RouteKey {
-    to: IpNet,
+    pub(super) to: IpNet,
     table: u32,
     /// See [`lookup_ifindex`].
     link: u32,

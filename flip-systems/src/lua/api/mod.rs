@@ -20,7 +20,7 @@ pub(super) mod state;
 mod strings;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, MultiValue, Value};
@@ -50,6 +50,8 @@ pub(super) struct ApiContext {
     pub(super) logged_lines: AtomicU32,
     /// True if the script is only inspected: then no function has an effect.
     pub(super) is_dry_run: bool,
+    /// True once a dry run has refused a call.
+    pub(super) has_refused_call: AtomicBool,
     /// Collects the functions that a plugin registers.
     pub(super) plugin: Option<Arc<PluginRegistry>>,
     pub(super) modules: Arc<Modules>,
@@ -89,6 +91,7 @@ impl ApiContext {
             address: String::new(),
             logged_lines: AtomicU32::new(0),
             is_dry_run: false,
+            has_refused_call: AtomicBool::new(false),
             plugin: None,
             modules: Arc::clone(&script.modules),
             cache_locks: cache::CacheLocks::default(),
@@ -219,8 +222,11 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
             to_lua_result(lua, Ok(()))
         })?);
     }
-    if context.is_dry_run && !PURE_FUNCTIONS.contains(&name) {
-        return synchronous(lua.create_function(|lua, _: MultiValue| {
+    // The dry run of a plugin registers its functions, which are never called.
+    let only_registers = context.plugin.is_some() && matches!(name, "on" | "every");
+    if context.is_dry_run && !PURE_FUNCTIONS.contains(&name) && !only_registers {
+        return synchronous(lua.create_function(move |lua, _: MultiValue| {
+            context.has_refused_call.store(true, Ordering::Relaxed);
             let why = "this function is not available while the script is being loaded";
             to_lua_result::<()>(lua, Err(why.to_owned()))
         })?);

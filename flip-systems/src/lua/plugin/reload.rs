@@ -17,6 +17,7 @@ use flip_runtime::os::lock;
 use tokio::sync::oneshot;
 
 use super::{PluginInbox, Plugins, RunningPlugin, run_plugin};
+use crate::lua::dry_run::plugin_error;
 use crate::lua::engine::Engine;
 use crate::lua::script::{Script, Scripts};
 
@@ -58,6 +59,17 @@ impl Plugins {
             names.push(script.name.clone());
         }
         Ok(names)
+    }
+
+    /// Loads the plugins that [`Plugins::reload`] would replace in a dry run, which has no effect.
+    ///
+    /// # Errors
+    /// As [`Plugins::reload`].
+    #[doc(hidden)]
+    pub fn check(plugins: &Mutex<Self>, engine: &Engine, scripts: &Scripts) -> Result<(), String> {
+        let changed = lock(plugins).changed_in(scripts);
+        let error = changed.iter().find_map(|(_, script)| plugin_error(script, &engine.shared.node));
+        error.map_or(Ok(()), Err)
     }
 
     /// Returns the position and the new script of each plugin that differs in `scripts`.

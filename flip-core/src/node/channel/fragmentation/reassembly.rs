@@ -14,7 +14,8 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::wire::fragments::{Fragment, FragmentRequest};
-use crate::wire::message::{Message, decode_all};
+use crate::wire::long::LongMessage;
+use crate::wire::message::Message;
 
 /// Number of complete messages that are remembered, so that none is delivered twice.
 pub(crate) const MAX_COMPLETED_IDS: usize = 64;
@@ -22,9 +23,9 @@ pub(crate) const MAX_COMPLETED_IDS: usize = 64;
 /// A long message that has arrived completely.
 pub(crate) enum ReassembledMessage {
     /// A message that may want a response, and the connection number for that answer.
-    Request(u64, Message),
+    Request(u64, LongMessage),
     /// The response to a request of this node.
-    Response(Message),
+    Response(LongMessage),
 }
 
 /// A message that is received in fragments.
@@ -141,7 +142,7 @@ impl Ctx {
         let len = u32::try_from(len).unwrap_or(u32::MAX);
         self.send(from, &Message::MorePieces(FragmentRequest { id, from: len, to: len }));
 
-        let message = decode_all(&data).ok().and_then(|mut all| all.pop())?;
+        let message = LongMessage::decode(&data)?;
         reached!("fragmentation: a message was reassembled");
         if in_reply_to == 0 {
             return Some(ReassembledMessage::Request(FRAGMENTED_CONN_BASE + u64::from(id), message));

@@ -176,6 +176,11 @@ impl HealthChecks {
         }
     }
 
+    /// Returns whether one of an item's checks has no verdict, and has not passed its last run.
+    pub(crate) fn has_unproven_check(&self, at: ItemRef) -> bool {
+        self.checks_of(at).any(|tracker| tracker.state == Fitness::Unproven && tracker.successes == 0)
+    }
+
     /// Returns the kind of an item's fault here, by its health checks.
     pub(crate) fn fault(&self, at: ItemRef) -> Option<FaultKind> {
         self.checks_of(at).filter_map(CheckTracker::fault).min()

@@ -5,11 +5,13 @@
 //! config file, and the *local* settings in it that concern only this server, are not part of the
 //! transaction, so they are recorded in `staged`.
 
-use super::{MAX_WARNINGS, StagedFile};
+use super::StagedFile;
 use crate::catalog::{
-    self, Catalog, CatalogTransaction, Edit, LamportStamp, ReplaceWarning, ResolvedScript, VoterSnapshot,
+    self, Catalog, CatalogTransaction, Edit, LamportStamp, LocalSettings, ReplaceWarning, ResolvedScript,
+    VoterSnapshot,
 };
 use crate::node::items::host_items::abbreviated_list;
+use crate::node::replica::admit::MAX_WARNINGS;
 use crate::node::replica::edits::read_file;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::{EditRequest, NamedStay, Replica, RequestedChange};
@@ -53,8 +55,16 @@ impl Replica {
                     ids.join(", ")
                 ))
             }
-            RequestedChange::MergeFile(merge) => self.apply_merge(merge, changes, staged),
-            RequestedChange::ReplaceFile(text, scripts) => self.replace_file(text, scripts, changes, staged),
+            RequestedChange::MergeFile(merge) => {
+                self.apply_merge(merge, request.options.mode, changes, staged)
+            }
+            RequestedChange::ReplaceFile(text, scripts) => {
+                let description = self.replace_file(text, scripts, changes, staged)?;
+                // The caller of a dry run compares the files itself, which is too slow for the loop.
+                let restart_note =
+                    || staged.local.as_ref().map(LocalSettings::restart_note).unwrap_or_default();
+                Ok(if request.is_dry_run() { restart_note() } else { description })
+            }
         }
     }
 
@@ -102,8 +112,11 @@ impl Replica {
         staged: &mut StagedFile,
     ) -> Result<String, String> {
         let snapshot = VoterSnapshot::of(&self.catalog);
+        let merged = self.catalog.merged_entries();
         let description = self.stage_file(text, scripts, staged)?;
+
         let stamp = self.next_stamp(changes);
+        changes.expire_merged_entries(&mut self.catalog, merged, stamp);
         changes.preserve_voters(&mut self.catalog, &snapshot, stamp);
 
         let start = changes.len();

@@ -1,194 +1,236 @@
 //! Decides which requests to change the catalog become part of a *batch*, one write to the disk.
-//! Each request is applied *tentatively*: in a transaction, from which a config is composed and
-//! checked. A request that fails is rolled back, without harm to the others.
+//! Each request is applied *tentatively*: in a transaction, which [`Replica::admit`] then checks. A
+//! request that is not accepted is rolled back, without harm to the others.
 //!
-//! Composing a config is slow, so `apply_requests` first tries all requests together, and checks
-//! them one by one only if the result is not clean.
+//! Composing a config is slow, and so is a precheck. So `apply_requests` first tries all requests
+//! together, and takes them one by one only if the result is not clean.
 //!
 //! A request either edits entries of the catalog or loads a config file. Changed entries collect in
 //! the transaction `changes`. A loaded file, and its settings for this server alone, collect in
 //! `staged`. A rollback has to undo both.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
-use super::{EditResults, MAX_WARNINGS, StagedFile};
+use super::{EditResults, StagedFile};
 use crate::catalog::balance::is_balanced_in_rounds;
 use crate::catalog::homes::{self, Receivers};
-use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, EntryWarning, FileRefusal};
+use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, EntryWarning, describe_differences};
 use crate::config::{Config, System};
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::admit::{AcceptedChange, Admission, TentativeChange};
 use crate::node::replica::{AnswerAfter, EditRequest, EditWaiter, Replica, RequestedChange, voter_edits};
-use crate::report::hint::join_first_names;
 
-/// The outcome of a request that is not refused.
-enum RequestOutcome {
-    Accepted {
-        description: String,
-        tentative: ComposedConfig,
-    },
-    /// The request concerns the voters, who have to agree first. It is rolled back and proposed to
-    /// them.
-    NeedsConsent,
+/// What the requests of a batch have come to so far.
+pub(super) struct BatchDraft<'a> {
+    pub(super) changes: &'a mut CatalogTransaction,
+    /// The config before the batch.
+    pub(super) running: &'a Config,
+    pub(super) staged: StagedFile,
+    /// The config after the accepted requests; none if there are none.
+    pub(super) composed: Option<ComposedConfig>,
+    pub(super) accepted: Vec<EditWaiter>,
+    /// True if an accepted request has `--force`.
+    pub(super) is_forced: bool,
+    /// The refusals, and the results of dry runs.
+    pub(super) results: &'a mut EditResults,
+}
+
+impl BatchDraft<'_> {
+    fn accept(&mut self, request: &EditRequest, description: String) -> &mut EditWaiter {
+        self.is_forced |= request.force;
+        self.accepted.push(request.waiter(description));
+        self.accepted.last_mut().expect("it was just added")
+    }
 }
 
 impl Replica {
-    /// Applies all requests together, and composes one config from the result. If that fails,
-    /// applies and checks each request in turn, which costs a config each. Returns the accepted
-    /// requests and the resulting config, and adds the refused requests to `refusals`.
+    /// Takes those requests out of the queue that can be admitted now.
+    pub(super) fn take_due_requests(&mut self) -> VecDeque<EditRequest> {
+        let queue = &mut self.queued.requests;
+        // The requests of a finished precheck come first, and only they may use its answers.
+        if let Some(answers) = queue.front().and_then(|first| first.answers.clone()) {
+            let is_of_precheck =
+                |it: &&EditRequest| it.answers.as_ref().is_some_and(|it| Arc::ptr_eq(it, &answers));
+            let count = queue.iter().take_while(is_of_precheck).count();
+            return queue.drain(..count).collect();
+        }
+
+        let (held, due) = std::mem::take(queue).into_iter().partition(|request| self.must_wait(request));
+        self.queued.requests = held;
+        due
+    }
+
+    pub(in crate::node::replica) fn has_due_requests(&self) -> bool {
+        self.queued.requests.iter().any(|request| !self.must_wait(request))
+    }
+
+    /// Returns whether a request has to wait for the precheck of an earlier one, so that an
+    /// operator's changes keep their order.
+    fn must_wait(&self, request: &EditRequest) -> bool {
+        self.inquiries.precheck.is_some() && request.requester.is_external() && request.answers.is_none()
+    }
+
+    /// Applies and admits requests, if possible all together.
     pub(super) fn apply_requests(
         &mut self,
+        base: &LowerLayers,
         requests: VecDeque<EditRequest>,
-        changes: &mut CatalogTransaction,
-        staged: &mut StagedFile,
-        running: &Config,
-        refusals: &mut EditResults,
-    ) -> (Vec<EditWaiter>, Option<ComposedConfig>) {
-        let may_combine = requests.len() > 1 && !requests.iter().any(|request| request.change.is_file());
-        if may_combine
-            && let Some((accepted, composed)) =
-                self.apply_together(&requests, changes, staged, running, refusals)
-        {
-            return (accepted, Some(composed));
+        draft: &mut BatchDraft<'_>,
+    ) {
+        let mut requests = Vec::from(requests);
+        if requests.len() > 1 && requests.iter().all(EditRequest::may_be_combined) {
+            requests = self.apply_together(base, requests, draft);
         }
 
-        let mut accepted = Vec::new();
-        let mut composed: Option<ComposedConfig> = None;
+        let mut held = Vec::new();
         for request in requests {
-            let start = changes.len();
-            let staged_before = staged.clone();
-            let file_before = self.catalog.file().clone();
-
-            let present = composed.as_ref().map_or(running, |composed| composed.config());
-            let result = self.try_request(&request, changes, staged, running, present);
-            if !matches!(result, Ok(RequestOutcome::Accepted { .. })) {
-                changes.rollback_to(&mut self.catalog, start);
-                self.catalog.set_file_tentatively(file_before);
-                *staged = staged_before;
-            }
-
-            match result {
-                Ok(RequestOutcome::Accepted { description, tentative }) => {
-                    composed = Some(tentative);
-                    let mut waiter = request.waiter(description);
-                    // A file that changes no entry leaves no majority to wait for.
-                    if request.change.is_file() && changes.len() == start {
-                        waiter.answer_after = AnswerAfter::LocalWrite;
-                    }
-                    accepted.push(waiter);
-                }
-                Ok(RequestOutcome::NeedsConsent) => self.voter_changes.start_proposal(request),
-                Err(why) => refusals.push((request.requester, Err(why))),
+            if self.must_wait(&request) {
+                held.push(request);
+            } else {
+                self.apply_alone(base, request, draft);
             }
         }
-        (accepted, composed)
+        for request in held.into_iter().rev() {
+            self.queued.requests.push_front(request);
+        }
     }
 
-    /// Applies the requests at the cost of one config. Rolls them back and returns none if the
-    /// result is invalid, changes the voters or deserves a warning, because one cannot tell then
-    /// which request has caused that.
+    /// Applies the requests at the cost of one config and one precheck. Rolls them back and returns
+    /// them if the result is refused, changes the voters or deserves a warning, because one cannot
+    /// tell then which request has caused that.
     fn apply_together(
         &mut self,
-        requests: &VecDeque<EditRequest>,
-        changes: &mut CatalogTransaction,
-        staged: &mut StagedFile,
-        running: &Config,
-        refusals: &mut EditResults,
-    ) -> Option<(Vec<EditWaiter>, ComposedConfig)> {
-        let first = changes.len();
-        let mut accepted = Vec::new();
-        let mut refused = EditResults::new();
-        for request in requests {
-            let start = changes.len();
-            match self.apply_request(request, changes, staged) {
-                Ok(description) => accepted.push(request.waiter(description)),
-                Err(why) => {
-                    changes.rollback_to(&mut self.catalog, start);
-                    refused.push((request.requester, Err(why)));
+        base: &LowerLayers,
+        requests: Vec<EditRequest>,
+        draft: &mut BatchDraft<'_>,
+    ) -> Vec<EditRequest> {
+        let start = draft.changes.len();
+        let mut results = Vec::new();
+        for request in &requests {
+            let before = draft.changes.len();
+            let result = self.apply_request(request, draft.changes, &mut draft.staged);
+            if result.is_err() {
+                draft.changes.rollback_to(&mut self.catalog, before);
+            }
+            results.push(result);
+        }
+
+        let (former_file, running) = (self.catalog.file().clone(), draft.running);
+        let BatchDraft { changes, staged, .. } = draft;
+        let change = TentativeChange {
+            requests: &requests,
+            changes,
+            start,
+            staged,
+            former_file: &former_file,
+            running,
+            present: running,
+        };
+        match self.admit(base, change) {
+            Ok(Admission::Accepted(accepted)) if self.is_clean(running, &accepted) => {
+                for (request, result) in requests.iter().zip(results) {
+                    match result {
+                        Ok(description) => {
+                            self.plan_verification(base.cx.now, request, &accepted);
+                            draft.accept(request, description + &accepted.host_remarks);
+                        }
+                        Err(why) => draft.results.push((request.requester, Err(why))),
+                    }
                 }
+                draft.composed = Some(accepted.composed);
+                Vec::new()
+            }
+            Ok(Admission::NeedsPrecheck(proposal)) => {
+                draft.changes.rollback_to(&mut self.catalog, start);
+                self.begin_precheck(base.cx.now, proposal, requests);
+                Vec::new()
+            }
+            Ok(Admission::Accepted(_) | Admission::NeedsConsent) | Err(_) => {
+                draft.changes.rollback_to(&mut self.catalog, start);
+                let separate = |request| EditRequest { answers: None, is_separate: true, ..request };
+                requests.into_iter().map(separate).collect()
             }
         }
-
-        // Until the cluster has its first voter set, even a request that changes no voter may have
-        // to wait for that set. Only `try_request` checks this.
-        if !self.agreement.awaits_first_voter_set
-            && let Ok(tentative) = self.compose_tentative(changes, first, staged, running)
-            && voter_edits::changed_voters(running, tentative.config()).is_empty()
-            && self.restart_warning(running, tentative.config()).is_empty()
-            && unplaceable_warning(running, tentative.config()).is_empty()
-            && self.describe_new_warnings(changes, first, &tentative).is_empty()
-            && self.validate_systems(running, tentative.config()).is_ok()
-        {
-            refusals.append(&mut refused);
-            return Some((accepted, tentative));
-        }
-
-        changes.rollback_to(&mut self.catalog, first);
-        None
     }
 
-    /// Applies one request, and checks the config that follows. `running` is the config before the
-    /// batch, and `present` the one before this request. The caller rolls back what is not
-    /// accepted.
-    fn try_request(
-        &mut self,
-        request: &EditRequest,
-        changes: &mut CatalogTransaction,
-        staged: &mut StagedFile,
-        running: &Config,
-        present: &Config,
-    ) -> Result<RequestOutcome, String> {
-        let start = changes.len();
-        let mut description = self.apply_request(request, changes, staged)?;
-        let tentative =
-            self.compose_tentative(changes, start, staged, present).map_err(|why| match request.change {
-                RequestedChange::MergeFile(_) => {
-                    format!("nothing was changed: {}", FileRefusal::Conflict(why))
-                }
-                _ => why,
-            })?;
-        let wanted = tentative.config();
+    fn is_clean(&self, running: &Config, accepted: &AcceptedChange) -> bool {
+        // Until the cluster has its first voter set, even a request that changes no voter may have
+        // to wait for that set.
+        !self.agreement.awaits_first_voter_set
+            && accepted.remarks.is_empty()
+            && voter_edits::changed_voters(running, accepted.composed.config()).is_empty()
+    }
 
-        // Without `--force`, a change is refused if it needs a privilege that a daemon has dropped,
-        // if it loses a script that is in use, or if the scripts of a system reject it.
-        if !request.force {
-            match request.change {
-                RequestedChange::Edits(_) => self.check_privileges(present, wanted)?,
-                RequestedChange::ReplaceFile(..) | RequestedChange::MergeFile(_) => {
-                    check_scripts_present(present, wanted)?
+    /// Applies and admits one request. It stays in the draft only if it is accepted, and no dry run.
+    fn apply_alone(&mut self, base: &LowerLayers, request: EditRequest, draft: &mut BatchDraft<'_>) {
+        let start = draft.changes.len();
+        let (staged_before, former_file) = (draft.staged.clone(), self.catalog.file().clone());
+
+        let BatchDraft { changes, running, staged, composed, .. } = draft;
+        let present = composed.as_ref().map_or(*running, |composed| composed.config());
+        let outcome = self.apply_request(&request, changes, staged).and_then(|description| {
+            let requests = std::slice::from_ref(&request);
+            let change = TentativeChange {
+                requests,
+                changes,
+                start,
+                staged,
+                former_file: &former_file,
+                running,
+                present,
+            };
+            Ok((description, self.admit(base, change)?))
+        });
+
+        match outcome {
+            Ok((description, Admission::Accepted(accepted))) => {
+                let description = description + &accepted.remarks + &accepted.host_remarks;
+                if request.is_dry_run() {
+                    let preview = description + &self.remaining_differences(&request);
+                    draft.results.push((request.requester, Ok(preview)));
+                } else {
+                    self.plan_verification(base.cx.now, &request, &accepted);
+                    draft.composed = Some(accepted.composed);
+
+                    // A file that changes no entry leaves no majority to wait for.
+                    let is_local = request.change.is_file() && draft.changes.len() == start;
+                    let waiter = draft.accept(&request, description);
+                    if is_local {
+                        waiter.answer_after = AnswerAfter::LocalWrite;
+                    }
+                    return;
                 }
-                RequestedChange::Stays(_)
-                | RequestedChange::CopyVoters(_)
-                | RequestedChange::RemoveAbsent(..) => {}
             }
-            self.validate_systems(present, wanted)?;
-        }
-        if self.needs_voter_consent(running, wanted, request)? {
-            return Ok(RequestOutcome::NeedsConsent);
+            Ok((_, Admission::NeedsConsent)) => self.voter_changes.start_proposal(request),
+            Ok((_, Admission::NeedsPrecheck(proposal))) => {
+                self.begin_precheck(base.cx.now, proposal, vec![request])
+            }
+            Err(why) => draft.results.push((request.requester, Err(why))),
         }
 
-        description += &self.restart_warning(present, wanted);
-        description += &unplaceable_warning(present, wanted);
-        // The config's list `voters` is binding only beside older releases. Otherwise the voters
-        // agree on their set themselves, and may choose other servers than the list has.
-        if self.agreement.agreed_voters.is_none() {
-            description += &voter_edits::describe_new_voters(running, wanted);
-        }
-        description += &self.describe_new_warnings(changes, start, &tentative);
-        Ok(RequestOutcome::Accepted { description, tentative })
+        draft.changes.rollback_to(&mut self.catalog, start);
+        self.catalog.set_file_tentatively(former_file);
+        draft.staged = staged_before;
+    }
+
+    /// Returns the last lines of a dry run: where the config would still differ from a merged file.
+    fn remaining_differences(&self, request: &EditRequest) -> String {
+        let RequestedChange::MergeFile(merge) = &request.change else { return String::new() };
+        describe_differences(&self.catalog.differences_from(&merge.file, &self.local.id))
     }
 
     /// Composes a config from the tentative catalog, and stores the homes that keep items from
     /// moving without need (see `store_new_homes`).
     ///
-    /// The first `start` changes are those of earlier requests, and `running` is the config that
-    /// results from them. The later changes must not add a dangling reference: a name that matches
-    /// nothing.
-    fn compose_tentative(
+    /// The change must not add a dangling reference: a name that matches nothing.
+    pub(in crate::node::replica) fn compose_tentative(
         &mut self,
-        changes: &mut CatalogTransaction,
-        start: usize,
-        staged: &StagedFile,
-        running: &Config,
+        change: &mut TentativeChange<'_>,
     ) -> Result<ComposedConfig, String> {
+        let TentativeChange { start, staged, present, .. } = *change;
+        let changes = &mut *change.changes;
+
         // Notes are no part of the config, so a batch that changes only notes can reuse the present
         // config.
         if staged.local.is_none()
@@ -216,7 +258,7 @@ impl Replica {
             return Err(dangling.text.clone());
         }
 
-        self.store_new_homes(changes, running, &mut composed);
+        self.store_new_homes(changes, present, &mut composed);
         Ok(composed)
     }
 
@@ -255,21 +297,9 @@ impl Replica {
         }
     }
 
-    /// Formats the new warnings about the entries that were changed after the first `start`
-    /// changes.
-    fn describe_new_warnings(
-        &self,
-        changes: &CatalogTransaction,
-        start: usize,
-        composed: &ComposedConfig,
-    ) -> String {
-        let new = self.new_warnings(changes, start, composed);
-        new.take(MAX_WARNINGS).map(|warning| format!("; warning: {}", warning.text)).collect()
-    }
-
     /// Returns the warnings of `composed` that the config before the batch did not have, and that
     /// concern an entry changed after the first `start` changes.
-    fn new_warnings<'c>(
+    pub(in crate::node::replica) fn new_warnings<'c>(
         &'c self,
         changes: &CatalogTransaction,
         start: usize,
@@ -289,28 +319,4 @@ impl Replica {
             .iter()
             .filter(move |warning| changed.contains(&warning.key) && !known.contains(warning))
     }
-}
-
-/// Returns a warning if a change leaves more items without any server that may hold them.
-fn unplaceable_warning(before: &Config, after: &Config) -> String {
-    let unplaceable = Vec::from_iter(after.unplaceable_items());
-    if unplaceable.len() > before.unplaceable_items().count() {
-        format!("; warning: no server may hold {}", join_first_names(&unplaceable))
-    } else {
-        String::new()
-    }
-}
-
-/// Refuses a reload that would lose a script that running systems use: their hooks could not run.
-fn check_scripts_present(before: &Config, after: &Config) -> Result<(), String> {
-    for name in &after.lua.missing {
-        let was_present = !before.lua.missing.contains(name);
-        if was_present && before.systems.iter().any(|system| system.alive == *name || system.down == *name) {
-            return Err(format!(
-                "nothing was changed: the script \"{name}\" is missing on this server, but items still use \
-                 it; restore the script, or use --force"
-            ));
-        }
-    }
-    Ok(())
 }

@@ -10,7 +10,8 @@ use crate::catalog::disk::size_of_entry;
 use crate::catalog::{BUCKETS, Catalog, CatalogEntry, CatalogKey, bucket};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager};
-use crate::wire::message::{CatalogExchange, EntriesPush, Message};
+use crate::wire::long::LongMessage;
+use crate::wire::message::{CatalogExchange, EntriesPush};
 
 impl ReplicaManager {
     /// Answers a pull request with a page of records. The same message type also carries a *push*,
@@ -37,7 +38,7 @@ impl ReplicaManager {
         // The requester counts as far behind if the page has more records than a server would push
         // to all members at once.
         let is_far_behind = is_spread_by_rumor(&base.cx, page.entries.len());
-        base.cx.send_long_response(conn, server, &Message::Exchange(page));
+        base.cx.send_long_response(conn, server, LongMessage::Exchange(page));
 
         // A request also carries the requester's digest (`brief`), which may make this node pull in
         // return. The digest is ignored if the requester is far behind, because that pull would

@@ -22,7 +22,8 @@ use crate::catalog::{Catalog, CatalogDigest, CatalogEntry, CatalogKey, FileLayer
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager};
-use crate::wire::message::{CatalogExchange, Message};
+use crate::wire::long::LongMessage;
+use crate::wire::message::CatalogExchange;
 
 /// Time after which an unanswered pull request is sent again.
 const PULL_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -188,7 +189,7 @@ impl ReplicaManager {
         }
         // `true` says that a response is expected. If the response by TCP is late, the request is
         // sent again in UDP fragments.
-        base.cx.send_long_request(server, &Message::Exchange(exchange), true);
+        base.cx.send_long_request(server, LongMessage::Exchange(exchange), true);
         self.schedule_catalog_timer(base);
     }
 

@@ -5,11 +5,11 @@
 //!
 //! A file with `"reload": "replace"` needs no comparison, and is queued at once.
 
-use super::MergeRequest;
+use super::{MergeRequest, SLOW_VOTER_TIMEOUT};
 use crate::base::limits;
 use crate::catalog::{FileRefusal, MergeScope, ResolvedScript};
 use crate::config::ReloadMode;
-use crate::interface::CommandFailure;
+use crate::interface::{ChangeOptions, CommandFailure};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::edits::{read_file, refuse_if_leaving};
@@ -17,15 +17,15 @@ use crate::node::replica::requester::Requester;
 use crate::node::replica::{AnswerAfter, EditRequest, ReplicaManager, RequestedChange};
 
 impl ReplicaManager {
-    /// Handles a reload: queues its file, or refuses it. `scope` says how much of the file counts:
-    /// only the keys that its author has changed, or everything (`flip reload --replace`).
+    /// Handles a reload: queues its file, or refuses it.
     pub(crate) fn on_file_command(
         &mut self,
         base: &mut LowerLayers,
         requester: Requester,
         command: &Command,
-        scope: MergeScope,
+        options: ChangeOptions,
     ) {
+        let scope = options.scope;
         let (Command::File { text, scripts }, force) = command.split_force() else {
             return self.answer_edit(base, requester, Err("the command has no config file".into()));
         };
@@ -37,16 +37,15 @@ impl ReplicaManager {
                 let why = format!("nothing was changed: {}", FileRefusal::NotMerged);
                 return self.answer_edit(base, requester, Err(why.into()));
             }
-            return self.on_edit_command(base, requester, command);
+            return self.submit(base, requester, command, options);
         }
 
-        let request = self.read_reload(base, text, scripts, scope).and_then(|change| {
-            let request = EditRequest { requester, force, ..EditRequest::internal(change, base.cx.now) };
-            // This refuses a change that the release of some member could not read.
-            self.check_supported(base, request)
-        });
-        match request {
-            Ok(request) => self.queue_reload(base, request),
+        match self.read_reload(base, text, scripts, scope) {
+            Ok(change) => {
+                let request =
+                    EditRequest { requester, force, options, ..EditRequest::internal(change, base.cx.now) };
+                self.queue_reload(base, request);
+            }
             Err(why) => self.answer_edit(base, requester, Err(why)),
         }
     }
@@ -64,7 +63,8 @@ impl ReplicaManager {
         let allows_incomplete = true;
         let replica = self.check_editable(allows_incomplete)?;
         let (file, local) = read_file(&replica.local, text, scripts)?;
-        Ok(RequestedChange::MergeFile(Box::new(MergeRequest { file, local: Some(local), scope })))
+        let merge = MergeRequest { file, local: Some(local), scope, may_lack_edits: false };
+        Ok(RequestedChange::MergeFile(Box::new(merge)))
     }
 
     /// Keeps a reload until this server has the latest edits.
@@ -77,6 +77,7 @@ impl ReplicaManager {
         // because the server counts as degraded until some file works.
         if let RequestedChange::MergeFile(merge) = &request.change
             && replica.catalog.file_rejection.is_none()
+            && !request.is_dry_run()
         {
             replica.catalog.own_files.unmerged.take_if(|file| file.text != merge.file.text);
         }
@@ -95,10 +96,21 @@ impl ReplicaManager {
     /// all edits from before its arrival (`since`). `has_latest_edits` also starts to pull them.
     pub(super) fn poll_reloads(&mut self, base: &mut LowerLayers) {
         let replica = &mut self.replica;
-        for (request, since) in std::mem::take(&mut replica.file_merges.reloads) {
-            let is_ready =
+        for (mut request, since) in std::mem::take(&mut replica.file_merges.reloads) {
+            let mut is_ready =
                 request.force || self.reloads_same_file(&request) || self.has_latest_edits(base, since);
             let replica = &mut self.replica;
+
+            // A dry run is about the file. It goes on with what this server has, and says so.
+            let is_hopeless = !base.members.has_quorum || base.cx.now >= since + 2 * SLOW_VOTER_TIMEOUT;
+            if !is_ready
+                && is_hopeless
+                && request.is_dry_run()
+                && let RequestedChange::MergeFile(merge) = &mut request.change
+            {
+                merge.may_lack_edits = true;
+                is_ready = true;
+            }
 
             if is_ready {
                 // The wait may have used up most of the first deadline, so the edit gets a new one.

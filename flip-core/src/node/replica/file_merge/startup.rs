@@ -24,7 +24,7 @@ use crate::interface::CommandFailure;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::requester::Requester;
-use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, older_members};
+use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
 
 /// The pause before a refused merge is tried again. The cause may be temporary, or an operator may
 /// remove it with a command.
@@ -77,13 +77,8 @@ impl ReplicaManager {
             return;
         }
 
-        let merge = MergeRequest { file, local: None, scope: MergeScope::Changes };
-        let change = RequestedChange::MergeFile(Box::new(merge));
-        // During a rolling upgrade, the file may have a key that some member cannot read yet.
-        if let Some(why) = older_members::new_key_refusal(base, &change) {
-            return self.on_startup_merge_done(&mut base.cx, Err(why.into()));
-        }
-        self.replica.queue_startup_merge(&mut base.cx, change);
+        let merge = MergeRequest { file, local: None, scope: MergeScope::Changes, may_lack_edits: false };
+        self.replica.queue_startup_merge(&mut base.cx, RequestedChange::MergeFile(Box::new(merge)));
     }
 
     /// Logs the result of the merge at a start. After a failure, the server is degraded and tries

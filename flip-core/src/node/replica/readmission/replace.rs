@@ -52,7 +52,8 @@ impl ReplicaManager {
         let replica = &mut self.replica;
         replica.store = former.store.successor();
         replica.retained_privileges = former.retained_privileges;
-        replica.validator = former.validator;
+        replica.scripts = former.scripts;
+        replica.inquiries = former.inquiries;
         replica.queued.requests = former.queued.requests;
         replica.file_merges.keep_reloads_of(former.file_merges);
         replica.agreement = former.agreement;

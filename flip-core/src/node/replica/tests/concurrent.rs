@@ -116,6 +116,8 @@ fn a_merge_undoes_no_later_edit() {
         cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
         cluster.cut_off(&[2]);
         cluster.edit(2, &change("z", &json!({"c": 1})));
+        // The edit is made when its precheck has given up on the others.
+        cluster.run(MS(300));
         cluster.answer(0, &change("z", &json!({"a": 1}))).expect("acknowledged");
         cluster.answer(0, &later).expect("acknowledged");
         assert_eq!(cluster.settled(&item("z")), expected);

@@ -98,6 +98,6 @@ fn so_does_a_key_in_an_edit_but_not_its_removal() {
     };
 
     let why = cluster.answer(0, &edit("5000")).expect_err("the others are older");
-    assert!(why.contains("`observe_interval` requires a newer release on b and c"), "{why}");
+    assert!(why.contains("job.observe_interval` requires a newer release on b and c"), "{why}");
     cluster.answer(0, &edit("null")).expect("that is the way back");
 }

@@ -1,0 +1,86 @@
+//! Changes of addresses that only a host can find fault with. They are typed on the voter, which
+//! has no part in the addresses.
+
+use std::process::Command;
+use std::time::Duration;
+
+use flip_tests::cluster::{Cluster, ClusterSpec};
+use flip_tests::lab::vip;
+use flip_tests::probe::Probe;
+use serde_json::json;
+
+use crate::support::{TIMEOUT, flip, text};
+
+const VOTER: usize = 2;
+
+fn started() -> Cluster {
+    let mut spec = ClusterSpec::new(2, 1, "balanced");
+    spec.arbiters = 1;
+    let mut config = spec.config();
+    config["edition"] = json!(2028);
+
+    let mut cluster = Cluster::prepare(spec, flip()).unwrap();
+    cluster.set_config(&config).unwrap();
+    (0..3).for_each(|n| cluster.restart(n).unwrap());
+    cluster.wait_healthy(TIMEOUT).unwrap();
+    cluster
+}
+
+/// Runs a command on the voter, which must end with `code`. Returns its output.
+fn run(cluster: &Cluster, words: &[&str], code: i32) -> String {
+    let out = Command::new(flip()).args(words).arg("--socket").arg(cluster.socket(VOTER)).output().unwrap();
+    let output = text(&out.stdout) + &text(&out.stderr);
+    assert_eq!(out.status.code(), Some(code), "{words:?}: {output}");
+    output
+}
+
+#[test]
+#[ignore = "system"]
+fn what_no_host_could_bring_up_is_refused_and_costs_no_request() {
+    let cluster = started();
+    let probe = Probe::start(cluster.lab(), vip(0), Duration::from_millis(10)).unwrap();
+    probe.wait_answered(TIMEOUT).unwrap();
+
+    let address = vip(0).to_string();
+    for (setting, reason) in [
+        ("interface=ens3", "ens3"),
+        (r#"routes=[{"to": "192.0.2.0/24", "via": "198.51.100.1"}]"#, "gateway 198.51.100.1"),
+        (r#"routes=[{"to": "192.0.2.0/24", "src": "198.51.100.1"}]"#, "source 198.51.100.1"),
+        (r#"checks=[{"type": "exec", "command": "/no/such/check"}]"#, "/no/such/check cannot be read"),
+        (r#"checks=[{"type": "postgres", "password_file": "/no/file"}]"#, "/no/file cannot be read"),
+    ] {
+        let why = run(&cluster, &["item", "set", "ip", &address, setting, "--force"], 1);
+        assert!(why.contains("nothing was changed: no server could hold"), "{why}");
+        assert!(why.matches(reason).count() >= 2, "each holder has its reason: {why}");
+    }
+
+    cluster.wait_healthy(TIMEOUT).unwrap();
+    assert_eq!(probe.stop().unwrap().lost(), 0);
+}
+
+#[test]
+#[ignore = "system"]
+fn an_address_stays_up_while_its_new_interface_is_missing() {
+    let cluster = started();
+    let probe = Probe::start(cluster.lab(), vip(0), Duration::from_millis(10)).unwrap();
+    probe.wait_answered(TIMEOUT).unwrap();
+
+    run(&cluster, &["system", "set", "ip", "config.interface=ens3", "--allow-unserved"], 0);
+    let is_kept = |why: String| why.contains("keeps its old definition");
+    cluster.wait_for(0, TIMEOUT, |status| status.items[0].local_problem().is_some_and(is_kept)).unwrap();
+
+    run(&cluster, &["system", "set", "ip", "config.interface=eth0"], 0);
+    cluster.wait_healthy(TIMEOUT).unwrap();
+    assert_eq!(probe.stop().unwrap().lost(), 0);
+}
+
+#[test]
+#[ignore = "system"]
+fn an_address_moves_to_the_host_that_has_the_interface() {
+    let cluster = started();
+    let holder = flip_tests::cluster::name(0);
+
+    let done = run(&cluster, &["server", "set", &holder, "config.interface=ens3"], 0);
+    assert!(done.contains(&format!("warning: {holder} cannot hold")), "{done}");
+    flip_tests::probe::wait_held(cluster.lab(), vip(0), TIMEOUT, |hosts| hosts == [1]).unwrap();
+}

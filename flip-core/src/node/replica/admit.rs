@@ -1,0 +1,242 @@
+//! Decides whether a change of the config may be made. Every change passes [`Replica::admit`],
+//! whether it comes from a reload, a start, a command, the API or a pool. A dry run takes the same
+//! way, and is rolled back afterwards, so `flip check` cannot disagree with `flip reload`.
+//!
+//! | a change is refused if | overridden by |
+//! | --- | --- |
+//! | it makes no valid config | nothing |
+//! | a member's release cannot read it (`older_members`) | `--force` |
+//! | it needs a privilege that the daemons have dropped (`privileges`) | `--force` |
+//! | it loses a script that is in use, or a script objects to it (`validation`) | `--force` |
+//! | it changes the voters in an unsafe way (`voter_edits`) | `--force` |
+//! | an item would lose its last server (`precheck`) | `--allow-unserved` |
+
+use std::sync::Arc;
+
+use super::batch::StagedFile;
+use super::inquiry::Answers;
+use super::precheck::{self, AffectedItem, ChangedParts, Proposal, Standing};
+use super::requester::Requester;
+use super::{EditRequest, Replica, RequestedChange, lookups, older_members, validation, voter_edits};
+use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, Edit, FileLayer, FileRefusal};
+use crate::config::Config;
+use crate::node::items::base::LowerLayers;
+use crate::report::hint::join_first_names;
+use crate::wire::inquiry::{ProposedChange, StoredChange};
+
+/// The most warnings of one kind in the answer to a change.
+pub(super) const MAX_WARNINGS: usize = 3;
+
+/// Requests that have been applied to the catalog, and may still be rolled back.
+pub(super) struct TentativeChange<'a> {
+    /// Several only if none of them is a file or a dry run.
+    pub(super) requests: &'a [EditRequest],
+    pub(super) changes: &'a mut CatalogTransaction,
+    /// How many of the `changes` are those of earlier requests.
+    pub(super) start: usize,
+    pub(super) staged: &'a StagedFile,
+    /// The catalog's file before the requests.
+    pub(super) former_file: &'a FileLayer,
+    /// The config before the batch, and the one before the requests.
+    pub(super) running: &'a Config,
+    pub(super) present: &'a Config,
+}
+
+/// The outcome of a change that is not refused.
+pub(super) enum Admission {
+    Accepted(Box<AcceptedChange>),
+    /// The voters have to agree first.
+    NeedsConsent,
+    /// The servers have to be asked first.
+    NeedsPrecheck(Proposal),
+}
+
+pub(super) struct AcceptedChange {
+    pub(super) composed: ComposedConfig,
+    pub(super) items: Vec<AffectedItem>,
+    pub(super) marks: StoredChange,
+    /// The end of the answer, about the config. Each remark begins with a semicolon.
+    pub(super) remarks: String,
+    /// Likewise, about the hosts.
+    pub(super) host_remarks: String,
+}
+
+impl Replica {
+    /// Checks the config that follows from a change. The caller rolls back what is not accepted.
+    pub(super) fn admit(
+        &mut self,
+        base: &LowerLayers,
+        mut change: TentativeChange<'_>,
+    ) -> Result<Admission, String> {
+        let TentativeChange { requests, running, .. } = change;
+        let composed = self.compose_tentative(&mut change).map_err(|why| match requests {
+            [EditRequest { change: RequestedChange::MergeFile(_), .. }] => {
+                format!("nothing was changed: {}", FileRefusal::Conflict(why))
+            }
+            _ => why,
+        })?;
+        let wanted = composed.config();
+
+        if !requests.iter().all(|request| request.force) {
+            self.check_feasible(base, &change, wanted)?;
+        }
+        let mut needs_consent = false;
+        for request in requests {
+            needs_consent |= self.needs_voter_consent(running, wanted, request)? && !request.is_dry_run();
+        }
+
+        let items = self.affected_items(base, &change, wanted);
+        let answers = match requests.first().and_then(|request| request.answers.as_deref()) {
+            Some(answers) => answers,
+            None if items.is_empty() => &Answers::new(),
+            None => {
+                let proposed = self.proposed_change(&change);
+                return Ok(Admission::NeedsPrecheck(Proposal {
+                    config: Arc::clone(wanted),
+                    change: proposed,
+                    items,
+                }));
+            }
+        };
+        if let Some(protected) = requests.iter().filter_map(protected_standing).min()
+            && let Some(why) = precheck::refusal(wanted, &items, answers, protected)
+        {
+            return Err(format!("nothing was changed: {why}"));
+        }
+        if needs_consent {
+            return Ok(Admission::NeedsConsent);
+        }
+
+        let remarks = self.config_remarks(&change, &composed);
+        let host_remarks =
+            host_remarks(wanted, &items, answers, requests.iter().any(EditRequest::is_dry_run));
+        let marks = self.stored_change(&change);
+        Ok(Admission::Accepted(Box::new(AcceptedChange { composed, items, marks, remarks, host_remarks })))
+    }
+
+    /// Makes the checks that `--force` overrides.
+    fn check_feasible(
+        &self,
+        base: &LowerLayers,
+        change: &TentativeChange<'_>,
+        wanted: &Config,
+    ) -> Result<(), String> {
+        let TentativeChange { requests, present, .. } = *change;
+        let scripts = requests.iter().find_map(|request| request.options.scripts.as_deref());
+        let scripts = scripts.or(self.scripts.as_deref());
+
+        for request in requests {
+            lookups::check_host_names(base, present, &request.change)?;
+        }
+        older_members::check_readable(base, &self.catalog, change, scripts)?;
+
+        if requests.iter().any(|request| request.change.is_file()) {
+            validation::check_scripts_present(present, wanted)?;
+        } else if requests.iter().any(|request| matches!(request.change, RequestedChange::Edits(_))) {
+            self.check_privileges(present, wanted)?;
+        }
+        scripts.map_or(Ok(()), |scripts| validation::check_systems(scripts, present, wanted))
+    }
+
+    /// Returns the items about which the servers are asked.
+    fn affected_items(
+        &self,
+        base: &LowerLayers,
+        change: &TentativeChange<'_>,
+        wanted: &Config,
+    ) -> Vec<AffectedItem> {
+        if !self.inquiries.inspects_host || !change.requests.iter().any(needs_precheck) {
+            return Vec::new();
+        }
+
+        let has_new_local =
+            change.staged.local.as_ref().is_some_and(|local| !local.is_same_for_items(&self.local));
+        let changed = ChangedParts {
+            keys: change.keys().filter(|key| self.catalog.value(key).is_some()).collect(),
+            is_everything: has_new_local || self.catalog.file() != change.former_file,
+        };
+        precheck::affected_items(base, change.present, wanted, &changed)
+    }
+
+    /// Returns the change as the other servers would get it. It includes the earlier changes of the
+    /// batch, which they do not have yet.
+    fn proposed_change(&self, change: &TentativeChange<'_>) -> ProposedChange {
+        let mut entries = change.changes.entries(&self.catalog);
+        entries.retain(|(key, _)| is_part_of_file(key));
+
+        // A file with the same version applies to this server only.
+        let file = change.staged.file().filter(|file| file.version > change.former_file.version);
+        ProposedChange { file: file.map(|file| (file.version, file.text.to_string())), entries }
+    }
+
+    fn stored_change(&self, change: &TentativeChange<'_>) -> StoredChange {
+        let set = change.keys().filter_map(|key| Some((key, self.catalog.active(key)?)));
+        let last = set.filter(|(_, record)| record.value.is_some()).max_by_key(|(_, record)| record.stamp);
+        let last_entry = last.map(|(key, record)| (key.clone(), record.stamp));
+        StoredChange { file_version: self.catalog.file().version, last_entry }
+    }
+
+    fn config_remarks(&self, change: &TentativeChange<'_>, composed: &ComposedConfig) -> String {
+        let (present, wanted) = (change.present, composed.config());
+        let mut remarks = self.restart_warning(present, wanted);
+
+        let unplaceable = Vec::from_iter(wanted.unplaceable_items());
+        if unplaceable.len() > present.unplaceable_items().count() {
+            remarks += &format!("; warning: no server may hold {}", join_first_names(&unplaceable));
+        }
+        // The config's list `voters` is binding only beside older releases. Otherwise the voters
+        // agree on their set themselves, and may choose other servers than the list has.
+        if self.agreement.agreed_voters.is_none() && !change.requests.iter().any(EditRequest::is_dry_run) {
+            remarks += &voter_edits::describe_new_voters(change.running, wanted);
+        }
+        for warning in self.new_warnings(change.changes, change.start, composed).take(MAX_WARNINGS) {
+            remarks += &format!("; warning: {}", warning.text);
+        }
+        remarks
+    }
+}
+
+impl TentativeChange<'_> {
+    /// Returns the servers, systems, items and cluster settings that the requests have touched.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &CatalogKey> {
+        self.changes.keys().skip(self.start).filter(|key| is_part_of_file(key))
+    }
+}
+
+const fn is_part_of_file(key: &CatalogKey) -> bool {
+    !matches!(key, CatalogKey::Home(..))
+}
+
+/// Returns whether a request comes from outside of the node, and does more than remove something.
+fn needs_precheck(request: &EditRequest) -> bool {
+    let only_removes =
+        matches!(&request.change, RequestedChange::Edits(edits) if edits.iter().all(is_removal));
+    request.requester.is_external() && !only_removes
+}
+
+const fn is_removal(edit: &Edit) -> bool {
+    matches!(edit, Edit::RemoveServer { .. } | Edit::RemoveSystem { .. } | Edit::RemoveItem { .. })
+}
+
+/// Returns the least standing with which an item must not lose its last server by a request.
+fn protected_standing(request: &EditRequest) -> Option<Standing> {
+    match request.requester {
+        _ if request.options.allows_unserved || !needs_precheck(request) => None,
+        // At the first start of a cluster, no item is up yet when the servers merge their files.
+        Requester::StartupMerge => Some(Standing::Expected),
+        _ => Some(Standing::Held),
+    }
+}
+
+fn host_remarks(config: &Config, items: &[AffectedItem], answers: &Answers, is_dry_run: bool) -> String {
+    let warnings = precheck::warnings(config, items, answers);
+    let mut remarks: String =
+        warnings.iter().take(MAX_WARNINGS).map(|it| format!("; warning: {it}")).collect();
+
+    let servers = precheck::possible_holders(config, items);
+    let silent: Vec<_> = servers.iter().filter(|id| !answers.contains_key(*id)).map(String::as_str).collect();
+    if is_dry_run && !silent.is_empty() {
+        remarks += &format!("; could not ask {} (down, or an older release)", join_first_names(&silent));
+    }
+    remarks
+}

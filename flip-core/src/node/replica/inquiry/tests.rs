@@ -1,0 +1,229 @@
+//! Prechecks, dry runs and verifications among daemons with addresses. The servers a and b hold
+//! them, and c only votes.
+
+use serde_json::{Value, json};
+
+use crate::base::event::Event;
+use crate::interface::{ChangeMode, ChangeOptions};
+use crate::io::{Command, HookAction};
+use crate::testing::cluster::{MS, SECOND, TestCluster, host_ip};
+
+const ADDRESS: &str = "10.0.0.50";
+const VOTER: usize = 2;
+
+fn file(id: &str, interface: &str, isolated: &str) -> String {
+    let holder = |at| json!({"ip": host_ip(at), "systems": ["ip"]});
+    let ip = json!({"config": {"interface": interface}, "isolated": isolated, "data": [ADDRESS]});
+    let servers = json!({"a": holder(0), "b": holder(1), "c": {"ip": host_ip(VOTER)}});
+    json!({"edition": 2028, "id": id, "servers": servers, "cluster": {"system": {"ip": ip}}}).to_string()
+}
+
+/// Returns a cluster in which a holds the address, and the `lacking` hosts have no `ens3`.
+fn started(isolated: &str, lacking: &[usize]) -> TestCluster {
+    let mut cluster = TestCluster::from_files(1, ["a", "b", "c"].map(|id| file(id, "eth0", isolated)).into());
+    cluster.effects.missing_interfaces.extend(lacking.iter().map(|at| (*at, "ens3")));
+    cluster.run(15 * SECOND);
+    assert_eq!(cluster.holders_of(ADDRESS), [0]);
+    cluster.effects.hooks.clear();
+    cluster
+}
+
+fn edit(edit: Value) -> Command {
+    Command::from_edits(vec![serde_json::from_value(edit).expect("an edit")], false)
+}
+
+fn set_interface(name: &str) -> Command {
+    edit(json!({"change_system": {"name": "ip", "change": {"config": {"interface": name}}}}))
+}
+
+fn reload(interface: &str) -> Command {
+    Command::File { text: file("c", interface, "keep"), scripts: Vec::new() }
+}
+
+fn mode(mode: ChangeMode) -> ChangeOptions {
+    ChangeOptions { mode, ..ChangeOptions::default() }
+}
+
+fn verified() -> ChangeOptions {
+    mode(ChangeMode::ApplyAndVerify)
+}
+
+#[test]
+fn a_change_that_no_server_could_carry_out_is_refused_with_each_reason() {
+    let forced = Command::ByForce(Box::new(set_interface("ens3")));
+    let renamed = Command::File {
+        text: file("c", "ens3", "keep").replace(ADDRESS, "10.0.0.50/24"),
+        scripts: Vec::new(),
+    };
+
+    for command in [set_interface("ens3"), reload("ens3"), forced, renamed] {
+        let mut cluster = started("keep", &[0, 1]);
+        let preview = cluster.change(VOTER, command.clone(), mode(ChangeMode::DryRun));
+        let why = cluster.change(VOTER, command, verified()).unwrap_err();
+
+        assert!(why.contains("(a: no interface ens3; b: no interface ens3)"), "{why}");
+        assert_eq!(preview, Err(why));
+        cluster.run(SECOND);
+        assert_eq!(cluster.effects.hooks, []);
+    }
+}
+
+#[test]
+fn a_dry_run_changes_nothing() {
+    let mut cluster = started("keep", &[1]);
+    let before = cluster.node(VOTER).catalog().expect("a catalog").digest();
+
+    let effect = cluster.change(VOTER, reload("ens3"), mode(ChangeMode::DryRun)).unwrap();
+    let warning = "warning: b cannot hold 10.0.0.50: no interface ens3";
+    assert_eq!(effect, format!("would, on all servers, change system ip (config.interface); {warning}"));
+
+    cluster.run(SECOND);
+    assert_eq!(cluster.node(VOTER).catalog().expect("a catalog").digest(), before);
+    assert_eq!(cluster.effects.hooks, []);
+}
+
+#[test]
+fn a_silent_server_blocks_nothing_and_proves_nothing() {
+    let mut cluster = started("keep", &[0]);
+    cluster.power_off(1);
+    cluster.run(5 * SECOND);
+
+    let why = cluster.change(VOTER, set_interface("ens3"), verified()).unwrap_err();
+    assert!(why.contains("(a: no interface ens3; b: no answer)"), "{why}");
+
+    let effect = cluster.change(VOTER, reload("eth1"), mode(ChangeMode::DryRun)).unwrap();
+    assert!(effect.ends_with("; could not ask b (down, or an older release)"), "{effect}");
+    cluster.change(VOTER, set_interface("eth1"), verified()).unwrap();
+}
+
+#[test]
+fn a_removal_is_never_refused() {
+    let mut cluster = started("keep", &[]);
+    let retire = |id: &str| edit(json!({"change_server": {"id": id, "change": {"systems": []}}}));
+    cluster.change(VOTER, retire("b"), verified()).unwrap();
+    let why = cluster.change(VOTER, retire("a"), verified()).unwrap_err();
+    assert!(why.contains("no server could hold 10.0.0.50 (the config allows none)"), "{why}");
+
+    for id in ["b", "a"] {
+        cluster.change(VOTER, edit(json!({"remove_server": {"id": id}})), verified()).unwrap();
+        cluster.run(15 * SECOND);
+    }
+}
+
+#[test]
+fn an_address_moves_without_a_gap_to_the_server_on_which_its_new_definition_works() {
+    let mut cluster = started("keep", &[0]);
+
+    let done = cluster.change(VOTER, set_interface("ens3"), verified()).unwrap();
+    assert!(done.contains("warning: a cannot hold 10.0.0.50"), "{done}");
+    assert!(cluster.holders_of(ADDRESS).contains(&1), "the answer has waited for that");
+
+    cluster.run(SECOND);
+    assert_eq!(cluster.holders_of(ADDRESS), [1]);
+    assert!(cluster.effects.emptied.is_empty());
+}
+
+#[test]
+fn an_address_keeps_its_old_definition_until_the_new_one_works() {
+    let mut cluster = started("keep", &[0, 1]);
+    cluster
+        .change(VOTER, set_interface("ens3"), ChangeOptions { allows_unserved: true, ..verified() })
+        .unwrap();
+    cluster.run(30 * SECOND);
+
+    assert!(cluster.effects.hooks.iter().all(|(_, action, ..)| *action == HookAction::Announce));
+    let problem = cluster.node(0).status(cluster.now).items[0].local_problem().unwrap_or_default();
+    assert!(problem.contains("keeps its old definition"), "{problem}");
+
+    // Meanwhile, other changes are possible.
+    cluster
+        .change(VOTER, edit(json!({"change_server": {"id": "a", "change": {"priority": 1}}})), verified())
+        .unwrap();
+
+    cluster.effects.missing_interfaces.remove(&(0, "ens3"));
+    cluster.run(2 * SECOND);
+    assert_eq!(cluster.holders_of(ADDRESS), [0]);
+    assert_eq!(cluster.node(0).config().systems[0].config["interface"], "ens3");
+    assert!(cluster.effects.hooks.iter().any(|(at, action, ..)| (*at, *action) == (0, HookAction::Alive)));
+}
+
+#[test]
+fn undoing_a_broken_definition_runs_no_hook() {
+    let mut cluster = started("keep", &[0, 1]);
+    cluster
+        .change(VOTER, set_interface("ens3"), ChangeOptions { allows_unserved: true, ..verified() })
+        .unwrap();
+    cluster.run(5 * SECOND);
+    cluster.change(VOTER, set_interface("eth0"), verified()).unwrap();
+    cluster.run(15 * SECOND);
+
+    assert!(cluster.effects.hooks.iter().all(|(_, action, ..)| *action == HookAction::Announce));
+    assert_eq!(cluster.node(VOTER).status(cluster.now).problem_summary(), None);
+}
+
+#[test]
+fn a_change_fails_if_the_hooks_fail_that_follow_from_it() {
+    let mut cluster = started("drop", &[1]);
+    cluster.effects.broken = Some(0);
+
+    let why = cluster.change(VOTER, set_interface("ens3"), verified()).unwrap_err();
+    assert!(
+        why.starts_with("the change is in effect, but has left 10.0.0.50 unserved (a: it is broken; b: "),
+        "{why}"
+    );
+}
+
+#[test]
+fn at_a_first_start_the_file_wins_that_works() {
+    for seed in 0..12 {
+        let mut cluster = TestCluster::from_files(seed, Vec::new());
+        cluster.effects.missing_interfaces.extend([(0, "ens3"), (1, "ens3")]);
+        for (id, interface) in [("a", "eth0"), ("b", "eth0"), ("c", "ens3")] {
+            cluster.add_daemon(file(id, interface, "drop"));
+            cluster.run(MS(seed % 3 * 10));
+        }
+        cluster.run(30 * SECOND);
+
+        assert_eq!(cluster.node(0).config().systems[0].config["interface"], "eth0", "seed {seed}");
+        assert_eq!(cluster.holders_of(ADDRESS).len(), 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_start_with_a_file_that_cannot_work_leaves_the_cluster_as_it_is() {
+    let mut cluster = started("keep", &[0, 1]);
+    cluster.stop(VOTER);
+    cluster.hosts[VOTER].file = file("c", "ens3", "keep");
+    cluster.start(VOTER);
+    cluster.run(15 * SECOND);
+
+    assert_eq!(
+        cluster.effects.hooks.iter().filter(|(_, action, ..)| *action != HookAction::Announce).count(),
+        0
+    );
+    let is_refusal =
+        |event: &Event| matches!(event, Event::Reloaded { result: Err(why) } if why.contains("ens3"));
+    assert_eq!(cluster.events.iter().filter(|(_, event)| is_refusal(event)).count(), 1);
+}
+
+#[test]
+fn of_changes_that_come_together_only_the_wrong_one_is_refused() {
+    let mut cluster = started("keep", &[0, 1]);
+    let add =
+        |n: usize| edit(json!({"set_item": {"system": "ip", "value": format!("10.0.1.{n}"), "new": true}}));
+    let commands = [add(1), add(2), set_interface("ens3"), add(3)];
+    let requests = commands.map(|command| cluster.ask(VOTER, command));
+    cluster.run(2 * SECOND);
+
+    assert_eq!(requests.map(|request| cluster.responses[&request].is_ok()), [true, true, false, true]);
+}
+
+#[test]
+fn a_question_may_be_longer_than_a_datagram() {
+    let mut cluster = started("keep", &[0, 1]);
+    let data: Vec<_> = (1..200).map(|n| format!("\"10.0.1.{n}\"")).collect();
+    let text = file("c", "ens3", "keep").replace("\"data\":[", &format!("\"data\":[{},", data.join(",")));
+
+    let why = cluster.change(VOTER, Command::File { text, scripts: Vec::new() }, verified()).unwrap_err();
+    assert!(why.contains("no server could hold 10.0.0.50 (a: no interface ens3; b: no"), "{why}");
+}

@@ -1,0 +1,85 @@
+//! Carries out `Effect::InspectHost`: finds what this host lacks for the items of a config that is
+//! not in use yet. It changes nothing, and runs no hook or check.
+//!
+//! It reads files, so it must not run on the event loop.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
+
+use flip_core::config::{CheckKind, Config};
+use flip_core::id::ItemRef;
+use flip_core::internal::HostProblem;
+
+#[cfg(feature = "ip")]
+use crate::ip::HostNetwork;
+use crate::linux::privileges::why_unreadable;
+use crate::process::spawn_error::check_executable;
+
+/// Returns the first problem of each item that has one.
+pub(super) fn inspect(config: &Config, items: &[ItemRef]) -> Vec<HostProblem> {
+    // Without the kernel's lists, nothing is known against an address.
+    #[cfg(feature = "ip")]
+    let mut network = {
+        let has_addresses = items.iter().any(|at| config.systems[at.system].items[at.item].ip.is_some());
+        has_addresses.then(HostNetwork::read).and_then(Result::ok)
+    };
+    let mut files = HostFiles::default();
+
+    let mut problems = Vec::new();
+    for at in items.iter().copied() {
+        let item = &config.systems[at.system].items[at.item];
+        #[cfg(feature = "ip")]
+        if let Some(reason) = item.ip.as_ref().and_then(|ip| network.as_mut()?.obstacle(ip)) {
+            problems.push(HostProblem { item: at, reason, is_fatal: true });
+            continue;
+        }
+
+        if let Err(reason) = files.check_item(config, at) {
+            problems.push(HostProblem { item: at, reason, is_fatal: true });
+        } else if let Some(reason) =
+            item.notify.as_ref().and_then(|notify| files.check_program(&notify.path).err())
+        {
+            problems.push(HostProblem { item: at, reason, is_fatal: false });
+        }
+    }
+    problems
+}
+
+/// The programs and files that have been looked at. Thousands of items may share one.
+#[derive(Default)]
+struct HostFiles<'c> {
+    programs: BTreeMap<&'c str, Result<(), String>>,
+    files: BTreeMap<&'c str, Result<(), String>>,
+}
+
+impl<'c> HostFiles<'c> {
+    /// Checks what an item's hooks and health checks need.
+    fn check_item(&mut self, config: &'c Config, at: ItemRef) -> Result<(), String> {
+        let system = &config.systems[at.system];
+        if let Some(programs) = &system.hooks.programs {
+            self.check_program(&programs.alive.path)?;
+            self.check_program(&programs.down.path)?;
+        }
+
+        for check in system.checks.iter().chain(&system.items[at.item].checks) {
+            if let CheckKind::Exec { command, .. } = &check.kind {
+                self.check_program(command)?;
+            }
+            for path in check.kind.files() {
+                self.check_file(path)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_program(&mut self, path: &'c str) -> Result<(), String> {
+        let check = || check_executable(Path::new(path)).map_err(|why| format!("{path} {why}"));
+        self.programs.entry(path).or_insert_with(check).clone()
+    }
+
+    fn check_file(&mut self, path: &'c str) -> Result<(), String> {
+        let describe = |error| format!("{path} cannot be read: {}", why_unreadable(&error));
+        self.files.entry(path).or_insert_with(|| File::open(path).map(drop).map_err(describe)).clone()
+    }
+}

@@ -82,5 +82,5 @@ fn an_address_moves_to_the_host_that_has_the_interface() {
 
     let done = run(&cluster, &["server", "set", &holder, "config.interface=ens3"], 0);
     assert!(done.contains(&format!("warning: {holder} cannot hold")), "{done}");
-    flip_tests::probe::wait_held(cluster.lab(), vip(0), TIMEOUT, |hosts| hosts == [1]).unwrap();
+    flip_tests::probe::wait_held(cluster.lab(), vip(0), TIMEOUT, |hosts| hosts.iter().eq(&[1])).unwrap();
 }

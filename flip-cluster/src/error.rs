@@ -5,6 +5,7 @@ use std::{fmt, io};
 
 use flip_core::config::{ConfigProblem, Severity};
 use flip_core::internal::DeclarationConflict;
+use flip_core::internal::text::one_line;
 use flip_runtime::driver::CommandError;
 
 /// Why an operation has failed. Its text says what to do; `Debug` prints that text too, for a
@@ -117,8 +118,8 @@ pub(crate) enum HandlerError {
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Returned(error) => write!(f, "has failed: {error}"),
-            Self::Panicked(message) => write!(f, "has panicked: {message}"),
+            Self::Returned(error) => write!(f, "has failed: {}", one_line(error)),
+            Self::Panicked(message) => write!(f, "has panicked: {}", one_line(message)),
             Self::InvalidItem => f.write_str("cannot parse the item"),
             Self::LeaseExpired => f.write_str("was dropped, because its lease has ended"),
             Self::GraceExceeded(grace) => write!(

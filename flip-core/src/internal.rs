@@ -1,6 +1,6 @@
 //! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
-pub use crate::base::{codec, limits};
+pub use crate::base::{codec, limits, text};
 pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
 pub use crate::config::reference::editions::{EDITIONS, sections_of};

@@ -14,7 +14,7 @@ use flip_core::why::{
 };
 
 use super::durations::format_millis;
-use super::printable;
+use super::{printable, printable_lines};
 
 /// Renders the output of `flip why`, with a trailing newline.
 pub fn render(why: &ItemExplanation) -> String {
@@ -37,7 +37,7 @@ pub fn render(why: &ItemExplanation) -> String {
     section(&mut out, "Lease", &describe_lease(why));
     section(&mut out, "Open cases", &why.cases.iter().map(describe_case).collect::<Vec<_>>());
     section(&mut out, "Last moves", &describe_moves(why));
-    printable(&out)
+    printable_lines(&out)
 }
 
 /// Lists what an item waits for.
@@ -50,7 +50,7 @@ pub fn describe_waits(why: &ItemExplanation) -> Vec<String> {
 pub fn render_hints(status: &Status) -> String {
     let mut out = String::new();
     section(&mut out, &format!("Hints of {}", status.node), &status.hints);
-    printable(&out)
+    printable_lines(&out)
 }
 
 fn section(out: &mut String, title: &str, lines: &[String]) {

@@ -15,6 +15,7 @@ pub mod secret_file;
 pub mod service;
 pub mod status_queries;
 
+pub(crate) use flip_core::internal::text::printable;
 pub(crate) use flip_runtime::os::lock;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -23,10 +24,11 @@ pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-/// Replaces the control characters in a text that a hook, a check or another server may have
-/// written, so that it cannot control the terminal. Line feeds stay.
-pub(crate) fn printable(text: &str) -> String {
-    text.replace(|c: char| c.is_control() && c != '\n', " ")
+/// Makes each line of a text printable. The text quotes a daemon, which may be of a release that
+/// passes on the output of hooks as it is.
+pub(crate) fn printable_lines(text: &str) -> String {
+    let lines: Vec<_> = text.split('\n').map(printable).collect();
+    lines.join("\n")
 }
 
 /// Percent-encodes a name for use as one path segment.

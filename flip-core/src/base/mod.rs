@@ -8,5 +8,6 @@ pub(crate) mod hash;
 pub mod id;
 pub mod limits;
 pub mod quorum;
+pub mod text;
 pub mod time;
 pub(crate) mod voter_set;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use flip_core::CheckFault;
 use flip_core::config::checks::{CheckEndpoint, CheckTls, HttpCheck};
+use flip_core::internal::text::one_line;
 use hyper::Response;
 use hyper::header::{HeaderValue, USER_AGENT};
 use rustls::ClientConfig;
 
 use super::{run_blocking, tcp};
 use crate::net::http::{self, ResponseBody};
-use crate::net::one_line;
 use crate::net::tls::{self, TrustAnchors};
 
 /// The maximum size of a body that is compared, in bytes.

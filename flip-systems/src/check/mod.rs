@@ -26,9 +26,9 @@ use std::time::Duration;
 use flip_core::CheckFault;
 use flip_core::config::{Check, CheckKind, Config};
 use flip_core::id::CheckRef;
+use flip_core::internal::text::one_line;
 use flip_core::io::CheckCall;
 
-use crate::net::one_line;
 use crate::process::external;
 
 /// The future of a run of a script's `check` function.

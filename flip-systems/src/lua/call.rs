@@ -18,7 +18,7 @@ use serde_json::Map;
 
 use super::api::ApiContext;
 use super::engine::{CallReport, EngineContext, ScriptCall, ScriptOutcome};
-use super::errors::{describe_error, prefix_with_file, stop_message, truncate_message};
+use super::errors::{describe_error, prefix_with_file, returned_reason, stop_message};
 use super::json;
 use super::meter::{Meter, MeteredCall};
 use super::sandbox::Sandbox;
@@ -169,12 +169,11 @@ async fn run_in_sandbox(
         result.map_err(|error| describe_with_hint(&error, context, &call.script))?;
     *pool_listing = json::from_lua(&sandbox.lua, &listing, meter).map_err(|why| format!("{file}: {why}"))?;
 
-    let why = why.map(|why| truncate_message(why.to_string_lossy())).unwrap_or_default();
     match answer {
         Some(true) if is_function_absent => Ok(ScriptOutcome::Absent),
         Some(true) => Ok(ScriptOutcome::Yes),
-        Some(false) => Ok(ScriptOutcome::No(format!("{file}: {why}"))),
-        None => Err(format!("{file}: {why}")),
+        Some(false) => Ok(ScriptOutcome::No(returned_reason(why, file))),
+        None => Err(returned_reason(why, file)),
     }
 }
 

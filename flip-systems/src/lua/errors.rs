@@ -6,9 +6,10 @@
 //! @flip/api:43: no token   becomes   dns.lua:12: no token
 //! ```
 
+use flip_core::internal::text::one_line;
+
 use super::api::ApiContext;
 use super::library::BUILT_IN_PREFIX;
-use super::limits::MAX_ERROR_BYTES;
 use super::meter::StopReason;
 
 /// Returns why and where the script was stopped at its time or step limit; `None` if it was not.
@@ -72,20 +73,12 @@ fn without_library_location(error: &str) -> &str {
 
 /// Returns the message without its stack, beginning with the file.
 pub(super) fn prefix_with_file(text: &str, file: &str) -> String {
-    let message = text.split("\nstack traceback:").next().unwrap_or(text).trim_end();
-    let message: String = message.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-    truncate_message(if message.starts_with(file) { message } else { format!("{file}: {message}") })
+    let message = one_line(text.split("\nstack traceback:").next().unwrap_or(text));
+    if message.starts_with(file) { message } else { format!("{file}: {message}") }
 }
 
-pub(super) fn truncate_message(mut text: String) -> String {
-    if text.len() > MAX_ERROR_BYTES {
-        text.truncate(floor_char_boundary(&text, MAX_ERROR_BYTES));
-        text.push('…');
-    }
-    text
-}
-
-/// Returns the last position up to `limit` at which a text can be cut.
-pub(super) fn floor_char_boundary(text: &str, limit: usize) -> usize {
-    (0..=limit).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default()
+/// Returns the reason that a function of a script has returned beside its answer.
+pub(super) fn returned_reason(reason: Option<mlua::LuaString>, file: &str) -> String {
+    let reason = reason.map(|reason| one_line(&reason.to_string_lossy()));
+    format!("{file}: {}", reason.unwrap_or_default())
 }

@@ -45,7 +45,7 @@ pub const MAX_LOG_LINES: u32 = 1000;
 /// Default of `timeout` of `flip.exec` and `flip.http`; the call's own deadline comes first.
 pub const DEFAULT_IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest error of a hook, in bytes.
-pub const MAX_ERROR_BYTES: usize = 1024;
+pub const MAX_ERROR_BYTES: usize = flip_core::internal::text::MAX_QUOTED_BYTES;
 /// The maximum number of handlers of one plugin, and that of its timers.
 pub const MAX_PLUGIN_HANDLERS: usize = 64;
 /// Shortest interval of `flip.every`.

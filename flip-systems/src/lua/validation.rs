@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 
 use super::call::settings_of_script;
 use super::dry_run::DryRun;
-use super::errors::describe_error;
+use super::errors::{describe_error, returned_reason};
 use super::handler::item_arguments;
 use super::json;
 use super::meter::StopReason;
@@ -103,10 +103,7 @@ fn validate_with(script: &Script, system: &System) -> Result<(), String> {
 
     match answer {
         Ok((Some(true), _)) => Ok(()),
-        Ok((_, why)) => {
-            let why = why.map(|why| why.to_string_lossy()).unwrap_or_default();
-            Err(format!("{}: {why}", script.file))
-        }
+        Ok((_, why)) => Err(returned_reason(why, &script.file)),
         Err(error) => Err(describe_error(&error, &dry_run.context)),
     }
 }

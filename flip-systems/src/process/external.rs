@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_core::CheckFault;
+use flip_core::internal::text::one_line;
 use rustix::process::Pid;
 use tokio::process::Command;
 
-use crate::net::one_line;
 use crate::process::runner::{self, RunError, RunOptions};
 use crate::process::{spawn_error, stuck_processes};
 use flip_runtime::os::lock;

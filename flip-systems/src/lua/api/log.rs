@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use flip_core::internal::text::{printable, split_at_most};
 use mlua::{Lua, MultiValue, Value};
 
 use super::ApiContext;
-use crate::lua::errors::floor_char_boundary;
 use crate::lua::host::{ScriptLogLevel, ScriptLogLine};
 use crate::lua::json;
 use crate::lua::limits::{MAX_LOG_LINE_BYTES, MAX_LOG_LINES};
@@ -38,13 +38,10 @@ pub(super) fn write(lua: &Lua, context: &ApiContext, level: ScriptLogLevel, part
 
 /// Replaces control characters by spaces, and cuts off what exceeds the length of a line.
 fn to_one_line(text: &str) -> String {
-    let line: String = text.chars().map(|c| if c.is_control() && c != '\t' { ' ' } else { c }).collect();
-    if line.len() <= MAX_LOG_LINE_BYTES {
-        return line;
+    match split_at_most(text, MAX_LOG_LINE_BYTES) {
+        (whole, "") => printable(whole),
+        (kept, omitted) => format!("{} … ({} more bytes)", printable(kept), omitted.len()),
     }
-
-    let (kept, omitted) = line.split_at(floor_char_boundary(&line, MAX_LOG_LINE_BYTES));
-    format!("{kept} … ({} more bytes)", omitted.len())
 }
 
 /// Returns a value as text. Tables and `null` are shown as JSON, because their addresses tell

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use flip_core::internal::text::one_line;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Etcd;
 use crate::net::http::{self, HttpRequest, HttpResponse};
-use crate::net::one_line;
 
 /// The time limit for one request. For version 2, etcd hashes the password on each request, which
 /// is slow on a busy server.

@@ -1,9 +1,11 @@
 //! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
+pub use crate::base::secret::{Secret, without_arguments};
 pub use crate::base::{codec, limits, text};
 pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
 pub use crate::config::reference::editions::{EDITIONS, sections_of};
+pub use crate::config::reference::kinds::{ValueKind, kinds_of};
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberOptions, MemberSettings,
     MemberTiming, fair_share, is_shard_of, item_names, item_owner, shard_count,

@@ -24,7 +24,7 @@ pub fn missing_programs(config: &Config) -> Vec<(String, String)> {
     for system in config.my().systems.iter().map(|system| &config.systems[*system]) {
         for (key, program, consequence) in programs(system) {
             if let Err(why) = check_executable(Path::new(&program.path)) {
-                let message = format!("{} {why}: {consequence}", program.path);
+                let message = format!("{program} {why}: {consequence}");
                 missing.push((format!("{} {key}", system.name), message));
             }
         }

@@ -8,6 +8,7 @@ pub(crate) mod hash;
 pub mod id;
 pub mod limits;
 pub mod quorum;
+pub(crate) mod secret;
 pub mod text;
 pub mod time;
 pub(crate) mod voter_set;

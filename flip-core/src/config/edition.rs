@@ -24,6 +24,7 @@ use super::{
     Check, CheckKind, ConfigSource, Failback, IP_TICKLE, IsolationPolicy, NamedScript, ReloadMode,
     SystemKind, WhenAllFail, handlers, hooks, ip, programs,
 };
+use crate::base::secret::Secret;
 
 /// The newest edition.
 pub const EDITION: u64 = 2028;
@@ -259,7 +260,7 @@ fn apply_tickle(shared: &[ParsedSetting], system: &mut ParsedSystem, edition: &m
         let at = &system.name.at;
         system.config.push(ParsedSetting {
             key: LocatedValue { value: IP_TICKLE.to_owned(), at: at.clone() },
-            value: LocatedValue { value: true.into(), at: at.clone() },
+            value: Secret::new(true.into()),
         });
     }
 }

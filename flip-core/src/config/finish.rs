@@ -28,7 +28,7 @@ pub(super) fn check_system(shared: &[ParsedSetting], system: &ParsedSystem, prob
     // promises a draining that does not happen, so either gets the warning.
     let effective = shared.iter().chain(&system.config).rfind(|setting| setting.key.value == IP_FINISH);
     if let Some(effective) = effective
-        && effective.value.value != 0
+        && *effective.value.expose() != 0
         && super::ip::is_routed(shared, system)
     {
         let message = format!("`finish` has no effect in system `{}`: its addresses are routed", system.name);
@@ -39,7 +39,7 @@ pub(super) fn check_system(shared: &[ParsedSetting], system: &ParsedSystem, prob
     // systems, and does no harm here, because the ip handler never drains an item that is `drop`.
     let own = system.config.iter().find(|setting| setting.key.value == IP_FINISH);
     if let Some(own) = own
-        && own.value.value != 0
+        && *own.value.expose() != 0
         && system.policy.isolated == IsolationPolicy::Drop
     {
         let message = "`finish` cannot be used with \"isolated\": \"drop\"";

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use jsonc_parser::ast::Value;
 use serde::{Deserialize, Serialize};
 
-use super::forms::{Custom, Optional};
+use super::forms::{Custom, Optional, Program};
 use super::parsed::ParsedConfig;
 use super::problem::Problems;
 use super::raw::{JsonNode, read_all};
@@ -26,13 +26,13 @@ settings! {
     pub struct StartStopCommands {
         /// Runs before the address is added. flip waits until it exits.
         start: String = "start",
-            Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command),
+            Program(Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command)),
             r#""mount /srv/db""#, required "the command to run before the address is added",
             help r#"for example: {"start": "mount /srv/db", "stop": "umount /srv/db"}"#;
         /// Undoes it after the address is removed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stop: Option<String> = "stop",
-            Optional(Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command)),
+            Optional(Program(Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command))),
             r#""umount /srv/db""#;
     }
 }

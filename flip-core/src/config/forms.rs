@@ -1,6 +1,7 @@
 //! The value types for the rows of [`settings!`](super::rows::settings), called *forms*. A form,
 //! such as [`Millis`], parses and validates one JSON value, and describes the valid values for the
-//! generated config reference. [`Optional`], [`WithLocation`] and [`WithHelp`] wrap another form.
+//! generated config reference. [`Optional`], [`WithLocation`], [`WithHelp`] and [`Confidential`]
+//! wrap another form.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -10,8 +11,9 @@ use serde_json::Value;
 
 use super::problem::Problems;
 use super::raw::JsonNode;
-use super::reference::Values;
+use super::reference::{ValueKind, Values};
 use super::source::LocatedValue;
+use crate::base::secret::Secret;
 
 /// The form of a value in a file.
 pub(super) trait ValueForm<T> {
@@ -25,6 +27,11 @@ pub(super) trait ValueForm<T> {
 
     /// Describes the valid values.
     fn values(&self) -> Values;
+
+    /// Returns the kind of its values.
+    fn kind(&self) -> ValueKind {
+        ValueKind::Plain
+    }
 }
 
 /// `true` or `false`.
@@ -187,6 +194,10 @@ impl<T, F: ValueForm<T>> ValueForm<Option<T>> for Optional<F> {
     fn values(&self) -> Values {
         self.0.values()
     }
+
+    fn kind(&self) -> ValueKind {
+        self.0.kind()
+    }
 }
 
 /// Like [`Optional`], and the field keeps the location for later messages.
@@ -200,6 +211,10 @@ impl<T, F: ValueForm<T>> ValueForm<Option<LocatedValue<T>>> for WithLocation<F> 
 
     fn values(&self) -> Values {
         self.0.values()
+    }
+
+    fn kind(&self) -> ValueKind {
+        self.0.kind()
     }
 }
 
@@ -221,5 +236,47 @@ impl<T, F: ValueForm<T>> ValueForm<T> for WithHelp<F> {
 
     fn values(&self) -> Values {
         self.0.values()
+    }
+
+    fn kind(&self) -> ValueKind {
+        self.0.kind()
+    }
+}
+
+/// Another form, for a value that is a secret or may contain one. No message shows it.
+pub(super) struct Confidential<F>(pub F);
+
+impl<T, F: ValueForm<T>> ValueForm<Secret<T>> for Confidential<F> {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Secret<T>> {
+        self.0.read(node, problems).map(Secret::new)
+    }
+
+    fn write(&self, value: &Secret<T>) -> Value {
+        self.0.write(value.expose())
+    }
+
+    fn values(&self) -> Values {
+        self.0.values()
+    }
+
+    fn kind(&self) -> ValueKind {
+        ValueKind::Secret
+    }
+}
+
+/// Another form, for a value that names a program.
+pub(super) struct Program<F>(pub F);
+
+impl<T, F: ValueForm<T>> ValueForm<T> for Program<F> {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<T> {
+        self.0.read(node, problems)
+    }
+
+    fn values(&self) -> Values {
+        self.0.values()
+    }
+
+    fn kind(&self) -> ValueKind {
+        ValueKind::Program
     }
 }

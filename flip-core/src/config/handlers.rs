@@ -12,8 +12,8 @@
 use super::nearest::nearest;
 use super::parsed::{ParsedConfig, ParsedSystem};
 use super::problem::Problems;
-use super::programs::{ParsedHandler, is_program};
-use super::raw::{abbreviate, format_names};
+use super::programs::{ParsedHandler, abbreviate_handler, is_program};
+use super::raw::format_names;
 use super::scripts::{self, NamedScript, ScriptFileStatus};
 use super::{HANDLERS, IsolationPolicy, RUN_UP, SITE_HANDLERS};
 
@@ -119,7 +119,7 @@ fn reject_unmatched_down(system: &ParsedSystem, alive: &str, expected_down: &str
         return;
     };
 
-    let found = abbreviate(&handler.name);
+    let found = abbreviate_handler(&handler.name);
     let message = format!("found \"{found}\", expected \"{expected_down}\" to match `{alive}`");
     problems.error_without_help(&handler.at, message);
 }
@@ -134,7 +134,7 @@ fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
     };
 
     if !is_program(down) {
-        let found = abbreviate(down);
+        let found = abbreviate_handler(down);
         let message =
             format!("found \"{found}\", expected the path of a program, because `alive` is set to a program");
         problems.error_without_help(&handler.at, message);
@@ -151,7 +151,7 @@ fn report_unknown_handler(system: &ParsedSystem, scripts: &[NamedScript], proble
     if let (Some(handler), Some(down)) = (&system.alive, &system.down)
         && is_program(&down.name)
     {
-        let found = abbreviate(&handler.name);
+        let found = abbreviate_handler(&handler.name);
         let message =
             format!("found \"{found}\", expected the path of a program, because `down` is a program");
         let help = "use an absolute path, for example \"/etc/flip/up.sh\"";
@@ -184,7 +184,7 @@ fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut 
             Some(ScriptFileStatus::Functions(functions)) => {
                 let names = format_names(functions.iter().map(String::as_str));
                 let message =
-                    format!("script `{}` has no function `{key}` (found {names})", abbreviate(&name));
+                    format!("script `{}` has no function `{key}` (found {names})", abbreviate_handler(&name));
                 problems.error(at, message, format!("add the function, or use another script for `{key}`"));
             }
             Some(ScriptFileStatus::Wrong(why)) => problems.error_without_help(at, why.to_owned()),
@@ -199,7 +199,7 @@ fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut 
 /// Reports that the script under `alive` has no counterpart.
 fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
     let down = down_name(system);
-    let found = abbreviate(&down);
+    let found = abbreviate_handler(&down);
     let path_hint = match scripts::file_status(&down, scripts) {
         Some(ScriptFileStatus::Missing(path)) => format!("; {path} does not exist"),
         _ => String::new(),
@@ -218,7 +218,8 @@ fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], pr
     let alive = alive_name(system);
     if scripts::has_function(&alive, "down", scripts) {
         let message = format!("`down` is not set for system `{}`", system.name);
-        let help = format!("add \"down\": \"{}\" to use the script's `down` function", abbreviate(&alive));
+        let help =
+            format!("add \"down\": \"{}\" to use the script's `down` function", abbreviate_handler(&alive));
         problems.error(&system.name.at, message, help);
     } else {
         let message = format!(
@@ -235,7 +236,7 @@ fn reject_handler(handler: &ParsedHandler, key: &str, scripts: &[NamedScript], p
     let found = handler.name.as_str();
     let known = HANDLERS.map(|(up, down)| if key == "alive" { up } else { down });
     let names = format_names(known);
-    let message = format!("found \"{}\", expected a handler for `{key}`: {names}", abbreviate(found));
+    let message = format!("found \"{}\", expected a handler for `{key}`: {names}", abbreviate_handler(found));
 
     // This test comes first, so that a typo in a built-in name is an error, and not only a warning
     // about a missing script.
@@ -254,7 +255,8 @@ fn reject_handler(handler: &ParsedHandler, key: &str, scripts: &[NamedScript], p
         }
         // The caller of the loader has not looked for a file with this name.
         None if !is_native(found) => {
-            let help = format!("if `{}` is a new script, run `flip reload` to load it", abbreviate(found));
+            let help =
+                format!("if `{}` is a new script, run `flip reload` to load it", abbreviate_handler(found));
             problems.warn_dangling(at, message, help);
         }
         _ => problems.error_without_help(at, message),
@@ -265,7 +267,7 @@ fn reject_handler(handler: &ParsedHandler, key: &str, scripts: &[NamedScript], p
 fn reject_default_handler(system: &ParsedSystem, key: &str, known: &[&str], problems: &mut Problems) {
     let name = &system.name;
     let default = if key == "alive" { alive_name(system) } else { down_name(system) };
-    let default = abbreviate(&default);
+    let default = abbreviate_handler(&default);
     let names = format_names(known.iter().copied());
     let message = format!(
         "`{key}` is not set for system `{name}`, and the default `{default}` is not a known handler; \

@@ -38,8 +38,8 @@ pub(super) fn select_secret<'a>(
 /// Reads the value of `key`, and warns if there is none.
 fn read_inline_key<'a>(parsed: &'a ParsedConfig, problems: &mut Problems) -> ClusterSecret<'a> {
     let at = match &parsed.local.key {
-        Some(key) if !key.value.is_empty() => {
-            return parse_key_or_passphrase(key.value.as_bytes(), &key.at, problems);
+        Some(key) if !key.value.expose().is_empty() => {
+            return parse_key_or_passphrase(key.value.expose().as_bytes(), &key.at, problems);
         }
         Some(empty) => &empty.at,
         // An invalid `key` has been reported already.

@@ -8,13 +8,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::checks::url;
-use super::forms::{Custom, FILE_PATH, Optional, Text, WholeNumber};
+use super::forms::{Confidential, Custom, FILE_PATH, Optional, Text, WholeNumber};
 use super::hooks::SCRIPT_NAME;
 use super::parsed::{ParsedConfig, ParsedSystem};
 use super::problem::Problems;
 use super::raw::JsonNode;
 use super::rows::{Settings, settings};
 use super::{Config, bounds, constraints, ip};
+use crate::base::secret::Secret;
 
 pub use crate::aliases::config_pool::*;
 
@@ -76,9 +77,9 @@ settings! {
     /// The value of `pool`.
     pub(super) struct PoolKeys {
         /// The etcd endpoints.
-        etcd: Vec<String> = "etcd",
-            Custom(format_args!("a URL, or an array of up to {} URLs", bounds::NAMES_PER_KEY),
-                read_endpoints),
+        etcd: Secret<Vec<String>> = "etcd",
+            Confidential(Custom(format_args!("a URL, or an array of up to {} URLs", bounds::NAMES_PER_KEY),
+                read_endpoints)),
             r#"["http://10.0.0.5:2379", "http://10.0.0.6:2379"]"#, required "the etcd endpoint URLs";
         /// The key prefix. Each address has an entry in `ips` below it.
         service: String = "service", Custom("a folder", read_service), r#""/service/shop/""#,
@@ -153,7 +154,7 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedPoo
     Some(ParsedPool::Etcd(Box::new(EtcdPool {
         // `ParsedSystem::etcd_pool` fills in the name.
         system: String::new(),
-        etcd: keys.etcd,
+        etcd: keys.etcd.into_exposed(),
         service: keys.service,
         prefix: keys.prefix,
         login: keys.user.zip(keys.password_file).map(Into::into),
@@ -173,8 +174,7 @@ fn read_endpoints(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String
         match parse_etcd_url(&text.value) {
             Ok(url) => endpoints.push(url),
             Err(help) => {
-                let message = format!("found \"{text}\", expected an etcd endpoint URL");
-                problems.error(&text.at, message, help);
+                problems.error(&text.at, "invalid etcd endpoint URL", help);
             }
         }
     }
@@ -184,6 +184,10 @@ fn read_endpoints(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String
 /// Returns the URL of an endpoint with its port, or the remedy.
 fn parse_etcd_url(text: &str) -> Result<String, &'static str> {
     const EXAMPLE: &str = "for example: http://10.0.0.5:2379";
+    if text.contains('@') {
+        return Err("remove the login from the URL, and use `user` and `password_file`");
+    }
+
     let mut url = url::parse(text).map_err(|_| EXAMPLE)?;
     if url.path != "/" {
         return Err("specify only the host and port; use `service` to set the key prefix");

@@ -6,7 +6,6 @@ use std::fmt;
 
 use super::edition::Edition;
 use super::raw::{self, JsonNode};
-use super::secrets;
 use super::source::{ConfigSource, SourceLocation, SourceText, Span};
 
 /// The severity of a problem.
@@ -61,14 +60,11 @@ impl ConfigProblem {
         help: Option<&str>,
     ) -> Self {
         let mut text = SourceText::new(source);
-        let parsed = raw::parse(text.text());
-        let mut at = SourceLocation { span: Span::new(0, 1), path: String::new() };
+        let parsed = raw::try_parse(text.text());
+        let mut at = SourceLocation::new(Span::new(0, 1), "");
 
-        if parsed.is_err() {
-            text.redact_likely_secrets();
-        }
-        if let Ok(Some(root)) = &parsed {
-            text.redact(secrets::spans(root));
+        text.mark_secrets(parsed.as_ref());
+        if let Some(root) = &parsed {
             let mut node = JsonNode::root(root);
             for key in path {
                 let Some(child) = node.child(key) else { break };

@@ -3,16 +3,18 @@
 //! `["/etc/flip/up.sh", "fast"]`. The leading slash tells a program from a Lua script or a built-in
 //! handler.
 
+use std::fmt;
 use std::sync::Arc;
 
 use jsonc_parser::ast::Value;
 
 use super::bounds;
-use super::forms::Custom;
+use super::forms::{Custom, Program};
 use super::parsed::ParsedSystem;
 use super::problem::Problems;
 use super::raw::{JsonNode, abbreviate, read_all};
 use super::source::SourceLocation;
+use crate::base::secret::without_arguments;
 
 /// A program, and the arguments that it gets before all others.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +23,13 @@ pub struct Executable {
     pub path: String,
     /// Its first arguments.
     pub args: Vec<String>,
+}
+
+/// The program for a message. Its arguments are left out, also if they were written into the path.
+impl fmt::Display for Executable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&without_arguments(&self.path))
+    }
 }
 
 /// The hooks of a system that are programs.
@@ -35,6 +44,11 @@ pub struct HookPrograms {
 /// Returns whether the name of a handler is the path of a program.
 pub(super) fn is_program(name: &str) -> bool {
     name.starts_with('/')
+}
+
+/// Shortens the name of a handler for a message. It may be a whole command line.
+pub(super) fn abbreviate_handler(name: &str) -> String {
+    abbreviate(&without_arguments(name))
 }
 
 /// The value of `alive` or `down`.
@@ -70,10 +84,10 @@ pub(super) fn for_system(system: &ParsedSystem) -> Option<HookPrograms> {
 }
 
 /// The parser for the value of `notify`, with its description for the config reference.
-pub(super) const PROGRAM: Custom<&str, Arc<Executable>> =
-    Custom("the path of a program, or an array containing the path and its arguments", |node, problems| {
-        read_executable(node, problems).map(Arc::new)
-    });
+pub(super) const PROGRAM: Program<Custom<&str, Arc<Executable>>> = Program(Custom(
+    "the path of a program, or an array containing the path and its arguments",
+    |node, problems| read_executable(node, problems).map(Arc::new),
+));
 
 /// Reads a program: its path, or an array of the path and arguments.
 fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executable> {
@@ -92,13 +106,17 @@ fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executabl
 
     let args: Vec<_> = words.collect();
     if args.iter().any(|arg| arg.contains('\0')) {
-        let message = format!("an argument of {} contains a NUL character", abbreviate(&path));
+        let message = format!("an argument of {} contains a NUL character", abbreviate_handler(&path));
         problems.error(&node.at, message, "remove \\u0000: no program can receive it in an argument");
         return None;
     }
     if args.len() > bounds::ARGS {
-        let message =
-            format!("{} has {} arguments, expected at most {}", abbreviate(&path), args.len(), bounds::ARGS);
+        let message = format!(
+            "{} has {} arguments, expected at most {}",
+            abbreviate_handler(&path),
+            args.len(),
+            bounds::ARGS
+        );
         problems.error_without_help(&node.at, message);
         return None;
     }

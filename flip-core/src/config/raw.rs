@@ -18,6 +18,7 @@ use jsonc_parser::{CollectOptions, ParseOptions, parse_to_ast};
 use super::nearest::{help_for_other_tool_key, nearest};
 use super::problem::Problems;
 use super::reference;
+use super::secrets::Place;
 use super::source::{LocatedValue, SourceLocation, Span};
 
 /// Standard JSON with comments and trailing commas. Other extensions are off, because people type
@@ -54,6 +55,7 @@ pub(super) fn without_bom(text: &str) -> &str {
 pub(super) struct JsonNode<'t> {
     pub value: &'t Value<'t>,
     pub at: SourceLocation,
+    place: Place,
 }
 
 /// One key of an object, with its location and its value.
@@ -65,11 +67,20 @@ pub(super) struct JsonEntry<'t> {
 
 impl<'t> JsonNode<'t> {
     pub(super) fn root(value: &'t Value<'t>) -> Self {
-        Self { value, at: SourceLocation { span: highlight_span(value), path: String::new() } }
+        Self::new(value, String::new(), Place::ROOT)
     }
 
-    fn child_at(&self, value: &'t Value<'t>, path: String) -> Self {
-        Self { value, at: SourceLocation { span: highlight_span(value), path } }
+    fn new(value: &'t Value<'t>, path: String, place: Place) -> Self {
+        let at = SourceLocation { span: highlight_span(value), path, is_hidden: place.hides(value) };
+        Self { value, at, place }
+    }
+
+    fn under_key(&self, key: &str, value: &'t Value<'t>) -> Self {
+        Self::new(value, join_path(&self.at.path, key), self.place.of_key(key))
+    }
+
+    fn element(&self, index: usize, value: &'t Value<'t>) -> Self {
+        Self::new(value, format!("{}[{index}]", self.at.path), self.place.of_element(index))
     }
 
     /// Returns the value of a key or, for a number, of an array's element. `system` and `systems`
@@ -83,11 +94,11 @@ impl<'t> JsonNode<'t> {
                     _ => key,
                 };
                 let found = object.get(key).or_else(|| object.get(other))?;
-                Some(self.child_at(&found.value, join_path(&self.at.path, found.name.as_str())))
+                Some(self.under_key(found.name.as_str(), &found.value))
             }
             Value::Array(array) => {
-                let element = array.elements.get(key.parse::<usize>().ok()?)?;
-                Some(self.child_at(element, join_path(&self.at.path, key)))
+                let index = key.parse().ok()?;
+                Some(self.element(index, array.elements.get::<usize>(index)?))
             }
             _ => None,
         }
@@ -98,9 +109,13 @@ impl<'t> JsonNode<'t> {
         path.iter().try_fold(self.clone(), |node, key| node.child(key))
     }
 
-    /// Describes this value for a message.
-    pub(super) fn describe(&self) -> String {
+    /// Describes this value for a message. One that may be a secret is named by its key.
+    fn describe(&self) -> String {
         match self.value {
+            _ if self.at.is_hidden => {
+                let key = self.at.path.rsplit('.').next().unwrap_or_default();
+                format!("an invalid `{key}`")
+            }
             Value::StringLit(text) => describe_string(&text.value),
             Value::NumberLit(number) => format!("the number {}", abbreviate(number.value)),
             Value::BooleanLit(bool) => format!("`{}`", bool.value),
@@ -142,7 +157,7 @@ impl<'t> JsonNode<'t> {
             let key = property.name.as_str();
             let range = property.name.range();
             let span = Span::new(range.start, range.end);
-            let at = SourceLocation { span, path: join_path(&self.at.path, key) };
+            let at = SourceLocation::new(span, join_path(&self.at.path, key));
             if let Some(first) = seen.get(key) {
                 let line = problems.text.line(*first);
                 let message = format!("duplicate key `{}` (first defined on line {line})", abbreviate(key));
@@ -151,7 +166,7 @@ impl<'t> JsonNode<'t> {
             }
 
             seen.insert(key, at.span.start);
-            let node = self.child_at(&property.value, at.path.clone());
+            let node = self.under_key(key, &property.value);
             entries.push(JsonEntry { key: LocatedValue { value: key, at }, node });
         }
         Some(entries)
@@ -189,7 +204,7 @@ impl<'t> JsonNode<'t> {
 
         let mut elements = Vec::with_capacity(array.elements.len());
         for (index, value) in array.elements.iter().enumerate() {
-            elements.push(self.child_at(value, format!("{}[{index}]", self.at.path)));
+            elements.push(self.element(index, value));
         }
         Some(elements)
     }

@@ -112,12 +112,14 @@ fn read_root<T>(
     read: impl FnOnce(&JsonNode, &mut Problems) -> Option<T>,
 ) -> Option<T> {
     let text = problems.text.text();
-    let start = SourceLocation { span: Span::new(0, 1), path: String::new() };
+    let start = SourceLocation::new(Span::new(0, 1), "");
     let max_bytes = match kind {
         FileKind::Config | FileKind::Join => bounds::FILE_BYTES,
         FileKind::Catalog => bounds::CATALOG_BYTES,
     };
     if text.len() > max_bytes {
+        // The message quotes the beginning of the text, which is not parsed.
+        problems.text.hide_all();
         let message = format!("the file has {} bytes, expected at most {max_bytes}", text.len());
         problems.error(&start, message, "check that this is a flip config file");
         return None;
@@ -130,11 +132,13 @@ fn read_root<T>(
             return None;
         }
         Err(error) => {
-            problems.text.redact_likely_secrets();
+            problems.text.mark_secrets(None);
             syntax::report(&error, problems);
             return None;
         }
     };
+
+    problems.text.mark_secrets(Some(&root));
     read(&JsonNode::root(&root), problems)
 }
 

@@ -36,7 +36,7 @@ use serde_json::Value;
 use super::forms::ValueForm;
 use super::problem::Problems;
 use super::raw::Fields;
-use super::reference::{DefaultValue, Key, Values, substitute_limits};
+use super::reference::{DefaultValue, Key, ValueKind, Values, substitute_limits};
 use super::source::SourceLocation;
 
 /// Defines a struct and implements [`Settings`] for it.
@@ -130,7 +130,12 @@ pub(super) trait Settings: Sized {
     }
 
     /// Describes the keys for the reference, with these settings as their defaults.
-    fn describe(mut self) -> Vec<Key> {
+    fn describe(self) -> Vec<Key> {
+        self.describe_with_kinds().into_iter().map(|(key, _)| key).collect()
+    }
+
+    /// Like [`Self::describe`], with the kind of each value.
+    fn describe_with_kinds(mut self) -> Vec<(Key, ValueKind)> {
         let mut keys = Vec::new();
         self.visit(&mut keys);
         keys
@@ -193,7 +198,7 @@ impl RowVisitor for RowReader<'_, '_, '_> {
 }
 
 /// Describes the rows.
-impl RowVisitor for Vec<Key> {
+impl RowVisitor for Vec<(Key, ValueKind)> {
     fn row<T>(&mut self, row: &Row, field: &mut T, form: &dyn ValueForm<T>) {
         // The field's present value is described as the key's default.
         let value = row.default_json.map_or_else(|| form.write(field), |json| json());
@@ -205,12 +210,13 @@ impl RowVisitor for Vec<Key> {
         };
 
         let text = substitute_limits(row.text.concat().trim_start()).into();
-        self.push(Key { name: row.name, values: form.values(), default, text, example: row.example });
+        let key = Key { name: row.name, values: form.values(), default, text, example: row.example };
+        self.push((key, form.kind()));
 
         if let Some((name, example)) = row.alias {
             let text = format!("Another spelling of `{}`.", row.name).into();
             let default = DefaultValue::Text("".into());
-            self.push(Key { name, values: Values::Text("".into()), default, text, example });
+            self.push((Key { name, values: Values::Text("".into()), default, text, example }, form.kind()));
         }
     }
 }

@@ -1,157 +1,123 @@
-//! Finds the secrets in the text of a config: the cluster's key, and passwords and tokens in
-//! settings, URLs and commands. `spans` lets error messages hide them in quoted lines.
-//! `secret_paths` tells callers that a file has secrets, so that other users should not be able to
-//! read it.
+//! Decides which values of a config no message may show. Each value gets its mark as it is read
+//! (`JsonNode`), and the excerpts of the file follow the same rule (`spans`).
 //!
-//! Settings of scripts have no schema, so secrets are recognized by their names.
+//! A value is hidden by its place, whatever it looks like. Only the keys that flip knows and does
+//! not mark as [`ValueKind::Secret`] are shown. So the settings of scripts, the arguments of
+//! programs and the value of a misspelt key are hidden.
+//!
+//! `recognized` finds the values that look like secrets, wherever they are. `invalid_json` is for a
+//! text that has no structure.
 
 pub(super) mod invalid_json;
+mod recognized;
 
 use jsonc_parser::ast::Value;
-use jsonc_parser::common::Ranged as _;
+use jsonc_parser::common::Ranged;
 
-use super::source::{ConfigSource, Span};
-use super::{nearest, raw};
+pub use self::recognized::secret_paths;
+use super::reference::{ValueKind, kinds_of};
+use super::source::Span;
 
-/// The endings of the names of secrets, in lower case.
-const SECRET_SUFFIXES: [&str; 10] = [
-    "key",
-    "secret",
-    "pass",
-    "passwd",
-    "password",
-    "passphrase",
-    "token",
-    "credentials",
-    "authorization",
-    "cookie",
-];
-
-/// Returns the key paths of the values in a config that are secrets, in the order of the file.
-#[must_use]
-pub fn secret_paths(source: &ConfigSource) -> Vec<Vec<String>> {
-    let text = raw::without_bom(source.text);
-    let Ok(Some(root)) = raw::parse(text) else { return Vec::new() };
-
-    // An empty string is no secret.
-    let secrets = find_secrets(&root).into_iter().filter(|(_, span)| &text[span.start..span.end] != "\"\"");
-    secrets.map(|(path, _)| path).collect()
+/// Returns the spans of the values that messages must not show, in ascending order.
+pub(super) fn spans(root: &Value) -> Vec<Span> {
+    let mut spans = Vec::new();
+    collect(root, Place::ROOT, &mut spans);
+    spans
 }
 
-/// Returns the spans of the secrets, including the cluster's key under a misspelt name.
-pub(super) fn spans(root: &Value) -> impl Iterator<Item = Span> {
-    find_secrets(root).into_iter().map(|(_, span)| span)
+/// What a value is, by the keys that lead to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    /// flip reads it. An object has the keys of these sections of the reference, or of any.
+    Keys(Option<&'static [&'static str]>),
+    /// Like `Keys`, where only objects are valid. A text may be a command in the wrong place.
+    Objects(Option<&'static [&'static str]>),
+    /// Servers or systems by name.
+    Named,
+    /// A program with its arguments.
+    Program,
+    /// flip does not know it.
+    Unknown,
+    Secret,
 }
 
-/// Returns the key path and the span of each secret.
-fn find_secrets(root: &Value) -> Vec<(Vec<String>, Span)> {
-    let Value::Object(object) = root else { return Vec::new() };
-    let mut found = Vec::new();
-    for property in &object.properties {
-        let name = property.name.as_str();
-        let value = &property.value;
-        if may_name_cluster_key(name) {
-            found.push((vec![name.to_owned()], span(value)));
-        } else if name != "admin" {
-            // `admin` is skipped because it only names files, one of them under `key`.
-            collect_secrets(value, name, &mut vec![name.to_owned()], &mut found);
+impl Place {
+    pub(super) const ROOT: Self = Self::Keys(None);
+
+    /// Returns the place of a key of an object.
+    pub(super) fn of_key(self, key: &str) -> Self {
+        let sections = match self {
+            Self::Keys(sections) | Self::Objects(sections) => sections,
+            Self::Named => return Self::Keys(None),
+            Self::Unknown => Some(&[][..]),
+            Self::Program | Self::Secret => return Self::Secret,
+        };
+
+        // A name may be that of a key in several sections. The most careful kind wins.
+        let applies = |section: &str| sections.is_none_or(|sections| sections.contains(&section));
+        let kinds = kinds_of(key).iter().filter(|(section, _)| applies(section));
+        match (kinds.map(|(_, kind)| *kind).max(), key) {
+            (None, _) if recognized::is_secret_name(key) => Self::Secret,
+            (None, _) => Self::Unknown,
+            (Some(ValueKind::Secret), _) => Self::Secret,
+            (Some(ValueKind::Program), _) => Self::Program,
+            (Some(_), "servers" | "system" | "systems") => Self::Named,
+            (Some(_), "config") => Self::Objects(Some(&["settings"])),
+            (Some(_), "data") => Self::Keys(Some(&["items", "ip-items", "addresses"])),
+            (Some(_), "checks" | "first") => Self::Objects(None),
+            (Some(_), _) => Self::Keys(None),
         }
     }
-    found
+
+    /// Returns the place of an element of an array.
+    pub(super) fn of_element(self, index: usize) -> Self {
+        let is_argument = self == Self::Program && index > 0;
+        if is_argument { Self::Secret } else { self }
+    }
+
+    /// Returns whether messages must not show this value here. Of an object or an array they never
+    /// show more than that it is one.
+    pub(super) fn hides(self, value: &Value) -> bool {
+        let text = match value {
+            // That a text is empty is often the mistake, and is no secret.
+            Value::StringLit(text) if !text.value.is_empty() => &text.value,
+            Value::NumberLit(_) => return self == Self::Secret,
+            _ => return false,
+        };
+
+        // A URL in the wrong place may have a login, and the path of a webhook is its password.
+        let looks_secret = text.contains("://") || recognized::contains_secret(text);
+        match self {
+            Self::Keys(_) | Self::Named => looks_secret,
+            // The path of a program is shown, but not a whole command line.
+            Self::Program => looks_secret || text.contains(char::is_whitespace),
+            Self::Objects(_) | Self::Unknown | Self::Secret => true,
+        }
+    }
 }
 
-/// Returns true for a top-level key that holds the cluster's key, or that is probably a misspelt
-/// name of it.
-fn may_name_cluster_key(key: &str) -> bool {
-    let key = key.to_ascii_lowercase();
-    let named = ["key", "secret", "pass"].iter().any(|word| key.contains(word));
-    key != "key_file" && (named || nearest::edit_distance(&key, "key") == 1 || key == "kye" || key == "eky")
-}
-
-/// Adds the secrets in a value. `name` is its key, or the option before it in a list of arguments.
-fn collect_secrets(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Vec<String>, Span)>) {
+fn collect(value: &Value, place: Place, spans: &mut Vec<Span>) {
     match value {
-        Value::StringLit(text) if has_secret_name(name, &text.value) || contains_secret(&text.value) => {
-            found.push((path.clone(), span(value)));
+        Value::Array(array) => {
+            for (index, element) in array.elements.iter().enumerate() {
+                collect(element, place.of_element(index), spans);
+            }
         }
         Value::Object(object) => {
             for property in &object.properties {
-                path.push(property.name.as_str().to_owned());
-                collect_secrets(&property.value, property.name.as_str(), path, found);
-                path.pop();
+                let key = property.name.as_str();
+                // A whole header field, `NAME: VALUE`, may have been written as the key.
+                if place == Place::Secret && key.contains(':') {
+                    spans.push(span(&property.name));
+                }
+                collect(&property.value, place.of_key(key), spans);
             }
         }
-        Value::Array(array) => {
-            // In `["--token", "abc"]`, the option before an argument acts as the argument's name.
-            let mut option = "";
-            for (at, element) in array.elements.iter().enumerate() {
-                path.push(at.to_string());
-                collect_secrets(element, option, path, found);
-                path.pop();
-                option = match element {
-                    Value::StringLit(text) if text.value.starts_with("--") => &text.value,
-                    _ => "",
-                };
-            }
-        }
+        _ if place.hides(value) => spans.push(span(value)),
         _ => {}
     }
 }
 
-/// Returns whether `text` is a secret, judging by its `name`. A value that begins with `/` or `$`
-/// only refers to a secret, as a file path or a variable.
-fn has_secret_name(name: &str, text: &str) -> bool {
-    SECRET_SUFFIXES.iter().any(|suffix| ends_with_ignoring_case(name, suffix))
-        && !text.is_empty()
-        && !text.starts_with(['/', '$'])
-}
-
-fn ends_with_ignoring_case(name: &str, suffix: &str) -> bool {
-    let Some(start) = name.len().checked_sub(suffix.len()) else { return false };
-    name.as_bytes()[start..].eq_ignore_ascii_case(suffix.as_bytes())
-}
-
-/// Returns whether a URL or a command has `USER:PASSWORD@`, or a secret as `NAME=VALUE`.
-fn contains_secret(text: &str) -> bool {
-    text.split("://").skip(1).any(has_password)
-        || text.match_indices('=').any(|(at, _)| has_secret_name(&text[..at], &text[at + 1..]))
-}
-
-/// Returns whether the part of a URL after `://` begins with `USER:PASSWORD@`.
-fn has_password(after_scheme: &str) -> bool {
-    let authority = after_scheme.split(['/', ' ']).next().unwrap_or_default();
-    authority.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'))
-}
-
-fn span(value: &Value) -> Span {
-    Span::new(value.range().start, value.range().end)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::{ConfigProblem, Severity};
-
-    #[test]
-    fn secrets_are_found_and_hidden_in_messages() {
-        for (text, path) in [
-            (r#"{"key": "SECRET"}"#, "key"),
-            (r#"{"servers": {"a": {"config": {"secret_key": "SECRET"}}}}"#, "servers.a.config.secret_key"),
-            (r#"{"data": [{"name": "www", "apiToken": "SECRET"}]}"#, "data.0.apiToken"),
-            (r#"{"headers": {"Authorization": "Bearer SECRET"}}"#, "headers.Authorization"),
-            (r#"{"url": "http://a/?deep=1&token=SECRET"}"#, "url"),
-            (r#"{"dsn": "postgres://shop:SECRET@db/shop"}"#, "dsn"),
-            (r#"{"start": "mount -o user=shop,password=SECRET /srv"}"#, "start"),
-            (r#"{"args": ["--password", "SECRET", "shop"]}"#, "args.1"),
-            (r#"{"key": "", "key_file": "key", "admin": {"tls": {"key": "key.pem"}}}"#, ""),
-            (r#"{"config": {"ssh_key": "/root/id", "password_file": "db", "url": "ssh://git@a/?x=1"}}"#, ""),
-            (r#"{"data": ["token", "b"], "start": "TOKEN=$(cat /etc/token) run"}"#, ""),
-        ] {
-            let source = ConfigSource { file: "", text };
-            let found: Vec<_> = secret_paths(&source).iter().map(|path| path.join(".")).collect();
-            assert_eq!(found.join(" "), path, "{text}");
-            let message = ConfigProblem::at(&source, Severity::Warning, &[], "", None).to_string();
-            assert!(!message.contains("SECRET"), "{message}");
-        }
-    }
+fn span(part: &impl Ranged) -> Span {
+    Span::new(part.start(), part.end())
 }

@@ -4,9 +4,12 @@
 
 use std::fmt;
 
+use jsonc_parser::ast::Value;
+
 use super::problem::{ConfigProblem, Severity};
-use super::raw;
 use super::secrets::invalid_json::possible_secrets;
+use super::{raw, secrets};
+use crate::base::text::split_at_most;
 
 /// The text of a config file.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +39,14 @@ pub(super) struct SourceLocation {
     pub span: Span,
     /// Key path; empty for the whole file.
     pub path: String,
+    /// True if the value here may be a secret, so that messages must not show it.
+    pub is_hidden: bool,
+}
+
+impl SourceLocation {
+    pub(super) fn new(span: Span, path: impl Into<String>) -> Self {
+        Self { span, path: path.into(), is_hidden: false }
+    }
 }
 
 /// A value and its location.
@@ -45,9 +56,12 @@ pub(super) struct LocatedValue<T> {
     pub at: SourceLocation,
 }
 
-/// Displays a text from the file as messages quote it: on one line, and abbreviated.
+/// Displays a text from the file as messages quote it: on one line and abbreviated, or hidden.
 impl<T: AsRef<str>> fmt::Display for LocatedValue<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.at.is_hidden {
+            return f.write_str("***");
+        }
         f.write_str(&raw::abbreviate(self.value.as_ref()))
     }
 }
@@ -62,6 +76,7 @@ pub(super) struct SourceText<'a> {
     file: &'a str,
     text: &'a str,
     line_starts: Vec<usize>,
+    /// In ascending order, without overlaps.
     secrets: Vec<Span>,
 }
 
@@ -76,14 +91,20 @@ impl<'a> SourceText<'a> {
         self.text
     }
 
-    /// Hides these ranges in every excerpt made from here on.
-    pub(super) fn redact(&mut self, secrets: impl IntoIterator<Item = Span>) {
-        self.secrets.extend(secrets);
+    /// Marks the values that no message may show. `root` is the parsed text, if it is JSON.
+    pub(super) fn mark_secrets(&mut self, root: Option<&Value>) {
+        self.secrets = root.map_or_else(|| possible_secrets(self.text), secrets::spans);
     }
 
-    /// Hides all values in a text that is not JSON, where nothing tells which of them are secrets.
-    pub(super) fn redact_likely_secrets(&mut self) {
-        self.redact(possible_secrets(self.text));
+    /// Marks the whole text.
+    pub(super) fn hide_all(&mut self) {
+        self.secrets = vec![Span::new(0, self.text.len())];
+    }
+
+    /// Returns whether the byte at an offset belongs to a marked value.
+    fn is_hidden(&self, offset: usize) -> bool {
+        let next = self.secrets.partition_point(|span| span.end <= offset);
+        self.secrets.get(next).is_some_and(|span| span.start <= offset)
     }
 
     /// Returns the 1-based line of a byte offset.
@@ -98,7 +119,7 @@ impl<'a> SourceText<'a> {
         message: impl Into<String>,
         help: Option<String>,
     ) -> ConfigProblem {
-        let start = floor_char_boundary(self.text, at.span.start);
+        let start = split_at_most(self.text, at.span.start).0.len();
         let line = self.line(start);
         let line_start = self.line_starts[line - 1];
         let rest = &self.text[line_start..];
@@ -134,18 +155,12 @@ impl<'a> SourceText<'a> {
     /// Returns a line without its first `skipped` characters, with secrets hidden and cut to
     /// [`MAX_EXCERPT_CHARS`]. `line_start` is its byte offset in the text.
     fn excerpt(&self, line: &str, line_start: usize, skipped: usize) -> String {
-        let line_end = line_start + line.len();
-        let secrets: Vec<_> =
-            self.secrets.iter().filter(|span| span.start < line_end && span.end > line_start).collect();
-
         let mut excerpt = String::new();
         if skipped > 0 {
             excerpt.push('…');
         }
         for (offset, c) in line.char_indices().skip(skipped).take(MAX_EXCERPT_CHARS) {
-            let is_hidden =
-                secrets.iter().any(|span| (span.start..span.end).contains(&(line_start + offset)));
-            excerpt.push(if is_hidden { '*' } else { printable(c) });
+            excerpt.push(if self.is_hidden(line_start + offset) { '*' } else { printable(c) });
         }
         if line.chars().count() > skipped + MAX_EXCERPT_CHARS {
             excerpt.push('…');
@@ -157,8 +172,4 @@ impl<'a> SourceText<'a> {
 /// Replaces a control character, other than a tab, by the replacement character.
 fn printable(c: char) -> char {
     if c.is_control() && c != '\t' { '\u{fffd}' } else { c }
-}
-
-fn floor_char_boundary(text: &str, offset: usize) -> usize {
-    (0..=offset.min(text.len())).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0)
 }

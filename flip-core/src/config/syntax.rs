@@ -23,7 +23,7 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
         span.end = mark_end(error.kind(), text, span);
         explain(error.kind(), &found)
     };
-    problems.error(&SourceLocation { span, path: String::new() }, message, help);
+    problems.error(&SourceLocation::new(span, ""), message, help);
 }
 
 /// Returns where the mark under an error ends. For something that is never closed, it covers only

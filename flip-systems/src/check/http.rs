@@ -117,7 +117,9 @@ async fn verify_response(check: &HttpCheck, response: Response<ResponseBody>) ->
         && !body.windows(part.len()).any(|window| window == part.as_bytes())
     {
         let start = body_start(&body);
-        return Err(format!("the response body does not contain \"{part}\"; it starts with \"{start}\""));
+        return Err(format!(
+            "the response body lacks the text of `body_contains`; it starts with \"{start}\""
+        ));
     }
     Ok(())
 }

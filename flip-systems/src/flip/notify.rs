@@ -210,7 +210,7 @@ impl ItemNotification {
         let args = [&program.args[..], &[event.to_owned(), item.clone()]].concat();
         let run = external::run(&program.path, &args, &environment, "");
 
-        let timeout_message = format!("{} timed out after {timeout:?}", program.path);
+        let timeout_message = format!("{program} timed out after {timeout:?}");
         let error = match external::with_timeout(timeout, &timeout_message, run).await {
             Ok(Ok(None)) => return,
             Ok(Ok(Some(stderr_line))) => {

@@ -137,8 +137,10 @@ impl Recording {
     #[must_use]
     pub fn to_text(&self, settings: Map<String, Value>) -> String {
         self.secrets.add_fields_of(&Value::Object(settings));
-        let json = serde_json::to_string_pretty(&*lock(&self.exchanges)).unwrap_or_default();
-        self.secrets.redact(json) + "\n"
+
+        let mut exchanges = serde_json::to_value(&*lock(&self.exchanges)).unwrap_or_default();
+        self.secrets.redact(&mut exchanges);
+        format!("{exchanges:#}\n")
     }
 
     /// Notes a text that must not appear in the written recording.
@@ -159,6 +161,7 @@ impl Recording {
             return self.replay_program(&line, &request.stdin);
         }
 
+        self.secrets.add_logins_in(&line);
         let output = exec::run(request).await;
         if let Ok(ExecOutput { stdout, .. }) = &output {
             self.secrets.add_fields_of(&serde_json::from_slice(stdout).unwrap_or_default());
@@ -185,9 +188,7 @@ impl Recording {
             return self.replay_http(&line, &request.body);
         }
 
-        if let Some(login) = login_of(&request.url) {
-            self.add_secret(login);
-        }
+        self.secrets.add_logins_in(&request.url);
         let request_fields = named_fields(&request);
 
         let response = http::send(request).await;
@@ -241,13 +242,6 @@ impl Recording {
             exchange.headers.into_iter().map(|(name, value)| (name.to_lowercase(), value.into_bytes()));
         Ok(HttpResponse { status: exchange.status.unwrap_or(200), headers: headers.collect(), body })
     }
-}
-
-/// Returns the user and the password of a URL such as `https://user:password@host/`.
-fn login_of(url: &str) -> Option<&str> {
-    let authority = url.split('/').nth(2)?;
-    let (login, _host) = authority.rsplit_once('@')?;
-    Some(login)
 }
 
 /// Returns the parameters in the URL of a request, and its header fields.

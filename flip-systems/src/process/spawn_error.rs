@@ -7,6 +7,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use flip_core::internal::without_arguments;
+
 use flip_runtime::os::describe_os_error;
 
 /// How much of a file the kernel reads to find out how to run it (BINPRM_BUF_SIZE).
@@ -25,7 +27,10 @@ pub fn diagnose(path: &Path) -> Option<String> {
 pub(crate) fn describe_spawn_error(command: &str, error: &io::Error) -> String {
     // A name without a slash is searched for in PATH, so its file is not known here.
     let diagnosis = if command.contains('/') { diagnose(Path::new(command)) } else { None };
-    format!("cannot run {command}: {}", diagnosis.unwrap_or_else(|| describe_os_error(error)))
+    let why = diagnosis.unwrap_or_else(|| describe_os_error(error));
+
+    // A whole command line in the place of a path is a common reason.
+    format!("cannot run {}: {why}", without_arguments(command))
 }
 
 fn check_shebang(head: &[u8], path: &Path, exists: &dyn Fn(&str) -> bool) -> Option<String> {

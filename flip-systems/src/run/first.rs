@@ -24,6 +24,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use flip_core::config::StartStopCommands;
+use flip_core::internal::without_arguments;
 
 pub use self::undo_log::UndoLog;
 use super::supervisor::{
@@ -51,9 +52,10 @@ pub(super) fn run_prerequisites(commands: &[StartStopCommands], report: &File, p
     };
     let mut runner = ShellRunner { signals, got_sigterm: false };
 
-    for command in commands {
-        report_progress(report, &format!("starts {}", command.start));
-        match runner.start(command, &mut log) {
+    for (index, command) in commands.iter().enumerate() {
+        let name = command_name(index, "start", &command.start);
+        report_progress(report, &format!("starts {name}"));
+        match runner.start(command, &name, &mut log) {
             StartOutcome::Started => {}
             StartOutcome::Interrupted => {
                 runner.stop_all(&mut log, report);
@@ -96,8 +98,8 @@ impl UndoLog {
     /// Those of signalfd(2).
     pub fn undo(&mut self, limit: Duration) -> io::Result<UndoOutcome> {
         let mut runner = ShellRunner { signals: SignalFd::open()?, got_sigterm: false };
-        while let Some(command) = self.last() {
-            if let Err(why) = runner.stop(command, limit) {
+        while let Some((index, command)) = self.last() {
+            if let Err(why) = runner.stop(index, command, limit) {
                 print_error(&why);
                 // If the `start` did not succeed, there may be nothing to stop, so the failure of
                 // its `stop` is ignored.
@@ -143,13 +145,12 @@ struct ShellRunner {
 impl ShellRunner {
     /// Runs a `start`. It is in the log before it begins, so that its `stop` runs even if this
     /// process is killed meanwhile.
-    fn start(&mut self, command: &StartStopCommands, log: &mut UndoLog) -> StartOutcome {
-        let start = &command.start;
-        match log.record_starting(command).and_then(|()| self.run(start, KillWhen::Sigterm)) {
+    fn start(&mut self, command: &StartStopCommands, name: &str, log: &mut UndoLog) -> StartOutcome {
+        match log.record_starting(command).and_then(|()| self.run(&command.start, KillWhen::Sigterm)) {
             Ok(Some(CommandExit::Code(0))) => {}
-            Ok(Some(exit)) => return StartOutcome::Failed(format!("`{start}` {exit}")),
+            Ok(Some(exit)) => return StartOutcome::Failed(format!("`{name}` {exit}")),
             Ok(None) => return StartOutcome::Interrupted,
-            Err(error) => return StartOutcome::Failed(format!("cannot run `{start}`: {error}")),
+            Err(error) => return StartOutcome::Failed(format!("cannot run `{name}`: {error}")),
         }
 
         match log.record_started() {
@@ -163,8 +164,8 @@ impl ShellRunner {
     /// failure of its `stop` is ignored.
     fn stop_all(&mut self, log: &mut UndoLog, report: &File) {
         let mut is_stuck = false;
-        while let Some(command) = log.last() {
-            if let Err(why) = self.stop(command, LONG_TIMEOUT) {
+        while let Some((index, command)) = log.last() {
+            if let Err(why) = self.stop(index, command, LONG_TIMEOUT) {
                 print_error(&why);
                 if log.has_last_start_succeeded() {
                     report_progress(report, &format!("stuck {why}"));
@@ -182,15 +183,17 @@ impl ShellRunner {
     }
 
     /// Runs the `stop` of a prerequisite, if it has one.
-    fn stop(&mut self, command: &StartStopCommands, limit: Duration) -> Result<(), String> {
+    fn stop(&mut self, index: usize, command: &StartStopCommands, limit: Duration) -> Result<(), String> {
         let Some(stop) = &command.stop else { return Ok(()) };
+        let name = command_name(index, "stop", stop);
+
         match self.run(stop, KillWhen::TimedOut(limit)) {
             Ok(Some(CommandExit::Code(0))) => Ok(()),
-            Ok(Some(exit)) => Err(format!("`{stop}` {exit}")),
+            Ok(Some(exit)) => Err(format!("`{name}` {exit}")),
             Ok(None) => Err(format!(
-                "`{stop}` timed out after {limit:?}; use `flip run --grace SECONDS` to allow more time"
+                "`{name}` timed out after {limit:?}; use `flip run --grace SECONDS` to allow more time"
             )),
-            Err(error) => Err(format!("cannot run `{stop}`: {error}")),
+            Err(error) => Err(format!("cannot run `{name}`: {error}")),
         }
     }
 
@@ -226,6 +229,11 @@ impl ShellRunner {
         }
         self.got_sigterm
     }
+}
+
+/// Names a command by its key and its program, as in `first[0].start: mount …`.
+fn command_name(index: usize, key: &str, command: &str) -> String {
+    format!("first[{index}].{key}: {}", without_arguments(command))
 }
 
 fn report_progress(mut report: &File, line: &str) {

@@ -94,7 +94,6 @@ impl<T: Redact> Redact for Vec<T> {
 
 impl Redact for CheckStatus {
     fn redact(&mut self) {
-        redact_url_path(&mut self.check);
         self.error.redact();
     }
 }
@@ -149,7 +148,6 @@ impl Redact for ItemExplanation {
                 match obstacle {
                     PlacementObstacle::Unhealthy { checks, trouble } => {
                         for failed in checks {
-                            redact_url_path(&mut failed.check);
                             failed.error.redact();
                         }
                         // For the responding server, `trouble` is only a link problem, which is
@@ -179,7 +177,6 @@ impl Redact for Plan {
 
 impl Redact for Record {
     fn redact(&mut self) {
-        self.check.iter_mut().for_each(redact_url_path);
         if !PUBLIC_ERRORS.contains(&&*self.kind) {
             self.error.redact();
         }
@@ -204,14 +201,6 @@ fn redact_after_colon(sentence: &mut String) {
 fn redact_from_parenthesis(sentence: &mut String) {
     if let Some((fact, _)) = sentence.split_once(" (") {
         *sentence = format!("{fact} ({REDACTED})");
-    }
-}
-
-/// Cuts the URL in the name of a check after its port: the path of a webhook is its password.
-fn redact_url_path(check: &mut String) {
-    let Some((kind, url)) = check.split_once("://") else { return };
-    if let Some((authority, _)) = url.split_once('/').filter(|(_, path)| !path.is_empty()) {
-        *check = format!("{kind}://{authority}/…");
     }
 }
 

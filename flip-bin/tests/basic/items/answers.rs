@@ -143,14 +143,15 @@ fn a_recording_has_no_secrets_and_plays_without_the_server() {
     });
     let dir = tempfile::tempdir().unwrap();
     let script = r#"return { settings = { "url", "password" }, down = print, alive = function(_, config)
-        flip.http({ url = `{config.url}/login/{config.password}/{flip.read("hook")}?apikey=SECRET-4` })
+        flip.http({ url = `{config.url}/login/{config.password}/{flip.read("hook")}?apikey=SECRET-4`
+            .. `&pw={require("encode").url(config.password)}` })
         local token = flip.http({ url = `{config.url}/token` }).body
         flip.sleep(if config.password == "other" then 3600000 else 0)
         return require("api").json("GET", `{config.url}/{flip.item}`, nil, { token = token }).holder == flip.node
     end }"#;
     let config = format!(
         r#"{{"id": "a", "scripts_dir": ".", "servers": {{"a": {{"ip": "127.0.0.1"}}}}, "cluster": {{"system": {{"dns": {{
-        "alive": "dns", "down": "dns", "config": {{"url": "{url}", "password": "SECRET-5"}},
+        "alive": "dns", "down": "dns", "config": {{"url": "{url}", "password": "SECRET-5+="}},
         "data": [{{"name": "www", "pasword": 1}}]}}}}}}}}"#
     );
     for (name, text) in [("dns.lua", script), ("hook", "SECRET-6"), ("cluster.json", &config)] {

@@ -2,4 +2,5 @@
 
 mod answers;
 mod lua;
+mod secrets;
 mod standby_scripts;

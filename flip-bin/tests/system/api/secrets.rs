@@ -242,11 +242,11 @@ fn search_for_secrets() {
     // Root has the texts, so the search below could find them.
     let events = "/v1/events?from=0&follow=false";
     let shown = [
-        (0, events, planted("edit")),
-        (0, events, planted("first-start")),
+        (0, events, "found an invalid `url`".to_owned()),
+        (0, events, "first[0].start: false …".to_owned()),
         (0, events, planted("systems-alive")),
         (0, events, planted("systems-config")),
-        (0, "/v1/status", planted("checks.http-body_contains")),
+        (0, "/v1/status", format!("it starts with \\\"{MARK}")),
         (0, "/v1/status", planted("checks.exec-args")),
         (0, "/v1/status", format!("etcd returned HTTP 200: {MARK}")),
         (2, events, planted("reload")),

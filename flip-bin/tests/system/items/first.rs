@@ -226,7 +226,7 @@ fn what_does_not_stop_is_started_nowhere_else() {
     until("a warning", TIMEOUT, || servers.logs(), is_unclean);
     let status = servers.cluster.status(here).unwrap();
     let why = status.items[0].failure.as_ref().map_or("", |failure| &failure.error[..]);
-    assert!(why.contains("[ ! -e $DIR/busy-$SERVER ]` exited with code 1"), "{why}\n{}", servers.logs());
+    assert!(why.contains("].stop: ") && why.contains("…` exited with code 1"), "{why}\n{}", servers.logs());
     fs::remove_file(&busy).unwrap();
     servers.settle(|n| n == next);
     let lines = servers.lines();

@@ -12,7 +12,8 @@ use std::net::IpAddr;
 
 use super::read::{CA_FILE, CheckText, EXPECTED_HOST, LOCALHOST, TLS_NAME, check_host};
 use super::{CheckKind, DatabaseLogin, DatabaseTlsMode, PostgresRole, SourceAddress};
-use crate::config::forms::{Custom, Keyword, OneOf, Optional, PORT, WholeNumber};
+use crate::base::secret::Secret;
+use crate::config::forms::{Confidential, Custom, Keyword, OneOf, Optional, PORT, WholeNumber};
 use crate::config::problem::Problems;
 use crate::config::raw::{Fields, JsonNode};
 use crate::config::rows::{GivenKeys, Settings, settings};
@@ -24,8 +25,8 @@ settings! {
         database: String = "database", CheckText("the name of a database", "a name"), r#""shop""#,
             default "postgres".into();
         /// The query to run. It must complete without an error; its rows do not matter.
-        query: String = "query", CheckText("a query", "a query"), r#""SELECT 1 FROM orders LIMIT 1""#,
-            default "SELECT 1".into();
+        query: Secret<String> = "query", Confidential(CheckText("a query", "a query")),
+            r#""SELECT 1 FROM orders LIMIT 1""#, default Secret::new("SELECT 1".into());
         /// The role that the server must have. An item with `primary` follows the primary.
         role: Option<PostgresRole> = "role", Optional(OneOf(&PostgresRole::NAMES)), r#""primary""#,
             default_text "either";
@@ -81,7 +82,7 @@ settings! {
 pub(super) fn read_postgres(fields: &Fields, problems: &mut Problems) -> Option<CheckKind> {
     let (PostgresKeys { login, database, query, role }, given) = PostgresKeys::parse(fields, problems);
     let login = login.resolve(database, &given, problems)?;
-    Some(CheckKind::Postgres { login, query, role })
+    Some(CheckKind::Postgres { login, query: query.into_exposed(), role })
 }
 
 pub(super) fn read_pgbouncer(fields: &Fields, problems: &mut Problems) -> Option<CheckKind> {

@@ -12,7 +12,8 @@ use jsonc_parser::ast::Value;
 use super::read::{CA_FILE, CheckText, TLS_NAME};
 use super::url::{self, CheckUrl};
 use super::{CheckTls, HTTP_METHODS, HttpCheck};
-use crate::config::forms::{Custom, FILE_PATH, Keyword, Optional, TrueOrFalse};
+use crate::base::secret::Secret;
+use crate::config::forms::{Confidential, Custom, FILE_PATH, Keyword, Optional, TrueOrFalse};
 use crate::config::problem::Problems;
 use crate::config::raw::{Fields, JsonNode};
 use crate::config::rows::{Settings, settings};
@@ -20,23 +21,24 @@ use crate::config::rows::{Settings, settings};
 settings! {
     pub(in crate::config) struct HttpKeys {
         /// The URL to request: `http://` or `https://`.
-        url: Option<CheckUrl> = "url", Optional(Custom("a URL", read_url)),
+        url: Option<Secret<CheckUrl>> = "url", Optional(Confidential(Custom("a URL", read_url))),
             r#""http://127.0.0.1:8080/health""#, required "the URL to request";
         /// The method of the request.
         method: &'static str = "method", Keyword(&HTTP_METHODS), r#""HEAD""#, default "GET";
         /// More header fields of the request.
-        headers: Vec<(String, String)> = "headers", Custom("an object", read_headers),
+        headers: Secret<Vec<(String, String)>> = "headers", Confidential(Custom("an object", read_headers)),
             r#"{"Host": "shop.example.org"}"#, default_json {};
         /// The status codes that count as success.
         status: Vec<(u16, u16)> = "status",
             Custom("a status code, a range such as `\"200-299\"`, or an array", read_status_ranges),
             r#"[200, "300-399"]"#, default_json "200-299", default vec![(200, 299)];
         /// The exact response body.
-        body_equals: Option<String> = "body_equals",
-            Optional(CheckText("the expected response body", "a string")), r#""ok""#, default_text "any";
+        body_equals: Option<Secret<String>> = "body_equals",
+            Optional(Confidential(CheckText("the expected response body", "a string"))), r#""ok""#,
+            default_text "any";
         /// A substring of the body.
-        body_contains: Option<String> = "body_contains",
-            Optional(CheckText("a substring of the response body", "a string")),
+        body_contains: Option<Secret<String>> = "body_contains",
+            Optional(Confidential(CheckText("a substring of the response body", "a string"))),
             r#""\"healthy\"""#, default_text "any";
         /// The name in the certificate.
         tls_name: Option<String> = "tls_name", Optional(TLS_NAME), r#""shop.example.org""#,
@@ -59,7 +61,7 @@ settings! {
 
 pub(super) fn read_http(fields: &Fields, problems: &mut Problems) -> Option<HttpCheck> {
     let (keys, given) = HttpKeys::parse(fields, problems);
-    let url = keys.url?;
+    let url = keys.url?.into_exposed();
 
     fields.require_together("cert_file", "key_file", problems);
     for key in ["tls_name", "ca_file", "verify", "cert_file"] {
@@ -83,10 +85,10 @@ pub(super) fn read_http(fields: &Fields, problems: &mut Problems) -> Option<Http
         tls: url.tls.then_some(tls),
         path: url.path,
         method: keys.method.to_owned(),
-        headers: keys.headers,
+        headers: keys.headers.into_exposed(),
         status: keys.status,
-        body_equals: keys.body_equals,
-        body_contains: keys.body_contains,
+        body_equals: keys.body_equals.map(Secret::into_exposed),
+        body_contains: keys.body_contains.map(Secret::into_exposed),
         identity: keys.cert_file.zip(keys.key_file).map(Into::into),
         token_file: keys.token_file,
     })
@@ -105,6 +107,12 @@ fn read_headers(node: &JsonNode, problems: &mut Problems) -> Option<Vec<(String,
     let mut headers = Vec::new();
     for entry in &entries {
         let name = entry.key.value;
+        if name.contains(':') {
+            // Neither the name nor its key path is shown, because the name has the value in it.
+            let help = "write each header as \"NAME\": \"VALUE\"";
+            problems.error(&node.at, "found an HTTP header name with a colon", help);
+            continue;
+        }
         let is_valid_name = is_http_token(name);
         if !is_valid_name {
             problems.error_without_help(&entry.key.at, format!("invalid HTTP header name \"{}\"", entry.key));

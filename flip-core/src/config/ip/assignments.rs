@@ -150,7 +150,7 @@ fn effective_setting<'p>(
     let of_server = server.map_or(&[][..], |server| &server.config);
 
     let mut settings = of_server.iter().chain(&system.config).chain(&parsed.cluster.config);
-    settings.find(|setting| setting.key.value == key).map(|setting| &setting.value.value)
+    settings.find(|setting| setting.key.value == key).map(|setting| setting.value.expose())
 }
 
 /// Reports a floating IP that is also the fixed address of a server, because the server's daemon

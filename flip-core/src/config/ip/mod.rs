@@ -38,7 +38,7 @@ pub(super) fn is_ip(system: &ParsedSystem) -> bool {
 /// `shared` are the settings of all systems.
 pub(super) fn is_routed(shared: &[ParsedSetting], system: &ParsedSystem) -> bool {
     let interface = shared.iter().chain(&system.config).rfind(|setting| setting.key.value == "interface");
-    is_ip(system) && interface.is_some_and(|setting| setting.value.value == "lo")
+    is_ip(system) && interface.is_some_and(|setting| setting.value.expose() == "lo")
 }
 
 /// Returns whether a server lists a system in its `systems`, and so may hold its items.

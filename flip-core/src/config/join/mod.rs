@@ -30,7 +30,8 @@ use super::read::{ConfigOverrides, FileKind, read_file};
 use super::resolve::{self, ClusterKeyOrigin};
 use super::rows::{Settings, settings};
 use super::source::{ConfigSource, LocatedValue};
-use super::{ClusterKey, Config, VOTES, bounds, first, handlers, key, secrets};
+use super::{ClusterKey, Config, VOTES, bounds, first, handlers, key};
+use crate::base::secret::Secret;
 
 /// The address at which the others reach the server. A file with this key is a file for joining.
 pub const BIND: &str = "bind";
@@ -126,7 +127,6 @@ fn read_join_file(
     key_origin: ClusterKeyOrigin<'_>,
     problems: &mut Problems,
 ) -> Option<JoinConfig> {
-    problems.text.redact(secrets::spans(root.value));
     let is_bootstrap = root.child(BOOTSTRAP_EXPECT).is_some();
     let sections: &[&str] =
         if is_bootstrap { &["joining", "local", "bootstrap", "timings"] } else { &["joining", "local"] };
@@ -226,7 +226,7 @@ fn read_bootstrap_cluster(
 
     if let Some(node) = fields.get("interface") {
         let key = node.located("interface".into());
-        let value = node.located(node.json(problems)?);
+        let value = Secret::new(node.json(problems)?);
         parsed.servers[0].config.push(parsed::ParsedSetting { key, value });
     }
     Some(())

@@ -31,7 +31,9 @@ pub(super) use self::system::{ParsedCluster, ParsedItem, ParsedSystem, TrialMode
 use super::admin::{self, AdminConfig};
 use super::edition::{self, EDITION, Edition, FIRST_EDITION};
 use super::federation::{self, FederationConfig};
-use super::forms::{Custom, FILE_PATH, Millis, OneOf, Optional, Text, WholeNumber, WithLocation};
+use super::forms::{
+    Confidential, Custom, FILE_PATH, Millis, OneOf, Optional, Text, WholeNumber, WithLocation,
+};
 use super::join::{self, SeedAddress};
 use super::names::{check_name, name_syntax};
 use super::problem::Problems;
@@ -41,8 +43,9 @@ use super::scripts::{self, ParsedLua};
 use super::source::{LocatedValue, SourceLocation};
 use super::{
     ClusterRules, LogLevel, NamedScript, PrivilegeSettings, Profile, ReloadMode, Timing, bounds, first,
-    handlers, policy, privileges, secrets, witness,
+    handlers, policy, privileges, witness,
 };
+use crate::base::secret::Secret;
 
 /// The sections of the reference that describe the top of a file.
 const TOP_LEVEL_SECTIONS: &[&str] = &["cluster-wide", "timings", "local"];
@@ -133,7 +136,8 @@ settings! {
         key_file: Option<LocatedValue<String>> = "key_file", WithLocation(FILE_PATH), r#""/etc/flip/key""#;
         /// The key itself, instead of a file. Any other text is taken as a passphrase, which
         /// somebody who records the traffic can try to guess.
-        key: Option<LocatedValue<String>> = "key", Optional(Custom("64 hexadecimal digits", read_key)),
+        key: Option<LocatedValue<Secret<String>>> = "key",
+            WithLocation(Confidential(Custom("64 hexadecimal digits", read_key))),
             r#""8f3c0b6d5e1a49c7a2d4f60b9e7c1835d6a0f2b84c9e3175608bdf2a4c7e9130""#,
             default_text "`key_file`";
         /// Separates clusters that share a key. It must be the same on all servers.
@@ -179,10 +183,9 @@ settings! {
 }
 
 /// A key of a `config` object, with its value.
-#[derive(Debug)]
 pub(super) struct ParsedSetting {
     pub key: LocatedValue<String>,
-    pub value: LocatedValue<serde_json::Value>,
+    pub value: Secret<serde_json::Value>,
 }
 
 /// Reads a file's root value. Invalid values are reported and left out. Sets the defaults that
@@ -193,7 +196,6 @@ pub(super) fn read(
     problems: &mut Problems,
 ) -> Option<ParsedConfig> {
     problems.edition = Edition::of(root);
-    problems.text.redact(secrets::spans(root.value));
 
     let fields = root.fields("an object with the key `servers`", TOP_LEVEL_SECTIONS, problems)?;
     let (mut parsed, _) = ParsedConfig::parse(&fields, problems);
@@ -271,8 +273,7 @@ fn read_quorum(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<
     Some(node.located(quorum))
 }
 
-/// Like [`JsonNode::text`], but a message about the key does not repeat it.
-fn read_key(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<String>> {
+fn read_key(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     let Value::StringLit(text) = node.value else {
         let help = "generate a key with `flip keygen` and enclose it in double quotes";
         problems.error(&node.at, "expected a string of 64 hexadecimal digits", help);
@@ -285,7 +286,7 @@ fn read_key(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<Str
         problems.error(&node.at, message, "generate a key of 64 hexadecimal digits with `flip keygen`");
         return None;
     }
-    Some(node.located(text.value.clone().into_owned()))
+    Some(text.value.clone().into_owned())
 }
 
 fn read_cluster_id(node: &JsonNode, problems: &mut Problems) -> Option<String> {
@@ -297,7 +298,7 @@ fn read_config(node: &JsonNode, problems: &mut Problems) -> Option<Vec<ParsedSet
     let mut settings = Vec::new();
     for entry in node.entries("an object of settings", problems)? {
         if let Some(value) = entry.node.json(problems) {
-            settings.push(ParsedSetting { key: owned_key(&entry), value: entry.node.located(value) });
+            settings.push(ParsedSetting { key: owned_key(&entry), value: Secret::new(value) });
         }
     }
     Some(settings)

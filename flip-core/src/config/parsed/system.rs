@@ -16,7 +16,7 @@ use jsonc_parser::ast::Value;
 use super::{ParsedSetting, owned_key, read_config};
 use crate::config::constraints::{self, ParsedConstraints};
 use crate::config::failed_holder::{self, OnDaemonDeath};
-use crate::config::forms::{Custom, OneOf, Optional, ReadLater};
+use crate::config::forms::{Custom, OneOf, Optional, Program, ReadLater};
 use crate::config::hooks::{self, CleanupKeys, ParsedHooks};
 use crate::config::ip::item::{IpItemKeys, ParsedAddress, UnknownKeys};
 use crate::config::names::{check_item_name, check_name};
@@ -65,13 +65,13 @@ settings! {
         /// server](run.md); `memory_up` does nothing, for tests. [Programs](lua.md#programs)
         /// may have arguments: `["/etc/flip/up.sh", "fast"]`.
         alive: Option<ParsedHandler> = "alive",
-            Optional(Custom("`\"ip_up\"`, `\"run_up\"`, `\"memory_up\"`, the name of a script, or the path \
-                of a program", programs::read_handler)),
+            Optional(Program(Custom("`\"ip_up\"`, `\"run_up\"`, `\"memory_up\"`, the name of a script, or \
+                the path of a program", programs::read_handler))),
             r#""ip_up""#, default_text "the system name followed by `_up`";
         /// The stop handler.
         down: Option<ParsedHandler> = "down",
-            Optional(Custom("`\"ip_down\"`, `\"run_down\"`, `\"memory_down\"`, the name of a script, or \
-                the path of a program", programs::read_handler)),
+            Optional(Program(Custom("`\"ip_down\"`, `\"run_down\"`, `\"memory_down\"`, the name of a \
+                script, or the path of a program", programs::read_handler))),
             r#""ip_down""#, default_text "the system name followed by `_down`";
         /// The servers that may hold its items, unless an item has its own `servers`.
         servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(constraints::ServerIds),

@@ -108,7 +108,7 @@ impl Config {
     fn reason_for_notify(&self, server: usize) -> Option<String> {
         self.systems_of(server).find_map(|system| {
             let program = system.items.iter().find_map(|item| item.notify.as_ref())?;
-            Some(format!("system {} notifies {}", system.name, program.path))
+            Some(format!("system {} notifies {program}", system.name))
         })
     }
 

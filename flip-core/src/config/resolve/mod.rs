@@ -231,10 +231,11 @@ fn derive_key(
 ) -> Option<ClusterKey> {
     let key = derive(secret, &parsed.local.cluster_id);
     if let Err(error) = &key {
-        let given = parsed.local.key.as_ref().or(parsed.local.key_file.as_ref());
+        let inline = parsed.local.key.as_ref().map(|key| &key.at);
+        let at = inline.or(parsed.local.key_file.as_ref().map(|file| &file.at));
         let message = format!("cannot derive a key from the passphrase: {error}");
         let help = "make sure that 19 MiB of memory is available, or generate a key with `flip keygen`";
-        problems.error(given.map_or(&parsed.at, |given| &given.at), message, help);
+        problems.error(at.unwrap_or(&parsed.at), message, help);
     }
     key.ok()
 }
@@ -285,5 +286,5 @@ fn default_lease(systems: &[System], timing: &Timing) -> Duration {
 /// Merges settings. A later one replaces an earlier one of the same key as a whole.
 fn merge_settings(levels: [&Vec<ParsedSetting>; 3]) -> Map<String, serde_json::Value> {
     let settings = levels.into_iter().flatten();
-    settings.map(|setting| (setting.key.value.clone(), setting.value.value.clone())).collect()
+    settings.map(|setting| (setting.key.value.clone(), setting.value.expose().clone())).collect()
 }

@@ -14,7 +14,7 @@ pub(super) fn find_own_server(
     overrides: &ConfigOverrides,
     problems: &mut Problems,
 ) -> Option<usize> {
-    let in_servers = SourceLocation { span: parsed.servers_at.span, path: "servers".into() };
+    let in_servers = SourceLocation::new(parsed.servers_at.span, "servers");
 
     if let Some(id) = overrides.id {
         let Some(me) = parsed.server_position(id) else {

@@ -4,6 +4,7 @@ mod original;
 mod privileges;
 mod problems;
 mod released;
+mod secrets;
 mod trial;
 mod values;
 

@@ -16,7 +16,7 @@ const ADD_WITNESS: &str =
 
 /// Reports at most one warning about this number of voters and this quorum.
 pub(super) fn warn(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &mut Problems) {
-    let in_servers = SourceLocation { span: parsed.servers_at.span, path: "servers".into() };
+    let in_servers = SourceLocation::new(parsed.servers_at.span, "servers");
     if parsed.servers.len() == 1 {
         warn_single_server(parsed, &in_servers, problems);
         return;

@@ -2,17 +2,23 @@
 //!
 //! While the script runs, `Secrets` collects texts that may be secret, mostly by the names under
 //! which they appear. When the file is written, each occurrence of them becomes `REDACTED`.
+//!
+//! A script gets its secrets as plain strings, so no mark can follow them. They are found again in
+//! each encoding that flip offers to scripts: JSON, percent-encoding and base64.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use flip_core::internal::Secret;
 use flip_runtime::os::lock;
 use serde_json::Value;
 
 pub(super) const REDACTED: &str = "REDACTED";
 
 /// Parts of the names of settings, header fields, parameters and JSON fields that hold secrets.
-const SECRET_NAMES: [&str; 12] = [
+const SECRET_NAMES: [&str; 13] = [
     "auth",
     "bearer",
     "cookie",
@@ -25,19 +31,32 @@ const SECRET_NAMES: [&str; 12] = [
     "session",
     "signature",
     "token",
+    "webhook",
 ];
 
 /// Shorter texts would be found everywhere.
 const MIN_SECRET_LEN: usize = 4;
 
 #[derive(Default)]
-pub(super) struct Secrets(Mutex<BTreeSet<String>>);
+pub(super) struct Secrets(Mutex<BTreeSet<Secret<String>>>);
 
 impl Secrets {
     pub(super) fn add(&self, text: &str) {
         let secret = text.trim();
         if secret.len() >= MIN_SECRET_LEN {
-            lock(&self.0).insert(secret.to_owned());
+            lock(&self.0).insert(Secret::new(secret.to_owned()));
+        }
+    }
+
+    /// Adds the login of each URL in a text, as in `https://user:password@host/`.
+    pub(super) fn add_logins_in(&self, text: &str) {
+        for after_scheme in text.split("://").skip(1) {
+            let authority = after_scheme.split(['/', ' ']).next().unwrap_or_default();
+            let Some((login, _host)) = authority.rsplit_once('@') else { continue };
+
+            // A login without a password is a token.
+            self.add(login.split_once(':').map_or(login, |(_, password)| password));
+            self.add(login);
         }
     }
 
@@ -62,6 +81,7 @@ impl Secrets {
                 // Another field may have a scheme too, and then its token may also occur alone.
                 self.add(without_scheme(text));
             }
+            Value::String(text) => self.add_logins_in(text),
             Value::Object(fields) => {
                 for (field_name, field) in fields {
                     self.add_named(field_name, field);
@@ -76,19 +96,83 @@ impl Secrets {
         }
     }
 
-    /// Replaces each secret in a JSON text.
-    pub(super) fn redact(&self, mut json: String) -> String {
+    /// Replaces each secret in the strings of a JSON document.
+    pub(super) fn redact(&self, document: &mut Value) {
+        let mut spellings: Vec<_> = lock(&self.0).iter().flat_map(spellings_of).collect();
         // The longest come first, because a secret may contain another one.
-        let mut secrets = Vec::from_iter(lock(&self.0).clone());
-        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+        spellings.sort_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
+        spellings.dedup();
 
-        for secret in secrets {
-            // The JSON has the secret with its escapes, so it is quoted and then loses its quotes.
-            let quoted = Value::from(secret).to_string();
-            json = json.replace(&quoted[1..quoted.len() - 1], REDACTED);
-        }
-        json
+        redact_strings(document, &spellings);
     }
+}
+
+/// Returns a secret as it is, as in a JSON string, and as a part of a text in base64.
+fn spellings_of(secret: &Secret<String>) -> Vec<String> {
+    let secret = secret.expose();
+    let quoted = Value::from(secret.as_str()).to_string();
+    let mut spellings = vec![secret.clone(), quoted[1..quoted.len() - 1].to_owned()];
+
+    // Base64 encodes groups of three bytes, and the secret may begin at any byte of a group. The
+    // digits at both ends that also depend on the neighbours are left out.
+    for offset in 0..3 {
+        let shifted = [&[0; 2][..offset], secret.as_bytes()].concat();
+        let own_digits = (offset * 8).div_ceil(6)..shifted.len() * 8 / 6;
+        spellings.push(STANDARD_NO_PAD.encode(shifted)[own_digits].to_owned());
+    }
+    spellings
+}
+
+fn redact_strings(value: &mut Value, spellings: &[String]) {
+    match value {
+        Value::String(text) => *text = redact_text(text, spellings),
+        Value::Array(elements) => {
+            for element in elements {
+                redact_strings(element, spellings);
+            }
+        }
+        Value::Object(fields) => {
+            for (name, mut field) in std::mem::take(fields) {
+                redact_strings(&mut field, spellings);
+                fields.insert(redact_text(&name, spellings), field);
+            }
+        }
+        _ => {}
+    }
+}
+
+fn redact_text(mut text: &str, spellings: &[String]) -> String {
+    let mut redacted = String::with_capacity(text.len());
+    while let Some(next) = text.chars().next() {
+        if let Some(rest) = spellings.iter().find_map(|spelling| strip_encoded_prefix(text, spelling)) {
+            redacted.push_str(REDACTED);
+            text = rest;
+        } else {
+            redacted.push(next);
+            text = &text[next.len_utf8()..];
+        }
+    }
+    redacted
+}
+
+/// Returns the rest of a text that begins with `prefix`, of which any bytes may be percent-encoded.
+fn strip_encoded_prefix<'t>(text: &'t str, prefix: &str) -> Option<&'t str> {
+    if let Some(rest) = text.strip_prefix(prefix) {
+        return Some(rest);
+    }
+
+    let mut at = 0;
+    for expected in prefix.bytes() {
+        let found = *text.as_bytes().get(at)?;
+        let escaped = text.get(at + 1..at + 3).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        at += match found {
+            b'%' if escaped == Some(expected) => 3,
+            b'+' if expected == b' ' => 1,
+            _ if found == expected => 1,
+            _ => return None,
+        };
+    }
+    text.get(at..)
 }
 
 fn is_secret_name(name: &str) -> bool {
@@ -124,6 +208,12 @@ mod tests {
 
     use super::*;
 
+    fn redacted(secrets: &Secrets, text: &str) -> String {
+        let mut value = Value::from(text);
+        secrets.redact(&mut value);
+        value.as_str().unwrap().to_owned()
+    }
+
     #[test]
     fn the_values_of_cookies_are_secrets_but_their_attributes_are_not() {
         let secrets = Secrets::default();
@@ -133,7 +223,8 @@ mod tests {
         });
         secrets.add_named("headers", &headers);
 
-        assert_eq!(Vec::from_iter(lock(&secrets.0).clone()), ["first", "second", "third"]);
+        let text = "first second third /api/v1 example.com";
+        assert_eq!(redacted(&secrets, text), "REDACTED REDACTED REDACTED /api/v1 example.com");
     }
 
     #[test]
@@ -141,6 +232,25 @@ mod tests {
         let secrets = Secrets::default();
         secrets.add_fields_of(&json!({"password": "correct horse ok", "Authorization": "Bearer t0ken"}));
 
-        assert_eq!(secrets.redact("correct horse ok, Bearer t0ken".into()), "REDACTED, Bearer REDACTED");
+        assert_eq!(redacted(&secrets, "correct horse ok, Bearer t0ken"), "REDACTED, Bearer REDACTED");
+    }
+
+    #[test]
+    fn a_secret_is_found_in_each_encoding() {
+        let password = "a+b \"ü\"=100%";
+        let secrets = Secrets::default();
+        secrets.add(password);
+
+        for spelling in
+            [password, "a%2Bb%20%22%C3%BC%22%3D100%25", "a%2bb+%22%c3%bc%22=100%25", r#"a+b \"ü\"=100%"#]
+        {
+            assert_eq!(redacted(&secrets, &format!("?pw={spelling}&ä")), "?pw=REDACTED&ä");
+        }
+        for user in ["a:", "ab:", "abc:"] {
+            let login = STANDARD_NO_PAD.encode(format!("{user}{password}"));
+            let (before, after) =
+                redacted(&secrets, &login).split_once(REDACTED).map(|(a, b)| (a.len(), b.len())).unwrap();
+            assert!(before <= 6 && after <= 1, "{login}");
+        }
     }
 }

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
+use flip_core::internal::without_arguments;
+
 use super::{Script, decode};
 use crate::lua::library::Source;
 use crate::lua::limits::{self, MAX_SCRIPT_BYTES};
@@ -48,7 +50,7 @@ pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
         return Err(format!(
             "\"{}\" is not a valid script name; expected letters, digits, `.`, `_` and `-`: scripts are \
              loaded only from {}",
-            name.escape_default(),
+            without_arguments(name).escape_default(),
             dir.display()
         ));
     }

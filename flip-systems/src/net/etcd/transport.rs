@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use flip_core::internal::Secret;
 use flip_core::internal::text::one_line;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -20,12 +21,19 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_RESPONSE_LEN: usize = 16 << 20;
 
 /// The credentials for both versions of the API. Each version has users of its own.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct EtcdCredentials {
     /// `None` if authentication is disabled for version 3.
-    token: Option<String>,
+    token: Option<Secret<String>>,
     /// The `Authorization` header for version 2.
-    basic: String,
+    basic: Secret<String>,
+}
+
+// `Etcd` has `Debug` in its released API.
+impl std::fmt::Debug for EtcdCredentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EtcdCredentials").finish_non_exhaustive()
+    }
 }
 
 impl Etcd {
@@ -75,11 +83,11 @@ impl Etcd {
         let token = if is_authentication_disabled(response.status, &response.body) {
             None
         } else {
-            Some(parse_response::<AuthenticateResponse>(&response)?.token)
+            Some(Secret::new(parse_response::<AuthenticateResponse>(&response)?.token))
         };
 
         let basic = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
-        Ok(EtcdCredentials { token, basic })
+        Ok(EtcdCredentials { token, basic: Secret::new(basic) })
     }
 
     /// Sends a request of version 3.
@@ -103,7 +111,7 @@ impl Etcd {
         if let Some(credentials) = &self.credentials {
             let authorization = if is_v2 { Some(&credentials.basic) } else { credentials.token.as_ref() };
             if let Some(value) = authorization {
-                headers.push(("Authorization".to_owned(), value.as_bytes().to_vec()));
+                headers.push(("Authorization".to_owned(), value.expose().as_bytes().to_vec()));
             }
         }
 

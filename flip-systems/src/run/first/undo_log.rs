@@ -65,9 +65,9 @@ impl UndoLog {
         Ok(log)
     }
 
-    /// Returns the prerequisite to stop next: the one that began to start last.
-    pub(super) fn last(&self) -> Option<&StartStopCommands> {
-        self.content.first.last()
+    /// Returns the prerequisite to stop next, with its position: the one that began to start last.
+    pub(super) fn last(&self) -> Option<(usize, &StartStopCommands)> {
+        self.content.first.iter().enumerate().next_back()
     }
 
     /// Returns whether the `start` of [`Self::last`] has succeeded. If it has not, there may be

@@ -218,7 +218,7 @@ fn http_is_well_when_the_answer_is_what_was_expected() {
         );
         assert_eq!(
             asked(HttpCheck { body_contains: some("x"), status: vec![(404, 404)], ..http(port, "/a") }).await,
-            refused("the response body does not contain \"x\"; it starts with \"nothing at /a\"")
+            refused("the response body lacks the text of `body_contains`; it starts with \"nothing at /a\"")
         );
         let long = asked(HttpCheck { body_contains: some("y"), ..http(port, "/long") }).await;
         assert!(long.unwrap_err().starts_with("cannot read the body (at most 1048576 bytes)"));

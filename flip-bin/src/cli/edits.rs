@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use super::ClientArgs;
-use super::values::{HostPortArg, KeyValueArg, parse_duration, parse_item_value};
+use super::values::{HostPortArg, KeyValueArg, duration_in, parse_item_value, parse_period};
 
 #[derive(Debug, Subcommand)]
 pub enum ItemCommand {
@@ -159,9 +159,11 @@ pub struct EditArgs {
     /// for the items.
     #[arg(long)]
     pub allow_unserved: bool,
-    /// Time to wait until a majority of the voters has saved the change: 1 to 60.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=60))]
-    pub timeout: u64,
+    /// Time to wait until a majority of the voters has saved the change, and its items are served
+    /// again: 1s to 60s.
+    #[arg(long, value_name = "DURATION", default_value = "10s",
+        value_parser = duration_in(Duration::from_secs(1)..=Duration::from_secs(60)))]
+    pub timeout: Duration,
     /// Prints JSON: {"done": …} or {"error": …}.
     #[arg(long)]
     pub json: bool,
@@ -214,7 +216,7 @@ pub struct FreezeArgs {
     #[arg(long)]
     pub checks: bool,
     /// Ends the freeze after this time, such as 30m, 1h or 2d.
-    #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_period)]
     pub length: Option<Duration>,
     #[command(flatten)]
     pub edit: EditArgs,

@@ -25,7 +25,7 @@ pub use edits::{
 };
 pub use init::{CheckArg, InitArgs, WitnessArg};
 pub use values::{HostPortArg, ImportSource, KeyValueArg};
-use values::{parse_duration, parse_new_item};
+use values::{duration_in, parse_duration, parse_new_item, parse_period};
 
 /// The config file, unless the command line names another one.
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/flip/cluster.json";
@@ -66,10 +66,10 @@ pub struct DaemonArgs {
     /// if the server has joined before.
     #[arg(long, value_name = "HOST[:PORT]", hide_short_help = true)]
     pub join: Vec<SeedAddress>,
-    /// Gives up joining after this many seconds, and exits with code 1. By default the daemon keeps
-    /// trying.
-    #[arg(long, value_name = "SECONDS", hide_short_help = true)]
-    pub join_timeout: Option<u64>,
+    /// Gives up joining after this time, such as 90s, and exits with code 1. By default the daemon
+    /// keeps trying.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, hide_short_help = true)]
+    pub join_timeout: Option<Duration>,
     /// Joins without items, even if the config has `systems`. To assign items later: `flip server
     /// set ID 'systems=["ip"]'`.
     #[arg(long, hide_short_help = true)]
@@ -435,10 +435,11 @@ pub struct StatusArgs {
     /// daemon.
     #[arg(long, conflicts_with_all = ["json", "watch", "vippy", "verbose"])]
     pub nagios: bool,
-    /// Waits for at most so long until it is safe to take any one server away. Exits with 0 then,
-    /// and otherwise with 1, or with 2 if no daemon answers.
-    #[arg(long, value_name = "SECONDS", conflicts_with_all = ["watch", "vippy", "nagios"])]
-    pub wait: Option<u64>,
+    /// Waits for at most so long, such as 5m, until it is safe to take any one server away. Exits
+    /// with 0 then, and otherwise with 1, or with 2 if no daemon answers.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration,
+        conflicts_with_all = ["watch", "vippy", "nagios"])]
+    pub wait: Option<Duration>,
 }
 
 #[derive(Debug, Args)]
@@ -453,7 +454,7 @@ pub struct InspectArgs {
 #[derive(Debug, Args)]
 pub struct OutagesArgs {
     /// Shows only this recent period, such as 30m, 1h or 2d. Default: all records.
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_period)]
     pub since: Option<Duration>,
     #[command(flatten)]
     pub inspect: InspectArgs,
@@ -637,8 +638,9 @@ pub struct RunArgs {
     #[arg(long, value_name = "NAME", requires = "command")]
     pub user: Option<String>,
     /// How long the command may take to exit after SIGTERM when the item moves to another server.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(..=3600))]
-    pub grace: u32,
+    #[arg(long, value_name = "DURATION", default_value = "10s",
+        value_parser = duration_in(Duration::ZERO..=Duration::from_secs(3600)))]
+    pub grace: Duration,
     /// Selects the daemon by server id, if several share a state directory.
     #[arg(long, value_name = "ID")]
     pub id: Option<String>,
@@ -747,7 +749,7 @@ pub struct DrainArgs {
     pub no_wait: bool,
     /// Also waits for the server's open connections to drain (`finish`), but no longer than this:
     /// `90s`, `10m`, `2h`. Remaining connections are then reset.
-    #[arg(long, value_name = "LENGTH", conflicts_with = "no_wait", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", conflicts_with = "no_wait", value_parser = parse_period)]
     pub wait: Option<Duration>,
 }
 

@@ -2,24 +2,39 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
 use flip_core::config::is_host_name;
 use flip_core::plan::WhatIf;
+use flip_core::time::{self, format_duration};
 use serde_json::Value;
 
 use crate::shared::api::NewSite;
 
-/// Parses a duration on the command line: `90s`, `30m`, `1h`, `2d`.
+/// Parses a duration on the command line: `90s`, `30m`, `1h`, or a bare number of seconds.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
-    let found = units.iter().find_map(|(unit, seconds)| {
-        let number: u32 = text.strip_suffix(*unit)?.parse().ok()?;
-        Some(Duration::from_secs(u64::from(number) * seconds))
-    });
-    let length = found.filter(|length| !length.is_zero());
-    length.ok_or_else(|| "expected a number and a unit, such as 30m, 1h or 2d".to_owned())
+    let duration = text.parse().ok().map(Duration::from_secs).or_else(|| time::parse_duration(text));
+    duration.ok_or_else(|| "expected a duration such as 90s, 30m, 1h or 2d".to_owned())
+}
+
+/// Returns a parser like [`parse_duration`] for the durations in a range.
+pub(super) fn duration_in(
+    range: RangeInclusive<Duration>,
+) -> impl Fn(&str) -> Result<Duration, String> + Clone {
+    move |text| {
+        let duration = parse_duration(text)?;
+        let (least, most) = (format_duration(*range.start()), format_duration(*range.end()));
+        range.contains(&duration).then_some(duration).ok_or(format!("expected {least} to {most}"))
+    }
+}
+
+/// Like [`parse_duration`], for a period that has a length.
+pub(super) fn parse_period(text: &str) -> Result<Duration, String> {
+    // The limit keeps the period's end within what a clock of milliseconds can count.
+    duration_in(Duration::from_millis(1)..=Duration::from_secs(u64::from(u32::MAX) * 86_400))(text)
+        .map_err(|_| "expected a duration above zero, such as 90s, 30m, 1h or 2d".to_owned())
 }
 
 /// The port of a site, unless another one is given.
@@ -171,15 +186,17 @@ mod tests {
     }
 
     #[test]
-    fn a_length_has_a_unit() {
-        let seconds = |text: &str| parse_duration(text).map(|length| length.as_secs());
-        assert_eq!(
-            [seconds("90s"), seconds("30m"), seconds("1h"), seconds("2d")],
-            [90, 1800, 3600, 172_800].map(Ok)
-        );
-        for wrong in ["", "h", "1", "0m", "-1h", "1.5h", "1w"] {
-            assert!(seconds(wrong).is_err_and(|why| why.contains("30m")), "{wrong}");
+    fn a_duration_has_a_unit_or_is_in_seconds() {
+        for (text, ms) in [("90", 90_000), ("500ms", 500), ("1.5h", 5_400_000), ("2d", 172_800_000)] {
+            assert_eq!(parse_period(text), Ok(Duration::from_millis(ms)), "{text}");
         }
+        for wrong in ["", "h", "0", "0m", "-1h", "5M", "1.5", "18446744073709551615"] {
+            assert!(parse_period(wrong).is_err_and(|why| why.contains("30m")), "{wrong}");
+        }
+
+        assert_eq!(parse_duration("0"), Ok(Duration::ZERO));
+        let parse = duration_in(Duration::from_secs(1)..=Duration::from_secs(60));
+        assert_eq!(parse("2m"), Err("expected 1 s to 1 min".to_owned()));
     }
 
     #[test]

@@ -184,7 +184,7 @@ pub fn submit_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Outc
 /// Sends edits, which take effect together or not at all, and prints which servers have saved them.
 pub(super) fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(), ClientError> {
     let mut body = json!({
-        "edits": edits, "local": args.local, "force": args.force, "timeout_ms": args.timeout * 1000,
+        "edits": edits, "local": args.local, "force": args.force, "timeout_ms": args.timeout.as_millis() as u64,
     });
     // A daemon of an older release refuses a key that it does not know.
     for (key, is_set) in [("without_seeds", args.without_seeds), ("allow_unserved", args.allow_unserved)] {
@@ -194,7 +194,7 @@ pub(super) fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) ->
     }
 
     let began = Instant::now();
-    let response = post_edits(client, &body, Duration::from_secs(args.timeout))?;
+    let response = post_edits(client, &body, args.timeout)?;
 
     let line = if args.json { json!(response).to_string() } else { response.done };
     // A closed standard output is no reason to fail.

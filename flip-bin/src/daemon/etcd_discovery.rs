@@ -116,7 +116,7 @@ pub fn discover(file: &Path, args: &DaemonArgs) -> anyhow::Result<Option<EtcdDis
 
             let address = SocketAddr::new(server.ip, DEFAULT_PORT);
             let bootstrap = BootstrapEntry { key, server: server.id.clone(), address };
-            let timeout = args.join_timeout.map_or(DISCOVERY_TIMEOUT, Duration::from_secs);
+            let timeout = args.join_timeout.unwrap_or(DISCOVERY_TIMEOUT);
             let cluster = find_or_bootstrap(&pool, &bootstrap, timeout)?;
 
             let registration =

@@ -7,7 +7,6 @@
 
 use std::io::Write;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use flip_core::catalog::{self, Catalog};
@@ -108,7 +107,7 @@ fn wait_until_startable(
     args: &DaemonArgs,
     paths: &DaemonPaths,
 ) -> anyhow::Result<WaitOutcome> {
-    let join_timeout = args.join_timeout.map(Duration::from_secs);
+    let join_timeout = args.join_timeout;
     let result = startup_wait::serve_while_waiting(&bundle.config, &paths.socket, async |reporter| {
         let mut host = DaemonHost { bundle, reporter, sockets: None };
         server.enter(&Host::default(), &mut host, join_timeout).await

@@ -45,6 +45,18 @@ pub(crate) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Parses a duration with units, such as `500ms`, `1.5s`, `5m` or `1h 30min`. Options and config
+/// keys all use it.
+#[doc(hidden)]
+#[must_use]
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    // To humantime, `5M` is five months. Whoever writes it means minutes.
+    if text.contains('M') {
+        return None;
+    }
+    humantime::parse_duration(text).ok()
+}
+
 /// Formats a duration for operators: `580 ms`, `1.5 s`, `8 s`, `2 min 5 s`, `24 h`, `3 d 4 h`.
 ///
 /// Seconds are rounded to tenths. From a minute on, it shows the two largest units, and omits the
@@ -96,6 +108,16 @@ impl fmt::Display for Time {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_duration_needs_a_unit() {
+        for (text, ms) in [("500ms", 500), ("1.5s", 1500), ("5m", 300_000), ("1 h 30 min", 5_400_000)] {
+            assert_eq!(parse_duration(text), Some(Duration::from_millis(ms)), "{text}");
+        }
+        for text in ["", "5", "s", "-5s", "5M", "5 moments", "1e3s", "99999999999999999999d"] {
+            assert_eq!(parse_duration(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn durations_have_at_most_two_units() {

@@ -16,15 +16,21 @@ use ipnet::IpNet;
 use serde_json::{Map, Value};
 
 use super::bounds;
-use super::forms::{Custom, Millis, Seconds, ValueForm, WholeNumber};
+use super::duration::DurationForm;
+use super::forms::{Custom, ValueForm, WholeNumber};
 use super::nearest::nearest;
 use super::problem::Problems;
 use super::raw::{JsonNode, format_names};
-use super::reference::{self, Values};
+use super::reference::{self, ValueKind, Values};
 use super::rows::{Settings, settings};
 
 /// The word in `notify` for the neighbours that the servers know.
 const ARP_CACHE_KEYWORD: &str = "arp-cache";
+
+const INTERVAL: DurationForm = DurationForm::millis(bounds::ANNOUNCE_INTERVAL);
+const AGAIN_AFTER: DurationForm = DurationForm::millis(bounds::ANNOUNCE_AFTER).warn_below(100);
+const REFRESH: DurationForm = DurationForm::millis(bounds::ANNOUNCE_REFRESH).or_zero();
+const ARP_CACHE: DurationForm = DurationForm::seconds(bounds::ARP_CACHE);
 
 settings! {
     /// The schedule for announcing an address, counted from its arrival (`announce`).
@@ -33,14 +39,14 @@ settings! {
         /// The number of announcements when the address is added.
         count: u32 = "count", WholeNumber("a whole number", bounds::ANNOUNCE_COUNT), "5", default 3;
         /// The time between them.
-        interval: Duration = "interval", Millis(bounds::ANNOUNCE_INTERVAL), "200",
+        interval: Duration = "interval", INTERVAL, r#""200ms""#,
             default Duration::from_millis(100);
         /// Delays of repeat announcements, counted from the first, for switch ports that were not
         /// ready.
-        again_after: Vec<Duration> = "again_after", AgainAfterForm, "[1000, 5000, 20000]",
+        again_after: Vec<Duration> = "again_after", AgainAfterForm, r#"["1s", "5s", "20s"]"#,
             default vec![Duration::from_secs(1), Duration::from_secs(5)];
         /// The interval of periodic announcements after that. 0 disables them.
-        refresh: Duration = "refresh", RefreshForm, "30000", default Duration::from_secs(60);
+        refresh: Duration = "refresh", REFRESH, r#""30s""#, default Duration::from_secs(60);
     }
 }
 
@@ -60,16 +66,15 @@ impl AnnounceSchedule {
         if let Some(count) = number_at(given, "count") {
             schedule.count = count;
         }
-        if let Some(millis) = number_at(given, "interval") {
-            schedule.interval = Duration::from_millis(millis);
+        if let Some(interval) = given.get("interval").and_then(|value| INTERVAL.of_json(value)) {
+            schedule.interval = interval;
         }
-        if let Some(millis) = number_at(given, "refresh") {
-            schedule.refresh = Duration::from_millis(millis);
+        if let Some(refresh) = given.get("refresh").and_then(|value| REFRESH.of_json(value)) {
+            schedule.refresh = refresh;
         }
         if let Some(value) = given.get("again_after") {
             let times = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-            schedule.again_after =
-                times.iter().filter_map(Value::as_u64).map(Duration::from_millis).collect();
+            schedule.again_after = times.iter().filter_map(|time| AGAIN_AFTER.of_json(time)).collect();
         }
         schedule
     }
@@ -111,7 +116,7 @@ settings! {
             "200", default 1000;
         /// How often servers exchange the neighbours in their ARP caches. 0 is never. With several
         /// systems, the lowest value above 0 applies.
-        arp_cache: Duration = "arp_cache", Seconds(bounds::ARP_CACHE), "300", default Duration::from_secs(60);
+        arp_cache: Duration = "arp_cache", ARP_CACHE, r#""5m""#, default Duration::from_secs(60);
         /// True if each known neighbour gets a unicast announcement (`"arp-cache"` in `notify`).
         known: bool, default true;
         /// Which hosts get a unicast announcement, in addition to the broadcast. `arp-cache` stands for
@@ -137,8 +142,8 @@ impl NotifySettings {
         if let Some(rate) = number_at(settings, "announce_rate") {
             notify.rate = rate;
         }
-        if let Some(seconds) = number_at(settings, "arp_cache") {
-            notify.arp_cache = Duration::from_secs(seconds);
+        if let Some(arp_cache) = settings.get("arp_cache").and_then(|value| ARP_CACHE.of_json(value)) {
+            notify.arp_cache = arp_cache;
         }
         if let Some(Value::Array(entries)) = settings.get("notify") {
             notify.known = entries.iter().any(|entry| entry == ARP_CACHE_KEYWORD);
@@ -171,7 +176,7 @@ fn number_at<T: TryFrom<u64>>(object: &Map<String, Value>, key: &str) -> Option<
 pub(super) fn read_schedule(node: &JsonNode, problems: &mut Problems) -> Option<AnnounceSchedule> {
     let expected = format!("an object with {}", format_names(reference::keys_at(&["announce"])));
     let Some(fields) = node.fields(&expected, &["announce"], problems) else {
-        problems.add_help(&node.at, r#"for example: {"count": 5, "interval": 200}"#);
+        problems.add_help(&node.at, r#"for example: {"count": 5, "interval": "200ms"}"#);
         return None;
     };
     AnnounceSchedule::parse_valid(&fields, problems)
@@ -187,7 +192,7 @@ impl ValueForm<Vec<Duration>> for AgainAfterForm {
 
         let mut times = Vec::new();
         for element in &elements {
-            times.push(Millis(bounds::ANNOUNCE_AFTER).read(element, problems)?);
+            times.push(AGAIN_AFTER.read(element, problems)?);
         }
         if !times.is_sorted() {
             problems.error_without_help(&node.at, "the times must be in ascending order");
@@ -200,29 +205,12 @@ impl ValueForm<Vec<Duration>> for AgainAfterForm {
     }
 
     fn values(&self) -> Values {
-        let time = Millis(bounds::ANNOUNCE_AFTER).values();
+        let time = AGAIN_AFTER.values();
         Values::Text(format!("up to {} ascending values of {time}", bounds::ANNOUNCE_AGAIN_ENTRIES).into())
     }
-}
 
-/// A time, or 0 for never.
-struct RefreshForm;
-
-impl ValueForm<Duration> for RefreshForm {
-    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Duration> {
-        if node.value.as_number_lit().is_some_and(|number| number.value == "0") {
-            return Some(Duration::ZERO);
-        }
-        let what = "a whole number of milliseconds (0 to disable)";
-        Some(Duration::from_millis(node.integer(what, bounds::ANNOUNCE_REFRESH, problems)?))
-    }
-
-    fn write(&self, time: &Duration) -> Value {
-        (time.as_millis() as u64).into()
-    }
-
-    fn values(&self) -> Values {
-        Values::Text(format!("0, or {}", Millis(bounds::ANNOUNCE_REFRESH).values()).into())
+    fn kind(&self) -> ValueKind {
+        ValueKind::Duration
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::bounds;
+use super::duration::DurationForm;
 
 /// The values of `conflict`: to announce the address again, or to give the item up.
 pub const CONFLICT_NAMES: [&str; 2] = ["defend", "release"];
@@ -20,6 +21,8 @@ pub const DEFAULT_PROBE_MS: u64 = 100;
 /// The largest `probe`, in milliseconds. A longer wait would use up a whole lease.
 pub const MAX_PROBE_MS: u64 = *bounds::PROBE.end();
 
+pub(super) const PROBE: DurationForm = DurationForm::millis(bounds::PROBE).warn_below(10);
+
 /// Reads a `conflict`: true if the item is given up to the other host. None if the value is wrong.
 #[must_use]
 pub fn read_conflict(value: &Value) -> Option<bool> {
@@ -29,5 +32,5 @@ pub fn read_conflict(value: &Value) -> Option<bool> {
 /// Reads a `probe`. None if the value is wrong.
 #[must_use]
 pub fn read_probe(value: &Value) -> Option<Duration> {
-    value.as_u64().filter(|millis| bounds::PROBE.contains(millis)).map(Duration::from_millis)
+    PROBE.validate(PROBE.of_json(value)?)
 }

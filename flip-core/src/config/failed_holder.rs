@@ -8,11 +8,13 @@
 
 use std::time::Duration;
 
+use super::duration::DurationForm;
+use super::forms::ValueForm;
 use super::nearest::nearest;
 use super::parsed::ParsedSystem;
 use super::problem::Problems;
 use super::raw::JsonNode;
-use super::source::LocatedValue;
+use super::reference::{ValueKind, Values};
 use super::{DEFAULT_ORPHAN_TTL, IsolationPolicy, SystemKind, bounds, ip};
 
 /// The value of `on_daemon_death`.
@@ -27,56 +29,65 @@ pub(super) enum OnDaemonDeath {
 /// Why the keys about a failed holder have no effect in a system.
 const ALL_DROP: &str = "all items have \"isolated\": \"drop\"";
 
-/// Reads the value of `on_daemon_death`.
-pub(super) fn read_on_daemon_death(
-    node: &JsonNode,
-    problems: &mut Problems,
-) -> Option<LocatedValue<OnDaemonDeath>> {
-    let (least, most) = bounds::ON_DAEMON_DEATH.into_inner();
-    let expected = format!("\"keep\", or \"expire:SECONDS\" with {least} to {most} seconds");
+const EXPIRY: DurationForm = DurationForm::seconds(bounds::ON_DAEMON_DEATH);
+const VETO: DurationForm = DurationForm::seconds(bounds::ARP_WITNESS);
 
-    let text = node.value.as_string_lit().map_or("", |text| &*text.value);
-    if text == "keep" {
-        return Some(node.located(OnDaemonDeath::Keep));
-    }
-    if let Some(digits) = digits_after("expire:", text) {
-        return match digits.parse() {
-            Ok(seconds) if (least..=most).contains(&seconds) => {
-                Some(node.located(OnDaemonDeath::ExpireAfter(Duration::from_secs(seconds))))
-            }
-            _ => node.invalid(&expected, problems),
+/// `"keep"`, or `"expire:"` and a duration.
+pub(super) struct OnDaemonDeathForm;
+
+impl ValueForm<OnDaemonDeath> for OnDaemonDeathForm {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<OnDaemonDeath> {
+        let text = node.value.as_string_lit().map_or("", |text| &*text.value);
+        if text == "keep" {
+            return Some(OnDaemonDeath::Keep);
+        }
+        if let Some(expiry) =
+            text.strip_prefix("expire:").and_then(|part| EXPIRY.read_part(part, node, problems))
+        {
+            return Some(OnDaemonDeath::ExpireAfter(expiry));
+        }
+
+        let example = format!("expire:{}s", DEFAULT_ORPHAN_TTL.as_secs());
+        let first_word = text.split(':').next().unwrap_or_default();
+        let help = match nearest(first_word, ["keep", "expire"]) {
+            Some("keep") => "did you mean \"keep\"?".to_owned(),
+            Some(_) | None => format!("for example: \"{example}\""),
         };
+        let expected = format!("\"keep\", or \"expire:DURATION\" with {}", EXPIRY.describe_range());
+        node.invalid_with_help(&expected, &help, problems)
     }
 
-    let default = format!("expire:{}", DEFAULT_ORPHAN_TTL.as_secs());
-    let first_word = text.split(':').next().unwrap_or_default();
-    let help = match nearest(first_word, ["keep", "expire"]) {
-        Some("keep") => "did you mean \"keep\"?".to_owned(),
-        Some(_) => format!("did you mean \"{default}\"?"),
-        None => format!("for example: \"{default}\""),
-    };
-    node.invalid_with_help(&expected, &help, problems)
-}
-
-/// Reads the value of `arp_witness`.
-pub(super) fn read_arp_witness(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<Duration>> {
-    let (least, most) = bounds::ARP_WITNESS.into_inner();
-    if let Some(text) = node.value.as_string_lit()
-        && let Some(digits) = digits_after("veto:", &text.value)
-        && let Ok(seconds) = digits.parse()
-        && (least..=most).contains(&seconds)
-    {
-        return Some(node.located(Duration::from_secs(seconds)));
+    fn values(&self) -> Values {
+        Values::Text(format!("`\"keep\"`, or `\"expire:DURATION\"` with {}", EXPIRY.values()).into())
     }
 
-    let help = "for example, \"veto:60\" delays a takeover for up to 60 s while the previous holder \
-        responds to ARP";
-    node.invalid_with_help(&format!("\"veto:SECONDS\" with {least} to {most} seconds"), help, problems)
+    fn kind(&self) -> ValueKind {
+        ValueKind::Duration
+    }
 }
 
-/// Returns the rest of a text after a prefix, if the rest is one or more digits.
-fn digits_after<'t>(prefix: &str, text: &'t str) -> Option<&'t str> {
-    text.strip_prefix(prefix).filter(|rest| !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_digit()))
+/// `"veto:"` and a duration.
+pub(super) struct ArpWitnessForm;
+
+impl ValueForm<Duration> for ArpWitnessForm {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Duration> {
+        let part = node.value.as_string_lit().and_then(|text| text.value.strip_prefix("veto:"));
+        if let Some(veto) = part.and_then(|part| VETO.read_part(part, node, problems)) {
+            return Some(veto);
+        }
+
+        let help = "for example, \"veto:60s\" delays a takeover for up to 60 s while the previous holder \
+            responds to ARP";
+        node.invalid_with_help(&format!("\"veto:DURATION\" with {}", VETO.describe_range()), help, problems)
+    }
+
+    fn values(&self) -> Values {
+        Values::Text(format!("`\"veto:DURATION\"` with {}", VETO.values()).into())
+    }
+
+    fn kind(&self) -> ValueKind {
+        ValueKind::Duration
+    }
 }
 
 pub(super) fn check_on_daemon_death(system: &ParsedSystem, problems: &mut Problems) {

@@ -8,14 +8,21 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::duration::DurationForm;
 use super::parsed::{ParsedSetting, ParsedSystem};
 use super::problem::Problems;
 use super::{IP_FINISH, IsolationPolicy, bounds};
 
+pub(super) const FINISH: DurationForm = DurationForm::millis(bounds::FINISH).warn_below(1000);
+
 /// Reads a `finish`: zero if connections are not drained. None if the value is wrong.
 #[must_use]
 pub fn read_finish(value: &Value) -> Option<Duration> {
-    value.as_u64().filter(|millis| bounds::FINISH.contains(millis)).map(Duration::from_millis)
+    FINISH.validate(FINISH.of_json(value)?)
+}
+
+fn is_on(finish: &ParsedSetting) -> bool {
+    read_finish(finish.value.expose()) != Some(Duration::ZERO)
 }
 
 /// Warns of `finish` in a system whose addresses are routed, where it has no effect. Rejects it in
@@ -28,7 +35,7 @@ pub(super) fn check_system(shared: &[ParsedSetting], system: &ParsedSystem, prob
     // promises a draining that does not happen, so either gets the warning.
     let effective = shared.iter().chain(&system.config).rfind(|setting| setting.key.value == IP_FINISH);
     if let Some(effective) = effective
-        && *effective.value.expose() != 0
+        && is_on(effective)
         && super::ip::is_routed(shared, system)
     {
         let message = format!("`finish` has no effect in system `{}`: its addresses are routed", system.name);
@@ -39,7 +46,7 @@ pub(super) fn check_system(shared: &[ParsedSetting], system: &ParsedSystem, prob
     // systems, and does no harm here, because the ip handler never drains an item that is `drop`.
     let own = system.config.iter().find(|setting| setting.key.value == IP_FINISH);
     if let Some(own) = own
-        && *own.value.expose() != 0
+        && is_on(own)
         && system.policy.isolated == IsolationPolicy::Drop
     {
         let message = "`finish` cannot be used with \"isolated\": \"drop\"";

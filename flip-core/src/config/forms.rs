@@ -1,11 +1,10 @@
 //! The value types for the rows of [`settings!`](super::rows::settings), called *forms*. A form,
-//! such as [`Millis`], parses and validates one JSON value, and describes the valid values for the
+//! such as [`WholeNumber`], parses and validates one JSON value, and describes the valid values for the
 //! generated config reference. [`Optional`], [`WithLocation`], [`WithHelp`] and [`Confidential`]
 //! wrap another form.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -48,40 +47,6 @@ impl ValueForm<bool> for TrueOrFalse {
 
     fn values(&self) -> Values {
         Values::Truth
-    }
-}
-
-/// A time in milliseconds.
-pub(super) struct Millis(pub RangeInclusive<u64>);
-
-impl ValueForm<Duration> for Millis {
-    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Duration> {
-        node.integer("a whole number of milliseconds", self.0.clone(), problems).map(Duration::from_millis)
-    }
-
-    fn write(&self, value: &Duration) -> Value {
-        (value.as_millis() as u64).into()
-    }
-
-    fn values(&self) -> Values {
-        Values::Number(self.0.clone(), "ms")
-    }
-}
-
-/// A time in seconds.
-pub(super) struct Seconds(pub RangeInclusive<u64>);
-
-impl ValueForm<Duration> for Seconds {
-    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Duration> {
-        Some(Duration::from_secs(node.integer("a whole number of seconds", self.0.clone(), problems)?))
-    }
-
-    fn write(&self, value: &Duration) -> Value {
-        value.as_secs().into()
-    }
-
-    fn values(&self) -> Values {
-        Values::Number(self.0.clone(), "s")
     }
 }
 

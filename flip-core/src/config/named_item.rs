@@ -48,12 +48,15 @@ fn read_object(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> 
 
     // Earlier releases passed `failback` to hooks, so an unknown value is a setting for them.
     let failback_for_hooks = fields.remove_if("failback", |node| !failback::is_failback_value(node));
-    let has_settings =
-        failback_for_hooks.is_some() || fields.all().iter().any(|entry| is_hook_setting(entry.key.value));
+    // They did so with a delay that has a unit, too. It controls failback now, and hooks still get it.
+    let has_former_setting = fields.get("failback").is_some_and(failback::is_delay_with_unit);
+    let has_settings = failback_for_hooks.is_some()
+        || has_former_setting
+        || fields.all().iter().any(|entry| is_hook_setting(entry.key.value));
     let hook_settings = if has_settings { node.json(problems)?.as_object().cloned() } else { None };
     if let Some(node) = &failback_for_hooks {
         let message = "this `failback` value is passed to the item's hooks and does not control failback";
-        let help = "to control failback, use \"auto\", \"never\", \"manual\", or a delay in milliseconds";
+        let help = "to control failback, use \"auto\", \"never\", \"manual\", or a duration such as \"5m\"";
         problems.warning(&node.at, message, help);
     }
 

@@ -40,7 +40,7 @@ pub(super) fn suggest<'k>(word: &str, what: &str, known: impl Iterator<Item = &'
 /// Keys of similar programs, each with the corresponding key of flip and the way to write it.
 const OTHER_TOOL_KEYS: [(&str, &str, &str); 6] = [
     ("nopreempt", "failback", "use \"failback\": \"never\" to keep an item on its current server"),
-    ("preempt_delay", "failback", "set \"failback\" to a delay in milliseconds, for example 300000"),
+    ("preempt_delay", "failback", "set \"failback\" to a duration, for example \"5m\""),
     ("sticky", "failback", "use \"failback\": \"never\" to keep an item on its current server"),
     ("addresses", "data", "list the addresses under `data` in an ip system"),
     ("ips", "data", "list the addresses under `data` in an ip system"),

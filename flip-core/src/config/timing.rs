@@ -10,12 +10,13 @@
 //! is opened. During the rest of that time, the suspicion window, the server is pinged repeatedly.
 //! If it stays silent, each voter casts a ballot.
 //!
-//! In `settings!`, the quoted number of a row is an example for the reference, and not the default,
+//! In `settings!`, the quoted value of a row is an example for the reference, and not the default,
 //! which comes from the profile. `rows.rs` explains the rest of the syntax.
 
 use std::time::Duration;
 
-use super::forms::{Millis, WholeNumber};
+use super::duration::DurationForm;
+use super::forms::WholeNumber;
 use super::rows::settings;
 use super::{DEFAULT_LEASE_TTL, bounds};
 
@@ -26,9 +27,11 @@ settings! {
         /// A server that is silent for less than this keeps its items.
         // `ping_timeout` is the time from the first unanswered ping until a voter casts a ballot,
         // if no datagram is lost.
-        ping_timeout: Duration = "ping_timeout", Millis(bounds::PING_TIMEOUT), "1000";
+        ping_timeout: Duration = "ping_timeout",
+            DurationForm::millis(bounds::PING_TIMEOUT).warn_below(20), r#""1s""#;
         /// How often a server pings others.
-        probe_interval: Duration = "gossip_interval", Millis(bounds::GOSSIP_INTERVAL), "500";
+        probe_interval: Duration = "gossip_interval",
+            DurationForm::millis(bounds::GOSSIP_INTERVAL).warn_below(11), r#""500ms""#;
         /// How many other servers it pings each time.
         // With `servers - 1` or more, every peer is pinged in every round. With less, one random
         // peer is pinged every `probe_interval / pings_per_interval` (SWIM).
@@ -40,18 +43,21 @@ settings! {
         case_pings: u32;
         /// When several servers fail together, their items wait up to this long and are then placed
         /// together. 0 does not wait.
-        settle: Duration = "settle", Millis(bounds::SETTLE), "300";
+        settle: Duration = "settle", DurationForm::millis(bounds::SETTLE).warn_below(10), r#""300ms""#;
         /// How long a server that was declared down must be back before it gets items. Each repeat
         /// within {FLAP_MEMORY} minutes doubles the wait, up to {MATURE_MAX} ms.
-        mature: Duration = "mature", Millis(bounds::MATURE), "30000";
+        mature: Duration = "mature", DurationForm::millis(bounds::MATURE).warn_below(100), r#""30s""#;
         /// How long a server must be up after each start of its daemon before it gets items, unless
         /// no other server may have them. `flip status` counts it down.
-        start_delay: Duration = "start_delay", Millis(bounds::MATURE), "30000";
+        start_delay: Duration = "start_delay",
+            DurationForm::millis(bounds::MATURE).warn_below(1000), r#""30s""#;
         /// How long one hook may take. `timeout` of a system overrides it.
-        hook_timeout: Duration = "hook_timeout", Millis(bounds::HOOK_TIMEOUT), "20000";
+        hook_timeout: Duration = "hook_timeout",
+            DurationForm::millis(bounds::HOOK_TIMEOUT).warn_below(1000), r#""20s""#;
         /// How often a server compares its view of the cluster with that of another one, chosen at
         /// random.
-        digest_interval: Duration = "digest_interval", Millis(bounds::DIGEST_INTERVAL), "5000";
+        digest_interval: Duration = "digest_interval",
+            DurationForm::millis(bounds::DIGEST_INTERVAL).warn_below(100), r#""5s""#;
     }
 }
 

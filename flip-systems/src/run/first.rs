@@ -191,7 +191,7 @@ impl ShellRunner {
             Ok(Some(CommandExit::Code(0))) => Ok(()),
             Ok(Some(exit)) => Err(format!("`{name}` {exit}")),
             Ok(None) => Err(format!(
-                "`{name}` timed out after {limit:?}; use `flip run --grace SECONDS` to allow more time"
+                "`{name}` timed out after {limit:?}; use `flip run --grace DURATION` to allow more time"
             )),
             Err(error) => Err(format!("cannot run `{name}`: {error}")),
         }

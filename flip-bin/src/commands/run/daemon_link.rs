@@ -109,11 +109,11 @@ impl CommandSupervisor<'_> {
         // Before any job runs, stop what an earlier `flip run` has left.
         if !is_running && let Some(prerequisites) = &mut self.prerequisites {
             prerequisites.set_undo_log_path(socket, &self.args.item);
-            prerequisites.undo_leftovers(Duration::from_secs(self.args.grace.into()))?;
+            prerequisites.undo_leftovers(self.args.grace)?;
         }
 
         let query = RunQuery {
-            grace_ms: u64::from(self.args.grace) * 1000,
+            grace_ms: self.args.grace.as_millis() as u64,
             runs: is_running,
             until_ns: deadline.and_then(|deadline| deadline.until).map(Time::as_nanos),
             token: self.job.as_ref().and_then(|job| job.token),

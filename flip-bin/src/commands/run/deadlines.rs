@@ -57,7 +57,7 @@ impl CommandSupervisor<'_> {
         // sooner.
         let Some(job) = &self.job else { return next_poll };
         let lease_ends = schedule.map(|schedule| schedule.kill);
-        let grace_ends = job.stopping_since.map(|since| since + Duration::from_secs(self.args.grace.into()));
+        let grace_ends = job.stopping_since.map(|since| since + self.args.grace);
         let kill_at = earlier(lease_ends, grace_ends);
         if kill_at.is_some_and(|kill_at| kill_at <= now) {
             self.kill(now);
@@ -106,7 +106,7 @@ impl CommandSupervisor<'_> {
         {
             connection.report(
                 "stuck the `stop` commands did not finish in time; increase the timeout with `flip run \
-                 --grace SECONDS`",
+                 --grace DURATION`",
             );
         }
         self.log("the command did not exit in time: killing it");

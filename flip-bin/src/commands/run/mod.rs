@@ -374,7 +374,7 @@ impl CommandSupervisor<'_> {
             return Ok(None);
         };
 
-        if prerequisites.undo_leftovers(Duration::from_secs(self.args.grace.into()))? {
+        if prerequisites.undo_leftovers(self.args.grace)? {
             connection.report(&prerequisites.cleanup_report());
         }
         Ok(prerequisites.got_sigterm().then(|| signal_exit_code(supervisor::SIGTERM)))

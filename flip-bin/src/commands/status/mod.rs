@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use flip_core::internal::HealthSummary;
 use flip_core::status::{HealthLevel, Status};
+use flip_core::time::format_duration;
 
 use crate::cli::StatusArgs;
 use crate::client::{ApiClient, next_status, parse_response};
@@ -25,8 +26,8 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub fn run(args: &StatusArgs) -> Outcome {
     if args.nagios {
         report_to_nagios(args)
-    } else if let Some(seconds) = args.wait {
-        wait_until_safe(args, Duration::from_secs(seconds))
+    } else if let Some(limit) = args.wait {
+        wait_until_safe(args, limit)
     } else if args.watch {
         watch(&ApiClient::from_args(&args.daemon)?, args)
     } else {
@@ -99,7 +100,7 @@ fn wait_until_safe(args: &StatusArgs, limit: Duration) -> Outcome {
 
     show(args, line, &status)?;
     if !status.can_spare_a_server() {
-        let why = format!("after {} s, it is still not safe to take a server away", limit.as_secs());
+        let why = format!("after {}, it is still not safe to take a server away", format_duration(limit));
         let help = match status.members.iter().find(|member| member.drained) {
             Some(member) if status.healthy() => format!("run `flip undrain {}` when it is ready", member.id),
             _ => "fix what the first lines of the status name, and run this command again".to_owned(),

@@ -19,6 +19,12 @@ fn every_command_and_flag_is_still_there() {
         let out = Command::new(flip()).args(&words).arg("--help").output().unwrap();
         let help = String::from_utf8(out.stdout).unwrap();
         let options = options.lines().map(str::trim).filter(|line| line.starts_with('-'));
+        // A duration may still be a number of seconds.
+        let options = options.map(|option| {
+            ["<SECONDS>", "<TIME>", "<LENGTH>"]
+                .iter()
+                .fold(option.to_owned(), |option, name| option.replace(name, "<DURATION>"))
+        });
         missing
             .extend(options.filter(|option| !help.contains(option)).map(|option| format!("{name} {option}")));
         if !out.status.success() {

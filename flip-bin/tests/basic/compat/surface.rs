@@ -21,7 +21,11 @@ fn is_as_released(key: &Key, values: &str, default: &str) -> bool {
         (Values::Number(range, _), [least, "to", most, ..]) => {
             [least, most].iter().all(|end| end.parse().is_ok_and(|end| range.contains(&end)))
         }
-        (now, _) => values.split('"').skip(1).step_by(2).all(|word| now.to_string().contains(word)),
+        (now, _) => {
+            // A duration may still be a number of seconds.
+            let words = values.replace(":SECONDS", ":DURATION");
+            words.split('"').skip(1).step_by(2).all(|word| now.to_string().contains(word))
+        }
     };
     let has_it = match (&key.default, serde_json::from_str::<Value>(default)) {
         (DefaultValue::Is(now), then) => then.is_ok_and(|then| then == *now),

@@ -73,6 +73,11 @@ fn without_links(text: &str) -> String {
 
 fn key_schema(section: &str, key: &Key) -> Value {
     let mut schema = nested(section, key.name).unwrap_or_else(|| match &key.values {
+        // The range applies to a bare number.
+        Values::Number(range, "ms" | "s") => json!({"anyOf": [
+            {"type": "integer", "minimum": range.start(), "maximum": range.end()},
+            {"type": "string"},
+        ]}),
         Values::Number(range, _) => {
             json!({"type": "integer", "minimum": range.start(), "maximum": range.end()})
         }
@@ -173,6 +178,7 @@ fn mistakes(root: &Value, schema: &Value, value: &Value, at: &str) -> Vec<String
         Value::Object(_) => "object",
         Value::Array(_) => "array",
         Value::Bool(_) => "boolean",
+        Value::String(_) => "string",
         Value::Number(number) if !number.is_f64() => "integer",
         _ => "other",
     };
@@ -261,6 +267,7 @@ fn the_schema_finds_mistakes_and_leaves_scripts_their_keys() {
         ("ip", json!({"isolate": "drop"}), Some("isolate")),
         ("ip", json!({"isolated": "hold"}), Some("isolated")),
         ("ip", json!({"fall": 0}), Some("fall")),
+        ("ip", json!({"timeout": "1m", "cool_down": true}), Some("cool_down")),
         ("ip", json!({"config": {"interfac": "eth0"}}), Some("config/interfac")),
         ("ip", json!({"checks": [{"type": "tcp"}]}), Some("checks/0")),
         ("ip", json!({"checks": [{"type": "tcp", "port": 80, "url": "/"}]}), Some("checks/0/url")),

@@ -7,22 +7,17 @@
 use std::time::Duration;
 
 use super::{Interface, Ipv4Scope, is_ip, read_interface, takes_part};
-use crate::config::forms::{Custom, Keyword, Millis, OneOf, Optional, TrueOrFalse, WithHelp};
+use crate::config::forms::{Custom, Keyword, OneOf, Optional, TrueOrFalse, WithHelp};
 use crate::config::nearest::nearest;
 use crate::config::parsed::{ParsedConfig, ParsedSetting, ParsedSystem};
 use crate::config::problem::Problems;
 use crate::config::raw::{JsonEntry, JsonNode, abbreviate, format_names};
 use crate::config::rows::{Settings, settings};
 use crate::config::{
-    AnnounceSchedule, CONFLICT_NAMES, DEFAULT_PROBE_MS, NotifySettings, announce, bounds, finish, reference,
+    AnnounceSchedule, CONFLICT_NAMES, DEFAULT_PROBE_MS, NotifySettings, announce, conflict, finish, reference,
 };
 
 const CONFLICT_HELP: &str = "use \"defend\" to re-announce the address, or \"release\" to release the item";
-
-const PROBE_HELP: &str = "use 0 to disable duplicate address detection";
-
-const FINISH_HELP: &str =
-    "for example, 600000 (ms) gives connections ten minutes to drain after a planned move";
 
 settings! {
     /// The keys of a `config` that an `ip` system reads. The rows only check and describe them:
@@ -34,7 +29,7 @@ settings! {
             Optional(Custom("the name of an interface, or `\"auto\"`", read_interface)), r#""eth0""#;
         /// When addresses are [announced](#announce).
         announce: AnnounceSchedule = "announce", Custom("an object", announce::read_schedule),
-            r#"{"count": 5, "interval": 200}"#, default_json {};
+            r#"{"count": 5, "interval": "200ms"}"#, default_json {};
         notify: NotifySettings => flatten(NotifySettings::default());
         /// The response when a host outside the cluster uses [one of its
         /// addresses](network.md#conflicts). `defend`: it announces the address again. `release`: it
@@ -43,7 +38,7 @@ settings! {
             r#""release""#, default CONFLICT_NAMES[0];
         /// How long a server probes for another host that uses an address, before it takes the
         /// address in a planned move. 0 does not probe.
-        probe: Duration = "probe", WithHelp(Millis(bounds::PROBE), PROBE_HELP), "300",
+        probe: Duration = "probe", conflict::PROBE, r#""300ms""#,
             default Duration::from_millis(DEFAULT_PROBE_MS);
         /// Resets the [TCP connections](network.md#connections) to an address before it leaves in a
         /// planned move.
@@ -53,7 +48,7 @@ settings! {
         tickle: bool = "tickle", TrueOrFalse, "true";
         /// How long the old server keeps serving the open connections of an address after a
         /// [planned move](network.md#moves-that-break-no-connection). 0 drops them with the move.
-        finish: Duration = "finish", WithHelp(Millis(bounds::FINISH), FINISH_HELP), "600000";
+        finish: Duration = "finish", finish::FINISH, r#""10m""#;
         /// The scope of IPv4 addresses without a prefix. With `host`, the server never uses them
         /// for its own connections.
         scope: Ipv4Scope = "scope", OneOf(&Ipv4Scope::NAMES), r#""host""#;

@@ -29,11 +29,10 @@ use self::server::read_servers;
 pub(super) use self::server::{MemberKeys, ParsedServer, ServerAddress, read_addresses};
 pub(super) use self::system::{ParsedCluster, ParsedItem, ParsedSystem, TrialMode, item_name, read_cluster};
 use super::admin::{self, AdminConfig};
+use super::duration::DurationForm;
 use super::edition::{self, EDITION, Edition, FIRST_EDITION};
 use super::federation::{self, FederationConfig};
-use super::forms::{
-    Confidential, Custom, FILE_PATH, Millis, OneOf, Optional, Text, WholeNumber, WithLocation,
-};
+use super::forms::{Confidential, Custom, FILE_PATH, OneOf, Optional, Text, WholeNumber, WithLocation};
 use super::join::{self, SeedAddress};
 use super::names::{check_name, name_syntax};
 use super::problem::Problems;
@@ -114,12 +113,12 @@ settings! {
         /// allow it again. When the server dies, the item [waits for this
         /// long](voters.md#leases). The default is 1.6 times `ping_timeout`. Where scripts
         /// release such items, it is {DEFAULT_LEASE_TTL}, and the least is {MIN_HOOK_LEASE_MS}.
-        lease: Option<LocatedValue<Duration>> = "lease", WithLocation(policy::LeaseForm), "2000",
+        lease: Option<LocatedValue<Duration>> = "lease", WithLocation(policy::LeaseForm), r#""2s""#,
             default_json (Profile::Balanced.timing(3).lease().as_millis() as u64);
         /// A server that has stopped or is down for this long is
         /// [removed](voters.md#servers-that-come-and-go), and a voter that stops hands its vote over.
-        forget_after: Option<Duration> = "forget_after", Optional(Millis(bounds::FORGET_AFTER)), "30000",
-            default_text "never";
+        forget_after: Option<Duration> = "forget_after",
+            Optional(DurationForm::millis(bounds::FORGET_AFTER)), r#""30s""#, default_text "never";
     }
 }
 

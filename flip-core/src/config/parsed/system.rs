@@ -16,7 +16,7 @@ use jsonc_parser::ast::Value;
 use super::{ParsedSetting, owned_key, read_config};
 use crate::config::constraints::{self, ParsedConstraints};
 use crate::config::failed_holder::{self, OnDaemonDeath};
-use crate::config::forms::{Custom, OneOf, Optional, Program, ReadLater};
+use crate::config::forms::{Custom, OneOf, Optional, Program, ReadLater, WithLocation};
 use crate::config::hooks::{self, CleanupKeys, ParsedHooks};
 use crate::config::ip::item::{IpItemKeys, ParsedAddress, UnknownKeys};
 use crate::config::names::{check_item_name, check_name};
@@ -88,17 +88,13 @@ settings! {
         /// expires with its lease, and one with a virtual MAC [within
         /// seconds](addresses.md#when-the-daemon-dies).
         on_daemon_death: Option<LocatedValue<OnDaemonDeath>> = "on_daemon_death",
-            Optional(Custom(format_args!("`\"keep\"`, or `\"expire:SECONDS\"` with {} to {} seconds",
-                bounds::ON_DAEMON_DEATH.start(), bounds::ON_DAEMON_DEATH.end()),
-                failed_holder::read_on_daemon_death)),
-            r#""expire:20""#, default_json (format!("expire:{}", DEFAULT_ORPHAN_TTL.as_secs()));
+            WithLocation(failed_holder::OnDaemonDeathForm), r#""expire:20s""#,
+            default_json (format!("expire:{}", DEFAULT_ORPHAN_TTL.as_secs()));
         /// An address is not taken over while its former holder [still answers for
         /// it](network.md#daemons-that-lose-each-other-arp_witness). After this time, it is taken
         /// over anyway. An address that is `drop` does not need it.
         arp_witness: Option<LocatedValue<Duration>> = "arp_witness",
-            Optional(Custom(format_args!("`\"veto:SECONDS\"` with {} to {} seconds",
-                bounds::ARP_WITNESS.start(), bounds::ARP_WITNESS.end()), failed_holder::read_arp_witness)),
-            r#""veto:60""#;
+            WithLocation(failed_holder::ArpWitnessForm), r#""veto:1m""#;
         /// Another tool has the items, and flip [only reports what it would
         /// do](keepalived.md#trial): all rules apply, and no hook does anything. `flip trial end`
         /// and `flip trial begin` set it. `"both"` is for the moment in between: both tools have

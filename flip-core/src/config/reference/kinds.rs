@@ -11,6 +11,8 @@ use super::described_sections;
 pub enum ValueKind {
     /// None of the others.
     Plain,
+    /// It is a duration or contains some, as `failback` and `"expire:60"` do. Each may have a unit.
+    Duration,
     /// A program, whose arguments may contain a secret.
     Program,
     /// It is a secret, or may contain one.

@@ -47,7 +47,7 @@ impl ConflictSettings {
         };
         let probe_wait = match system.config.get("probe") {
             Some(value) => read_probe(value).ok_or_else(|| {
-                invalid_setting(system, "probe", &format!("milliseconds from 0 to {MAX_PROBE_MS}"))
+                invalid_setting(system, "probe", &format!("a duration of at most {MAX_PROBE_MS} ms"))
             })?,
             None => Duration::from_millis(DEFAULT_PROBE_MS),
         };

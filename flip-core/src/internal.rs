@@ -2,6 +2,7 @@
 
 pub use crate::base::secret::{Secret, without_arguments};
 pub use crate::base::{codec, limits, text};
+pub use crate::config::key_path::{KeyPath, PathStep};
 pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
 pub use crate::config::reference::editions::{EDITIONS, sections_of};

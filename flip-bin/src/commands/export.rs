@@ -7,6 +7,7 @@ use std::io::{self, Write};
 
 use flip_core::catalog::{LOCAL_KEYS, Listing};
 use flip_core::config::{self, ConfigSource, ReloadMode, bounds};
+use flip_core::internal::KeyPath;
 use flip_systems::flip::files;
 use serde_json::{Map, Value};
 
@@ -50,7 +51,7 @@ pub fn run(args: &ExportArgs) -> Outcome {
     let secrets = config::secret_paths(&ConfigSource { file: "", text: &text });
     if let Some(first) = secrets.first() {
         let help = "write it to a file that other users cannot read (umask 077)";
-        let key = first.join(".");
+        let key = KeyPath::of_keys(first);
         writeln!(io::stderr(), "warning: this config contains secrets, such as `{key}`: {help}")?;
     }
     print_line(&text)

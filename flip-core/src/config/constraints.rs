@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::forms::{Custom, Optional, ValueForm};
+use super::key_path::PathStep;
 use super::nearest::suggest;
 use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
@@ -271,10 +272,7 @@ impl<'p> ConstraintResolver<'p> {
         // name in that place may be a mistyped address, so it is an error. The parser has stored
         // that name as `prefer`, so the form is recognized by the key path, such as
         // `cluster.system.ip.data[3][0]`.
-        let path = &id.at.path;
-        let is_in_key = path.contains(".prefer") || path.contains(".servers");
-        let is_array_form =
-            ip::is_ip(self.system) && path.ends_with(']') && path.contains(".data[") && !is_in_key;
+        let is_array_form = matches!(id.at.path.steps()[..], [.., PathStep::Index(_), PathStep::Index(_)]);
         if is_array_form {
             problems.error(&id.at, format!("found \"{id}\", expected an IP address or a server id"), help);
         } else {

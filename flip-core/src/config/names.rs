@@ -7,6 +7,7 @@
 //! `check_system_names`.
 
 use super::bounds;
+use super::key_path::KeyPath;
 use super::problem::{ConfigProblem, Problems};
 use super::raw::{abbreviate, describe_string};
 use super::source::{ConfigSource, LocatedValue, SourceLocation};
@@ -59,14 +60,14 @@ pub(super) fn check_item_name(name: &LocatedValue<String>, problems: &mut Proble
 /// The problems, with the key paths and messages that they would have in a config.
 pub fn check_system_names(system: &str, items: &[&str]) -> Result<(), Vec<ConfigProblem>> {
     let mut problems = Problems::new(&ConfigSource { file: system, text: "" });
-    let system_path = format!("cluster.system.{}", abbreviate(system));
+    let system_path = KeyPath::of_keys(&["cluster", "system", &abbreviate(system)]);
 
     if let Err(message) = validate_name(system, "the name of a system") {
         problems.error_without_help(&location(system_path.clone()), message);
     }
     for (index, item) in items.iter().enumerate() {
         if let Err(message) = validate_item_name(item) {
-            problems.error_without_help(&location(format!("{system_path}.data[{index}]")), message);
+            problems.error_without_help(&location(system_path.key("data").element(index)), message);
         }
     }
 
@@ -74,7 +75,7 @@ pub fn check_system_names(system: &str, items: &[&str]) -> Result<(), Vec<Config
 }
 
 /// Returns a location that has a key path, but no place in a text.
-fn location(path: String) -> SourceLocation {
+fn location(path: KeyPath) -> SourceLocation {
     SourceLocation { path, ..SourceLocation::default() }
 }
 

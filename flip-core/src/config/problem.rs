@@ -5,6 +5,7 @@
 use std::fmt;
 
 use super::edition::Edition;
+use super::key_path::KeyPath;
 use super::raw::{self, JsonNode};
 use super::source::{ConfigSource, SourceLocation, SourceText, Span};
 
@@ -61,19 +62,26 @@ impl ConfigProblem {
     ) -> Self {
         let mut text = SourceText::new(source);
         let parsed = raw::try_parse(text.text());
-        let mut at = SourceLocation::new(Span::new(0, 1), "");
+        let mut at = SourceLocation::new(Span::new(0, 1), KeyPath::default());
 
         text.mark_secrets(parsed.as_ref());
-        if let Some(root) = &parsed {
-            let mut node = JsonNode::root(root);
-            for key in path {
-                let Some(child) = node.child(key) else { break };
-                node = child;
-            }
-            at = node.at;
-        }
 
-        at.path = path.join(".");
+        let mut node = parsed.as_ref().map(JsonNode::root);
+        if let Some(root) = &node {
+            at.span = root.at.span;
+        }
+        for key in path {
+            let is_in_array = node.as_ref().is_some_and(|node| node.value.as_array().is_some());
+            at.path = match key.parse() {
+                Ok(index) if is_in_array => at.path.element(index),
+                _ => at.path.key(key),
+            };
+
+            node = node.and_then(|node| node.child(key));
+            if let Some(found) = &node {
+                at.span = found.at.span;
+            }
+        }
         text.problem(severity, &at, message, help.map(str::to_owned))
     }
 }

@@ -15,6 +15,7 @@ use jsonc_parser::common::Ranged as _;
 use jsonc_parser::errors::ParseError;
 use jsonc_parser::{CollectOptions, ParseOptions, parse_to_ast};
 
+use super::key_path::KeyPath;
 use super::nearest::{help_for_other_tool_key, nearest};
 use super::problem::Problems;
 use super::reference;
@@ -67,20 +68,20 @@ pub(super) struct JsonEntry<'t> {
 
 impl<'t> JsonNode<'t> {
     pub(super) fn root(value: &'t Value<'t>) -> Self {
-        Self::new(value, String::new(), Place::ROOT)
+        Self::new(value, KeyPath::default(), Place::ROOT)
     }
 
-    fn new(value: &'t Value<'t>, path: String, place: Place) -> Self {
+    fn new(value: &'t Value<'t>, path: KeyPath, place: Place) -> Self {
         let at = SourceLocation { span: highlight_span(value), path, is_hidden: place.hides(value) };
         Self { value, at, place }
     }
 
     fn under_key(&self, key: &str, value: &'t Value<'t>) -> Self {
-        Self::new(value, join_path(&self.at.path, key), self.place.of_key(key))
+        Self::new(value, self.at.path.key(&abbreviate(key)), self.place.of_key(key))
     }
 
     fn element(&self, index: usize, value: &'t Value<'t>) -> Self {
-        Self::new(value, format!("{}[{index}]", self.at.path), self.place.of_element(index))
+        Self::new(value, self.at.path.element(index), self.place.of_element(index))
     }
 
     /// Returns the value of a key or, for a number, of an array's element. `system` and `systems`
@@ -112,10 +113,7 @@ impl<'t> JsonNode<'t> {
     /// Describes this value for a message. One that may be a secret is named by its key.
     fn describe(&self) -> String {
         match self.value {
-            _ if self.at.is_hidden => {
-                let key = self.at.path.rsplit('.').next().unwrap_or_default();
-                format!("an invalid `{key}`")
-            }
+            _ if self.at.is_hidden => format!("an invalid `{}`", self.at.path.tail()),
             Value::StringLit(text) => describe_string(&text.value),
             Value::NumberLit(number) => format!("the number {}", abbreviate(number.value)),
             Value::BooleanLit(bool) => format!("`{}`", bool.value),
@@ -157,7 +155,7 @@ impl<'t> JsonNode<'t> {
             let key = property.name.as_str();
             let range = property.name.range();
             let span = Span::new(range.start, range.end);
-            let at = SourceLocation::new(span, join_path(&self.at.path, key));
+            let at = SourceLocation::new(span, self.at.path.key(&abbreviate(key)));
             if let Some(first) = seen.get(key) {
                 let line = problems.text.line(*first);
                 let message = format!("duplicate key `{}` (first defined on line {line})", abbreviate(key));
@@ -446,10 +444,6 @@ fn highlight_span(value: &Value) -> Span {
         Value::Object(_) | Value::Array(_) => Span::new(range.start, range.start + 1),
         _ => Span::new(range.start, range.end),
     }
-}
-
-fn join_path(path: &str, key: &str) -> String {
-    if path.is_empty() { abbreviate(key) } else { format!("{path}.{}", abbreviate(key)) }
 }
 
 /// Describes a string for a message.

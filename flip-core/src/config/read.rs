@@ -5,6 +5,7 @@
 //! This crate does no I/O. So the caller first asks which other files the config needs
 //! (`key_file_path`, `script_names`), reads them, and passes them in `ConfigOverrides`.
 
+use super::key_path::KeyPath;
 use super::problem::{ConfigProblem, Problems};
 use super::raw::{self, JsonNode};
 use super::resolve::{self, ClusterKeyOrigin};
@@ -112,7 +113,7 @@ fn read_root<T>(
     read: impl FnOnce(&JsonNode, &mut Problems) -> Option<T>,
 ) -> Option<T> {
     let text = problems.text.text();
-    let start = SourceLocation::new(Span::new(0, 1), "");
+    let start = SourceLocation::new(Span::new(0, 1), KeyPath::default());
     let max_bytes = match kind {
         FileKind::Config | FileKind::Join => bounds::FILE_BYTES,
         FileKind::Catalog => bounds::CATALOG_BYTES,

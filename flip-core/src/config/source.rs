@@ -6,6 +6,7 @@ use std::fmt;
 
 use jsonc_parser::ast::Value;
 
+use super::key_path::KeyPath;
 use super::problem::{ConfigProblem, Severity};
 use super::secrets::invalid_json::possible_secrets;
 use super::{raw, secrets};
@@ -37,15 +38,15 @@ impl Span {
 #[derive(Clone, Debug, Default)]
 pub(super) struct SourceLocation {
     pub span: Span,
-    /// Key path; empty for the whole file.
-    pub path: String,
+    /// Empty for the whole file.
+    pub path: KeyPath,
     /// True if the value here may be a secret, so that messages must not show it.
     pub is_hidden: bool,
 }
 
 impl SourceLocation {
-    pub(super) fn new(span: Span, path: impl Into<String>) -> Self {
-        Self { span, path: path.into(), is_hidden: false }
+    pub(super) fn new(span: Span, path: KeyPath) -> Self {
+        Self { span, path, is_hidden: false }
     }
 }
 
@@ -142,7 +143,7 @@ impl<'a> SourceText<'a> {
             file: self.file.to_owned(),
             line,
             column: chars_before + 1,
-            path: at.path.clone(),
+            path: at.path.to_string(),
             message: message.into(),
             help,
             excerpt: self.excerpt(content, line_start, skipped),

@@ -4,6 +4,7 @@
 use jsonc_parser::ParseStringErrorKind;
 use jsonc_parser::errors::{ParseError, ParseErrorKind as Kind};
 
+use super::key_path::KeyPath;
 use super::problem::Problems;
 use super::source::{SourceLocation, Span};
 
@@ -23,7 +24,7 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
         span.end = mark_end(error.kind(), text, span);
         explain(error.kind(), &found)
     };
-    problems.error(&SourceLocation::new(span, ""), message, help);
+    problems.error(&SourceLocation::new(span, KeyPath::default()), message, help);
 }
 
 /// Returns where the mark under an error ends. For something that is never closed, it covers only

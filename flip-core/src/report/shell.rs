@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::catalog::Edit;
+use crate::config::key_path::KeyPath;
 use crate::io::Command;
 
 /// How long an edit waits for a majority of the voters, unless the operator says otherwise.
@@ -139,7 +140,7 @@ fn server_option_args(value: &Map<String, Value>) -> Vec<String> {
         {
             args.extend(["--systems".to_owned(), names.join(",")]);
         } else {
-            args.extend(["--set".to_owned(), setting_arg(key, setting)]);
+            args.extend(["--set".to_owned(), setting_arg(&KeyPath::of_keys(&[key]), setting)]);
         }
     }
     args
@@ -156,10 +157,10 @@ fn with_settings(command: &[&str], settings: &Map<String, Value>) -> Vec<String>
         match value {
             Value::Object(config) if key == "config" && !config.is_empty() => {
                 for (name, setting) in config {
-                    args.push(setting_arg(&format!("config.{name}"), setting));
+                    args.push(setting_arg(&KeyPath::of_keys(&[key, name]), setting));
                 }
             }
-            _ => args.push(setting_arg(key, value)),
+            _ => args.push(setting_arg(&KeyPath::of_keys(&[key]), value)),
         }
     }
     args
@@ -167,7 +168,7 @@ fn with_settings(command: &[&str], settings: &Map<String, Value>) -> Vec<String>
 
 /// Returns `KEY=VALUE`. A string is written without quotes, unless it would then be read as JSON,
 /// as "true" or "5" would. Any other value is written as JSON.
-fn setting_arg(key: &str, value: &Value) -> String {
+fn setting_arg(key: &KeyPath, value: &Value) -> String {
     match value.as_str() {
         Some(text) if serde_json::from_str::<Value>(text).is_err() => format!("{key}={text}"),
         _ => format!("{key}={value}"),

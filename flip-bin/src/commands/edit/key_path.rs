@@ -6,6 +6,7 @@
 
 use anyhow::{Result, bail};
 use flip_core::catalog::{Edit, Listing};
+use flip_core::internal::{KeyPath, PathStep};
 use serde_json::{Map, Value};
 
 /// Returns whether an edit has a key with a dot that may be part of a name.
@@ -58,7 +59,7 @@ fn changed_entry<'l>(edit: &Edit, running: &'l Listing) -> Option<&'l Value> {
 /// Returns the names that lead from an entry to a setting. If the entry has both an object `a` and
 /// a key `a.b`, then `a.b` leads into the object.
 fn resolve(key: &str, entry: &Value) -> Result<Vec<String>> {
-    let parts = split_at_dots(key);
+    let parts = names_in(key)?;
     let mut rest = parts.as_slice();
     let mut current = entry;
     let mut path = Vec::new();
@@ -79,7 +80,7 @@ fn resolve(key: &str, entry: &Value) -> Result<Vec<String>> {
 
         // The merge patch would replace a list or a text by an object.
         if !rest.is_empty() && !current.is_object() && !current.is_null() {
-            let parent = path.join(".");
+            let parent = KeyPath::of_keys(&path);
             bail!(
                 r"{key}: {parent} is not an object; set it as a whole, or write \. for a dot that is part of a name"
             );
@@ -88,20 +89,21 @@ fn resolve(key: &str, entry: &Value) -> Result<Vec<String>> {
     Ok(path)
 }
 
-/// Splits a key at each dot that has no backslash before it.
-fn split_at_dots(key: &str) -> Vec<String> {
-    let mut parts: Vec<String> = Vec::new();
-    for part in key.split('.') {
-        match parts.last_mut() {
-            Some(last) if last.ends_with('\\') => {
-                last.pop();
-                last.push('.');
-                last.push_str(part);
+/// Returns the names in a key path. An edit is a merge patch, which cannot reach into an array.
+fn names_in(key: &str) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for step in KeyPath::parse(key).steps() {
+        match step {
+            PathStep::Key(name) => names.push(name),
+            PathStep::Index(_) => {
+                let array = KeyPath::of_keys(&names);
+                bail!(
+                    r"{key}: set the array {array} as a whole, or write \[ for a bracket that is part of a name"
+                );
             }
-            _ => parts.push(part.to_owned()),
         }
     }
-    parts
+    Ok(names)
 }
 
 /// Adds a setting to those before it. Returns false if it is inside one that is not an object.
@@ -115,5 +117,21 @@ fn merge(settings: &mut Map<String, Value>, name: String, value: Value) -> bool 
             settings.insert(name, value);
             true
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_printed_path_leads_to_its_setting_and_none_leads_into_an_array() {
+        let names = ["config", "log.level", "a[0]"];
+        assert_eq!(resolve(&KeyPath::of_keys(&names).to_string(), &Value::Null).unwrap(), names);
+
+        let error = resolve("config.hosts[0]", &json!({"config": {"hosts": ["a"]}})).unwrap_err();
+        assert!(error.to_string().contains("set the array config.hosts as a whole"), "{error}");
     }
 }

@@ -2,6 +2,7 @@
 //! the same file, so the answer comes from `--id`, the key `id`, or the host name.
 
 use crate::config::ConfigOverrides;
+use crate::config::key_path::KeyPath;
 use crate::config::nearest::nearest;
 use crate::config::parsed::ParsedConfig;
 use crate::config::problem::Problems;
@@ -14,7 +15,7 @@ pub(super) fn find_own_server(
     overrides: &ConfigOverrides,
     problems: &mut Problems,
 ) -> Option<usize> {
-    let in_servers = SourceLocation::new(parsed.servers_at.span, "servers");
+    let in_servers = SourceLocation::new(parsed.servers_at.span, KeyPath::of_keys(&["servers"]));
 
     if let Some(id) = overrides.id {
         let Some(me) = parsed.server_position(id) else {

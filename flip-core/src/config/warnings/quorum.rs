@@ -4,6 +4,7 @@
 //! sides of a network partition can take the same items.
 
 use crate::base::quorum::majority;
+use crate::config::key_path::KeyPath;
 use crate::config::parsed::ParsedConfig;
 use crate::config::problem::Problems;
 use crate::config::source::SourceLocation;
@@ -16,7 +17,7 @@ const ADD_WITNESS: &str =
 
 /// Reports at most one warning about this number of voters and this quorum.
 pub(super) fn warn(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &mut Problems) {
-    let in_servers = SourceLocation::new(parsed.servers_at.span, "servers");
+    let in_servers = SourceLocation::new(parsed.servers_at.span, KeyPath::of_keys(&["servers"]));
     if parsed.servers.len() == 1 {
         warn_single_server(parsed, &in_servers, problems);
         return;

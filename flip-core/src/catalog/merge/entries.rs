@@ -217,6 +217,7 @@ fn add_settings(settings: &mut Settings, above: &[String], object: Map<String, V
 /// Returns an entry with some of its keys, as in `system ip (checks, config.interface)`.
 pub(super) fn name_with_keys<'p>(key: &CatalogKey, paths: impl IntoIterator<Item = &'p KeyPath>) -> String {
     let paths = paths.into_iter().filter(|path| !path.is_empty());
-    let names: Vec<_> = paths.map(|path| path.join(".")).collect();
+    let names: Vec<_> =
+        paths.map(|path| crate::config::key_path::KeyPath::of_keys(path).to_string()).collect();
     if names.is_empty() { key.to_string() } else { format!("{key} ({})", format_names(&names)) }
 }

@@ -567,9 +567,10 @@ fn a_check_may_name_a_file_that_the_daemon_can_read() {
     assert!(!said.contains("warning"), "{said}");
     std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     std::os::unix::fs::chown(&file, Some(65534), None).unwrap();
-    let said = done(&local, 0, &["system", "set", "items", &check(2)]);
+    let said = done(&local, 0, &["system", "set", "items", &check(2), "--allow-unserved"]);
     let why = "cannot be read: Permission denied: flip cannot read other users' files";
-    assert!(said.contains(&format!("; warning: on a, {} {why}", file.display())), "{said}");
+    assert!(said.contains("; warning: a cannot hold "), "{said}");
+    assert!(said.contains(&format!("{} {why}", file.display())), "{said}");
 }
 
 /// A service must know its role before the next failover.

@@ -176,9 +176,12 @@ impl HealthChecks {
         }
     }
 
-    /// Returns whether one of an item's checks has no verdict, and has not passed its last run.
+    /// Returns whether one of an item's checks has no verdict yet, and may be about to fail. Runs
+    /// that are inconclusive do not take an item from its holder.
     pub(crate) fn has_unproven_check(&self, at: ItemRef) -> bool {
-        self.checks_of(at).any(|tracker| tracker.state == Fitness::Unproven && tracker.successes == 0)
+        self.checks_of(at).any(|tracker| {
+            tracker.state == Fitness::Unproven && tracker.successes == 0 && tracker.inconclusive_runs == 0
+        })
     }
 
     /// Returns the kind of an item's fault here, by its health checks.

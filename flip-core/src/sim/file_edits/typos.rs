@@ -75,8 +75,8 @@ impl Admin {
         let absent = (self.files.len() > 2 && self.fleet.rng.random_bool(0.3)).then(|| self.any_server());
         if let Some(absent) = absent {
             self.stop(absent);
+            self.run(SETTLE_TIME);
         }
-        self.run(SETTLE_TIME);
 
         let typo = self.draw_typo();
         self.fleet.note(Some(typo.at), || format!("== {typo:?}"));

@@ -19,7 +19,7 @@ use super::file::{self, parse_value};
 use super::store::Catalog;
 use super::{homes, votes};
 use crate::base::limits::MAX_CATALOG_NAME_LEN;
-use crate::config::ClusterFreeze;
+use crate::config::{ClusterFreeze, is_ip_in_json};
 
 /// The target of `move_item` that sends an item back to its home.
 pub const HOME: &str = "home";
@@ -339,7 +339,7 @@ fn patched_item(
     let key = CatalogKey::Item(system.to_owned(), item.to_owned());
     let current = parse_value(&require_value(catalog, &key)?);
     let settings = parse_value(&require_value(catalog, &CatalogKey::System(system.to_owned()))?);
-    let is_ip = file::is_ip(system, &settings);
+    let is_ip = is_ip_in_json(system, &settings);
 
     let whole = match current {
         // An empty patch writes the item again as it is, so that a majority confirms it.

@@ -23,6 +23,7 @@ use super::entry::{CatalogKey, LamportStamp};
 use super::file::{self, parse_value};
 use super::store::Catalog;
 use crate::base::limits;
+use crate::config::is_ip_in_json;
 
 impl CatalogTransaction {
     /// Removes dangling references from the catalog after a request (an edit or a config file), and
@@ -94,7 +95,7 @@ fn clean_entry(key: &CatalogKey, value: &mut Value, names: &DefinedNames) -> boo
             retain_references(system, "servers", |id| names.takes_part(id, name))
         }
         (CatalogKey::Item(system, _), Value::Object(item)) => {
-            clean_item(item, system, file::is_ip(system, &parse_value(&names.systems[system])), names)
+            clean_item(item, system, is_ip_in_json(system, &parse_value(&names.systems[system])), names)
         }
         // A group is a list of addresses, which may begin with the id of its preferred server.
         (CatalogKey::Item(..), Value::Array(group)) => {

@@ -12,7 +12,7 @@ use super::entry::CatalogKey;
 use super::file::{self, parse_value};
 use super::store::Catalog;
 use crate::base::limits::{MAX_CATALOG_ENTRY_LEN, MAX_CATALOG_NAME_LEN};
-use crate::config::{is_user_defined, nearest};
+use crate::config::{alive_name_in_json, is_ip_in_json, is_user_defined, nearest};
 
 /// Returns the value of a key, or an error if there is none.
 pub(super) fn require_value(catalog: &Catalog, key: &CatalogKey) -> Result<Arc<str>, String> {
@@ -76,7 +76,7 @@ pub(super) fn check_length(key: &CatalogKey, text: &str) -> Result<(), String> {
 /// Returns the key of an item that an edit sets.
 pub(super) fn item_key(catalog: &Catalog, system: &str, value: &Value) -> Result<CatalogKey, String> {
     let settings = parse_value(&require_value(catalog, &CatalogKey::System(system.to_owned()))?);
-    let is_ip = file::is_ip(system, &settings);
+    let is_ip = is_ip_in_json(system, &settings);
     if let Some(name) = file::item_name(value, is_ip) {
         return Ok(CatalogKey::Item(system.to_owned(), name));
     }
@@ -143,7 +143,7 @@ pub(super) fn allowed_servers(catalog: &Catalog, system: &str, item: &str) -> Op
     // has the key too.
     let has_script = catalog
         .value(&system_key)
-        .is_some_and(|settings| is_user_defined(&file::alive_handler(system, &parse_value(&settings))));
+        .is_some_and(|settings| is_user_defined(&alive_name_in_json(system, &parse_value(&settings))));
     if has_script && of_system.is_none() {
         return None;
     }

@@ -14,8 +14,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::file;
 use super::list::{ListedItem, ListedSystem, Listing};
+use crate::config::is_ip_in_json;
 
 impl Listing {
     /// Returns the running config as the content of a config file, with the next `version`. `own`
@@ -79,7 +79,7 @@ impl Listing {
     /// Expands the short forms of an item (a string or a list) to the equivalent object, which can
     /// take more keys. Returns none for a list that has to stay as it is.
     fn item_as_object(&self, system: &ListedSystem, item: &Value) -> Option<Map<String, Value>> {
-        let is_address = file::is_ip(&system.name, &system.entry.value);
+        let is_address = is_ip_in_json(&system.name, &system.entry.value);
         match item {
             Value::Object(settings) => Some(settings.clone()),
             // Only a list of addresses has an equivalent object.

@@ -226,7 +226,7 @@ fn is_global(item: &Value) -> bool {
 fn split_system(name: &str, value: &Value, global_key: GlobalKey) -> (FileLayerSystem, bool) {
     let mut value = value.clone();
     let data = value.as_object_mut().and_then(|system| system.shift_remove("data"));
-    let is_ip = is_ip(name, &value);
+    let is_ip = config::is_ip_in_json(name, &value);
 
     let mut items: Vec<(String, Arc<str>)> = Vec::new();
     let mut names = BTreeSet::new();
@@ -247,20 +247,6 @@ fn split_system(name: &str, value: &Value, global_key: GlobalKey) -> (FileLayerS
 
     let value = canonical_json(&value).into();
     (FileLayerSystem { name: name.to_owned(), value, items }, omits_global_script_items)
-}
-
-/// Returns the name of the handler that brings up the items of a system (its key `alive`), given
-/// the system's name and settings.
-pub(super) fn alive_handler(name: &str, system: &Value) -> String {
-    // An array has a program and its arguments.
-    let alive = system.get("alive").map(|alive| alive.get(0).unwrap_or(alive));
-    config::alive_name_or_default(name, alive.and_then(Value::as_str))
-}
-
-/// Returns whether the items of a system with this name and these settings are addresses.
-pub(super) fn is_ip(name: &str, system: &Value) -> bool {
-    // `HANDLERS[0]` is the built-in pair `(alive, down)` for IP addresses.
-    alive_handler(name, system) == config::HANDLERS[0].0
 }
 
 /// Returns the name of an entry of `data`; none if the entry is invalid.

@@ -9,21 +9,35 @@
 //! A script that is named explicitly but is missing on this server is only a warning
 //! (`warn_dangling`). The config stays valid, and this server holds no items of that system.
 
+use serde_json::Value;
+
 use super::nearest::nearest;
 use super::parsed::{ParsedConfig, ParsedSystem};
 use super::problem::Problems;
 use super::programs::{ParsedHandler, abbreviate_handler, is_program};
 use super::raw::format_names;
 use super::scripts::{self, NamedScript, ScriptFileStatus};
-use super::{HANDLERS, IsolationPolicy, RUN_UP, SITE_HANDLERS};
+use super::{HANDLERS, IP_UP, IsolationPolicy, RUN_UP, SITE_HANDLERS};
 
 /// Returns the name of the handler that brings an item up; by default `<name>_up`.
 pub(super) fn alive_name(system: &ParsedSystem) -> String {
     alive_name_or_default(&system.name.value, system.alive.as_ref().map(|alive| alive.name.as_str()))
 }
 
+/// Like `alive_name`, for the JSON of a system with this name.
+pub(crate) fn alive_name_in_json(name: &str, system: &Value) -> String {
+    // An array has a program and its arguments.
+    let alive = system.get("alive").map(|alive| alive.get(0).unwrap_or(alive));
+    alive_name_or_default(name, alive.and_then(Value::as_str))
+}
+
+/// Returns whether the items of a system with this name and this JSON are addresses.
+pub(crate) fn is_ip_in_json(name: &str, system: &Value) -> bool {
+    alive_name_in_json(name, system) == IP_UP
+}
+
 /// Returns `alive` if it is given, else the default for a system with this name.
-pub(crate) fn alive_name_or_default(name: &str, alive: Option<&str>) -> String {
+fn alive_name_or_default(name: &str, alive: Option<&str>) -> String {
     alive.map_or_else(|| format!("{name}_up"), str::to_owned)
 }
 

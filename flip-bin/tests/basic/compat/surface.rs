@@ -5,7 +5,7 @@ use std::fs;
 
 use flip_core::config::Profile;
 use flip_core::config::reference::{DefaultValue, Key, Values, sections};
-use flip_core::config::releases::{DOWNGRADE_TARGETS, version_of_key};
+use flip_core::config::releases::{DOWNGRADE_TARGETS, new_keys, version_of_key};
 use flip_lab::local::Local;
 use flip_lab::until::until;
 use serde_json::{Map, Value, json};
@@ -153,18 +153,47 @@ fn hooks_and_plugins_still_find_all_of_the_lua_api() {
     until("both scripts end", TIMEOUT, || local.log(0), || found("items_up") && found("watch"));
 }
 
+/// Returns the built-in scripts of a release, each with its settings.
+fn released_scripts(release: &str) -> Vec<(String, Vec<String>)> {
+    let list = read(release, "lua-api.txt");
+    let (_, scripts) = list.split_once("# Built-in scripts, with their settings\n").unwrap();
+    let rows = scripts.lines().map(|line| line.split_once(": ").unwrap());
+    rows.map(|(name, settings)| (name.to_owned(), settings.split(' ').map(str::to_owned).collect())).collect()
+}
+
+/// Returns the settings that a built-in script declares today.
+fn settings_of(name: &str) -> Vec<String> {
+    let script = fs::read_to_string(format!("{}/../scripts/{name}.lua", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let (_, from_settings) = script.split_once("settings = {").unwrap();
+    let (listed, _) = from_settings.split_once('}').unwrap();
+    listed.split('"').skip(1).step_by(2).map(str::to_owned).collect()
+}
+
 #[test]
 fn built_in_scripts_still_have_their_settings() {
-    let list = read(RELEASE, "lua-api.txt");
-    let (_, scripts) = list.split_once("# Built-in scripts, with their settings\n").unwrap();
-    for line in scripts.lines() {
-        let (name, settings) = line.split_once(": ").unwrap();
-        let script =
-            fs::read_to_string(format!("{}/../scripts/{name}.lua", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        let (_, from_settings) = script.split_once("settings = {").unwrap();
-        let (listed, _) = from_settings.split_once('}').unwrap();
-        for setting in settings.split(' ') {
-            assert!(listed.contains(&format!("{setting:?}")), "{name} has lost {setting}");
+    for (name, settings) in released_scripts(RELEASE) {
+        let present = settings_of(&name);
+        for setting in settings {
+            assert!(present.contains(&setting), "{name} has lost {setting}");
+        }
+    }
+}
+
+#[test]
+fn each_setting_of_a_built_in_script_knows_the_release_that_brought_it() {
+    // The first of the releases has no list of its scripts.
+    for (release, (_, version)) in ["0991801", "22b1e62"].into_iter().zip(&DOWNGRADE_TARGETS[1..]) {
+        for (name, released) in released_scripts(release) {
+            for setting in settings_of(&name) {
+                let system = json!({"alive": name, "config": {&setting: "x"}});
+                let keys = new_keys(&json!({"cluster": {"system": {"cloud": system}}}));
+                let is_new = keys.iter().any(|key| key.path.ends_with(&setting) && key.version > *version);
+                assert_ne!(
+                    is_new,
+                    released.contains(&setting),
+                    "correct `NEW_SCRIPT_SETTINGS`: {name} {setting}"
+                );
+            }
         }
     }
 }

@@ -5,6 +5,7 @@
 mod downgrade;
 mod ends_alike;
 mod federation;
+mod guard;
 mod levels;
 mod voters;
 

@@ -16,9 +16,9 @@ use serde_json::{Map, Value, json};
 use crate::base::hash::finalize_u64;
 use crate::catalog::compare::format_names;
 use crate::catalog::entry::CatalogKey;
-use crate::catalog::file::{self, FileLayer, parse_value};
+use crate::catalog::file::{FileLayer, parse_value};
 use crate::catalog::store::Catalog;
-use crate::config::DEFAULT_PORT;
+use crate::config::{DEFAULT_PORT, is_ip_in_json};
 
 /// The names that lead to a key within its entry. It is empty for an item that is a list, which
 /// counts as one key.
@@ -104,7 +104,7 @@ impl Entries {
     fn insert_system(&mut self, name: &str, text: &str, items: &[(String, impl AsRef<str>)]) {
         self.insert(CatalogKey::System(name.to_owned()), text);
 
-        let is_ip = file::is_ip(name, &parse_value(text));
+        let is_ip = is_ip_in_json(name, &parse_value(text));
         for (item, value) in items {
             let key = CatalogKey::Item(name.to_owned(), item.clone());
             let settings = settings_of(&key, expand_short_item(parse_value(value.as_ref()), is_ip));

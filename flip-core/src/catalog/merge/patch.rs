@@ -18,8 +18,9 @@ use crate::catalog::apply_edit::apply_merge_patch;
 use crate::catalog::change::CatalogTransaction;
 use crate::catalog::edit::Edit;
 use crate::catalog::entry::{CatalogKey, LamportStamp};
-use crate::catalog::file::{self, parse_value};
+use crate::catalog::file::parse_value;
 use crate::catalog::store::Catalog;
+use crate::config::is_ip_in_json;
 
 impl CatalogTransaction {
     /// Makes a file's change of one entry. Returns what has changed in the running config, if
@@ -137,7 +138,7 @@ fn is_item_without_system(catalog: &Catalog, key: &CatalogKey) -> bool {
 fn is_address(catalog: &Catalog, key: &CatalogKey) -> bool {
     let CatalogKey::Item(system, _) = key else { return false };
     let settings = catalog.value(&CatalogKey::System(system.clone()));
-    settings.is_some_and(|settings| file::is_ip(system, &parse_value(&settings)))
+    settings.is_some_and(|settings| is_ip_in_json(system, &parse_value(&settings)))
 }
 
 fn removal_edit(key: &CatalogKey) -> Option<Edit> {

@@ -3,9 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::Map;
+
 use super::admit::TentativeChange;
-use crate::catalog::{Catalog, CatalogKey};
-use crate::config::releases::{NEWEST_KEY_VERSION, NewKey, NewKeys};
+use crate::catalog::Catalog;
+use crate::config::key_path::{KeyPath, PathStep};
+use crate::config::releases::{NEWEST_KEY_VERSION, NewKey, new_keys_with_scripts};
 use crate::interface::ScriptRules;
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::join_names;
@@ -25,15 +28,15 @@ pub(super) fn check_readable(
         return Ok(());
     }
 
-    let mut entries: BTreeSet<_> = change.keys().cloned().collect();
-    if catalog.file() != change.former_file {
-        entries.extend(catalog.file().keys_in_order());
+    let is_same_config = change.keys().next().is_none() && catalog.file() == change.former_file;
+    if is_same_config {
+        return Ok(());
     }
 
     let older_than = |key: &NewKey| -> Vec<_> {
         cx.others().filter(|server| members.answers_below_version(*server, key.version)).collect()
     };
-    let mut keys = new_keys_of(catalog, &entries, scripts);
+    let mut keys = new_keys_of(catalog, scripts);
     keys.retain(|key| !older_than(key).is_empty());
     if keys.is_empty() {
         return Ok(());
@@ -43,9 +46,8 @@ pub(super) fn check_readable(
     let mut before = catalog.clone();
     change.changes.clone().rollback_to(&mut before, change.start);
     before.set_file_tentatively(change.former_file.clone());
-    let known = new_keys_of(&before, &entries, scripts);
-    let known: BTreeSet<_> = known.iter().map(|key| (&key.path, key.version)).collect();
-    keys.retain(|key| !known.contains(&(&key.path, key.version)));
+    let known: BTreeSet<_> = new_keys_of(&before, scripts).iter().map(identity).collect();
+    keys.retain(|key| !known.contains(&identity(key)));
 
     // A release that reads the newest key reads the others too.
     let Some(key) = keys.iter().max_by_key(|key| key.version) else { return Ok(()) };
@@ -53,29 +55,20 @@ pub(super) fn check_readable(
     Err(format!("nothing was changed: {key:#} requires a newer release on {ids}; upgrade flip there first"))
 }
 
-fn new_keys_of(
-    catalog: &Catalog,
-    entries: &BTreeSet<CatalogKey>,
-    scripts: Option<&dyn ScriptRules>,
-) -> Vec<NewKey> {
+fn new_keys_of(catalog: &Catalog, scripts: Option<&dyn ScriptRules>) -> Vec<NewKey> {
     let has_section = |script: &str| scripts.is_some_and(|scripts| scripts.has_settings_section(script));
-    let mut found = NewKeys::new(&has_section);
-
-    for key in entries {
-        let Some(value) = catalog.value(key).and_then(|text| serde_json::from_str(&text).ok()) else {
-            continue;
-        };
-        match key {
-            CatalogKey::Cluster => found.visit_root(&value),
-            CatalogKey::Server(id) => found.visit_settings(&format!("servers.{id}."), &value),
-            CatalogKey::System(name) => found.visit_system(&format!("cluster.system.{name}."), &value),
-            CatalogKey::Item(system, item) => {
-                found.visit_item(&format!("cluster.system.{system}.data[{item}]."), &value);
-            }
-            CatalogKey::Home(..) => {}
-        }
-    }
+    let mut keys = new_keys_with_scripts(&catalog.list().to_file(Map::new()), &has_section);
 
     // A local key applies to this server alone, so no other member has to read it.
-    found.into_keys().into_iter().filter(|key| !key.is_local).collect()
+    keys.retain(|key| !key.is_local);
+    keys
+}
+
+/// Returns what stays the same of a key if its item or check gets another position.
+fn identity(key: &NewKey) -> (Vec<String>, u16) {
+    let names = KeyPath::parse(&key.path).steps().into_iter().filter_map(|step| match step {
+        PathStep::Key(name) => Some(name),
+        PathStep::Index(_) => None,
+    });
+    (names.collect(), key.version)
 }

@@ -9,6 +9,7 @@ pub mod id;
 pub mod limits;
 pub mod quorum;
 pub(crate) mod secret;
+pub(crate) mod shell;
 pub mod text;
 pub mod time;
 pub(crate) mod voter_set;

@@ -18,22 +18,25 @@ use super::parsed::ParsedConfig;
 use super::problem::Problems;
 use super::raw::{JsonNode, read_all};
 use super::rows::{Settings, settings};
-use super::{IsolationPolicy, SystemKind, bounds};
+use super::{Executable, IsolationPolicy, SystemKind, bounds, programs};
+use crate::base::shell::shell_quote;
+
+const COMMAND: Program<Custom<&str, String>> = Program(Custom(
+    "an array containing the path of a program and its arguments, or a line for a shell",
+    read_command,
+));
 
 settings! {
     /// An entry of `first`: two commands for a shell.
     #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
     pub struct StartStopCommands {
         /// Runs before the address is added. flip waits until it exits.
-        start: String = "start",
-            Program(Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command)),
-            r#""mount /srv/db""#, required "the command to run before the address is added",
+        start: String = "start", COMMAND, r#"["/bin/mount", "/srv/db"]"#,
+            required "the command to run before the address is added",
             help r#"for example: {"start": "mount /srv/db", "stop": "umount /srv/db"}"#;
         /// Undoes it after the address is removed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        stop: Option<String> = "stop",
-            Optional(Program(Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command))),
-            r#""umount /srv/db""#;
+        stop: Option<String> = "stop", Optional(COMMAND), r#""umount /srv/db""#;
     }
 }
 
@@ -54,13 +57,21 @@ fn read_entry(node: &JsonNode, problems: &mut Problems) -> Option<StartStopComma
     StartStopCommands::parse_valid(&fields, problems)
 }
 
+/// Reads a command as a line for a shell.
 fn read_command(node: &JsonNode, problems: &mut Problems) -> Option<String> {
-    let expected = format!("a shell command of 1 to {} bytes", bounds::COMMAND);
-    let text = node.text(&expected, problems)?.value;
-    if text.trim().is_empty() || text.len() > bounds::COMMAND || text.contains(['\0', '\n']) {
+    let expected = format!("a command of 1 to {} bytes on one line", bounds::COMMAND);
+    let line = if matches!(node.value, Value::Array(_)) {
+        let Executable { path, args } = programs::read_executable(node, problems)?;
+        let words: Vec<_> = [path].iter().chain(&args).map(|word| shell_quote(word)).collect();
+        words.join(" ")
+    } else {
+        node.text(&expected, problems)?.value
+    };
+
+    if line.trim().is_empty() || line.len() > bounds::COMMAND || line.contains(['\0', '\n']) {
         return node.invalid(&expected, problems);
     }
-    Some(text)
+    Some(line)
 }
 
 /// Defaults `isolated` to `drop` for items that have `first`: two servers that write to the same

@@ -1,7 +1,7 @@
-//! Reads the external programs that a config names under `alive` and `down` and under `notify`. A
-//! program is written as an absolute path, or as an array of the path and its first arguments:
-//! `["/etc/flip/up.sh", "fast"]`. The leading slash tells a program from a Lua script or a built-in
-//! handler.
+//! Reads the external programs that a config names: under `alive`, `down` and `notify`, in a check
+//! and in `first`. Everywhere, a program is an array of its absolute path and its first arguments,
+//! `["/etc/flip/up.sh", "fast"]`, or the path alone. The leading slash tells a program from a Lua
+//! script or a built-in handler.
 
 use std::fmt;
 use std::sync::Arc;
@@ -83,14 +83,14 @@ pub(super) fn for_system(system: &ParsedSystem) -> Option<HookPrograms> {
     Some(HookPrograms { alive, down })
 }
 
-/// The parser for the value of `notify`, with its description for the config reference.
+/// The form of a key that names a program, and nothing else.
 pub(super) const PROGRAM: Program<Custom<&str, Arc<Executable>>> = Program(Custom(
     "the path of a program, or an array containing the path and its arguments",
     |node, problems| read_executable(node, problems).map(Arc::new),
 ));
 
 /// Reads a program: its path, or an array of the path and arguments.
-fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executable> {
+pub(super) fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executable> {
     const EXPECTED: &str = "the absolute path of a program, or an array containing the path and its \
         arguments";
     let expected = if matches!(node.value, Value::Array(_)) { "a string" } else { EXPECTED };
@@ -98,11 +98,15 @@ fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executabl
     let words = read_all(&elements, problems, |word, problems| Some(word.text(expected, problems)?.value))?;
 
     let mut words = words.into_iter();
-    let Some(path) = words.next().filter(|path| is_program(path) && !path.contains('\0')) else {
-        let help = "the program is not run through a shell: specify an absolute path, for example \
-            \"/etc/flip/up.sh\"";
+    let path = words.next().unwrap_or_default();
+    if !is_program(&path) || path.contains('\0') {
+        let help = if path.is_empty() || path.contains(' ') {
+            r#"the program is not run through a shell: write it as in ["/etc/flip/up.sh", "fast"]"#
+        } else {
+            "PATH is not searched; use `command -v NAME` to find the absolute path"
+        };
         return node.invalid_with_help(EXPECTED, help, problems);
-    };
+    }
 
     let args: Vec<_> = words.collect();
     if args.iter().any(|arg| arg.contains('\0')) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
+pub use crate::base::shell::shell_quote;
 use crate::catalog::Edit;
 use crate::config::key_path::KeyPath;
 use crate::io::Command;
@@ -173,16 +174,6 @@ fn setting_arg(key: &KeyPath, value: &Value) -> String {
         Some(text) if serde_json::from_str::<Value>(text).is_err() => format!("{key}={text}"),
         _ => format!("{key}={value}"),
     }
-}
-
-/// Quotes a word for a POSIX shell, unless it has only characters that need no quotes.
-#[must_use]
-pub fn shell_quote(word: &str) -> String {
-    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "._-/:=,@%+".contains(c));
-    if is_plain && !word.is_empty() {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Quotes the name of an item for a command line, after `--` if it would be taken for an option.

@@ -21,9 +21,10 @@ fn config(secret: &str) -> Value {
             "body_equals": secret, "body_contains": secret},
         {"type": "exec", "command": "/bin/run", "args": [secret]},
         {"type": "exec", "command": format!("/bin/run -p {secret}")},
+        {"type": "exec", "command": program},
         {"type": "postgres", "query": secret},
     ]);
-    let first = json!([{"start": format!("mount {secret}"), "stop": format!("PW={secret} umount")}]);
+    let first = json!([{"start": format!("mount {secret}"), "stop": format!("PW={secret} umount")}, {"start": program}]);
 
     json!({
         "key": secret,

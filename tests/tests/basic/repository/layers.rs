@@ -48,7 +48,12 @@ const FOLDERS: [Folder; 10] = [
     Folder {
         package: "flip-core",
         path: &["base"],
-        layers: &["coverage fitness hash limits secret text time", "id", "codec event quorum", "voter_set"],
+        layers: &[
+            "coverage fitness hash limits secret shell text time",
+            "id",
+            "codec event quorum",
+            "voter_set",
+        ],
     },
     Folder {
         package: "flip-core",

@@ -131,7 +131,7 @@ fn interfaces_of_items_are_looked_for_on_this_host() {
         ),
         "{told}"
     );
-    assert!(told.contains("key cluster.system.ip.data.1"), "{told}");
+    assert!(told.contains("key cluster.system.ip.data[1]"), "{told}");
     // The loopback has the network 127.0.0.0/8.
     let (_, told) = check(&config("127.4.0.1"), &[]);
     assert!(!told.contains("`auto`"), "{told}");
@@ -195,9 +195,9 @@ fn a_check_whose_program_cannot_be_run_here_is_named() {
     let (code, told) = check(&config, &[]);
     assert_eq!(code, Some(0), "{told}");
     assert!(told.contains("check command /no/such cannot be read"), "{told}");
-    assert!(told.contains("key cluster.system.memory.checks.1.command"), "{told}");
+    assert!(told.contains("key cluster.system.memory.checks[1].command"), "{told}");
     assert!(told.contains(&format!("check command {plain} is not executable")), "{told}");
-    assert!(told.contains("key cluster.system.memory.data.1.checks.0.command"), "{told}");
+    assert!(told.contains("key cluster.system.memory.data[1].checks[0].command"), "{told}");
     assert!(!told.contains("/bin/true, which"), "{told}");
 }
 

@@ -122,7 +122,7 @@ fn ignored_settings(settings: &YaimSettings) -> Vec<IgnoredSetting> {
             "http-user" | "http-password" => "set `Authorization` in the `headers` of the check",
             "pgbouncer-password" => "store the password in a file, and set `password_file` in the check",
             "ttl" => super::USE_PROFILE,
-            "label" => "labels are not supported; `ip -d address` shows flip's addresses with proto 0x66",
+            "label" => "set `label` on an address in `data`; those of a pool have none",
             "log-level" => "use `log_level`; the level names differ",
             "retry-after" => "use the `interval` of the check, which also applies to retries",
             "etcd-password" | "dcs-password" => "set `user` and `password_file` in `pool`",

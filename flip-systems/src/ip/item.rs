@@ -167,7 +167,11 @@ impl ItemAddress {
         Self {
             net: configured.net,
             interface: configured.interface.clone(),
-            options: AddressOptions { scope: configured.scope, noprefixroute: configured.noprefixroute },
+            options: AddressOptions {
+                scope: configured.scope,
+                noprefixroute: configured.noprefixroute,
+                label: configured.label.clone(),
+            },
             macvlan: None,
             routes: configured.routes.clone(),
             rules: configured.rules.clone(),

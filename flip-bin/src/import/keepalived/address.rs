@@ -4,6 +4,7 @@
 
 use std::net::IpAddr;
 
+use flip_core::config::bounds;
 use serde_json::{Map, Value};
 
 use super::blocks::ConfigBlock;
@@ -68,12 +69,23 @@ pub fn read(
                 "noprefixroute" => {
                     last.keys.insert("noprefixroute".into(), true.into());
                 }
+                "label" => {
+                    let label = option_value();
+                    let is_ipv4 = last.ip.is_some_and(|ip| ip.is_ipv4());
+                    if is_ipv4 && (1..=bounds::INTERFACE).contains(&label.len()) {
+                        last.keys.insert("label".into(), label.into());
+                    } else {
+                        let why =
+                            format!("only an IPv4 address has one, of up to {} bytes", bounds::INTERFACE);
+                        comments.push(format!("{}: label {label} is omitted: {why}", last.text));
+                    }
+                }
                 "peer" => {
                     let problem = format!("{}: peer {} is not supported", last.text, option_value());
                     report.note(format!("{}: {problem}", line.location));
                     comments.push(problem);
                 }
-                "label" | "brd" | "broadcast" | "preferred_lft" | "track_group" => {
+                "brd" | "broadcast" | "preferred_lft" | "track_group" => {
                     comments.push(format!("{word} {}: {}", option_value(), why_option_is_ignored(word)));
                 }
                 "home" | "-nodad" | "nodad" | "mngtmpaddr" | "autojoin" | "no_track" | "use_vmac" => {
@@ -93,7 +105,6 @@ pub fn read(
 
 fn why_option_is_ignored(option: &str) -> &'static str {
     match option {
-        "label" => "labels are not supported; `ip -d address` shows flip's addresses with proto 0x66",
         "preferred_lft" => "flip adds IPv6 addresses as deprecated, so they are not used as source addresses",
         _ => "not needed with flip",
     }

@@ -105,7 +105,11 @@ fn report_differences(
         if other.text != *text {
             comments.push(format!("{id} writes {text} as {}", other.text));
         }
-        if other.keys != address.keys {
+        if other.keys.is_empty() && !address.keys.is_empty() {
+            report
+                .note(format!("{id} has no routes or options for {text}, and now gets those of the others"));
+            comments.push(format!("On {id}, {text} had no routes or options."));
+        } else if other.keys != address.keys {
             report.note(format!("{id} has other routes or options for {text}, which are not imported"));
             comments.push(format!("Not imported: on {id}, {text} has {}", json!(other.keys)));
         }

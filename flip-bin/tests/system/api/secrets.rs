@@ -36,7 +36,7 @@ const PUBLIC: &[(&str, &str)] = &[
     ("announce", "again_after refresh"),
     ("items", "name prefer servers apart checks failback"),
     ("ip-items", "first mac announce"),
-    ("addresses", "ip interface routes rules"),
+    ("addresses", "ip interface label routes rules"),
     ("routes", "to via src"),
     ("rules", "from to"),
     ("checks.tcp", "host"),

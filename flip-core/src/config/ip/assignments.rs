@@ -63,6 +63,7 @@ impl<'p> AddressAssignments<'p> {
             parts.push(IpItemAddress {
                 scope: scope_of(address, default_scope),
                 noprefixroute: address.noprefixroute.unwrap_or(noprefixroute),
+                label: address.label.as_ref().map(|label| label.value.as_str().into()),
                 routes: address.routes.clone(),
                 rules: address.rules.clone(),
                 // A server that takes no part in the system adds no addresses, and needs no

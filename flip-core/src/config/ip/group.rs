@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 
@@ -34,6 +35,8 @@ pub struct IpItemAddress {
     pub scope: Ipv4Scope,
     /// True if the kernel must not create a route to the network of the prefix.
     pub noprefixroute: bool,
+    /// The label of the address; IPv4 only.
+    pub label: Option<Arc<str>>,
     /// Routes that exist while the address does.
     pub routes: Vec<IpRoute>,
     /// Rules that exist while the address does.
@@ -71,6 +74,7 @@ impl IpItemAddress {
             mac: None,
             scope: Ipv4Scope::default(),
             noprefixroute: false,
+            label: None,
             routes: Vec::new(),
             rules: Vec::new(),
         }

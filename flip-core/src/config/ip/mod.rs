@@ -13,6 +13,7 @@ mod address;
 pub(super) mod assignments;
 mod group;
 pub(super) mod item;
+mod label;
 pub(super) mod mac;
 pub use mac::describe_mac_conflict;
 pub(crate) use mac::format_mac;
@@ -60,7 +61,7 @@ fn read_interface(node: &JsonNode, problems: &mut Problems) -> Option<Interface>
 
     let list_help = "run `ip link` to list the interfaces";
     if has_interface_length(&name.value) {
-        let alias_help = "use the base interface; aliases such as eth0:1 are not needed";
+        let alias_help = "use the base interface; an alias such as eth0:1 is the `label` of an address";
         let help = if name.value.contains(':') { alias_help } else { list_help };
         return node.invalid_with_help(EXPECTED_INTERFACE, help, problems);
     }

@@ -107,7 +107,7 @@ impl AddressState {
             // `effective_options` adds `noprefixroute` if the route would divert this host's
             // traffic to other servers. The caller's own request then has the flag already.
             if shares_route && is_permanent && !self.effective_options(address_index).noprefixroute {
-                let options = AddressOptions { noprefixroute: true, ..address.options };
+                let options = AddressOptions { noprefixroute: true, ..address.options.clone() };
                 let seconds = lifetime.kernel_seconds();
                 requests.push(address::add_request(net, ifindex, "", self.mark, seconds, options));
             }

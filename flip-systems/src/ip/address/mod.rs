@@ -36,7 +36,7 @@ pub(crate) mod script_addresses;
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use flip_core::config::Ipv4Scope;
 use ipnet::IpNet;
@@ -119,10 +119,11 @@ fn label(interface: &str) -> Option<String> {
 }
 
 /// Options for adding an address.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AddressOptions {
     pub(crate) scope: Ipv4Scope,
     pub(crate) noprefixroute: bool,
+    pub(crate) label: Option<Arc<str>>,
 }
 
 /// Returns the request that adds `net` to an interface for `seconds` (or `Lifetime::FOREVER`), or
@@ -153,9 +154,9 @@ pub(crate) fn add_request(
 
     match net {
         IpNet::V4(_) => {
-            if !supports_ifa_proto()
-                && let Some(label) = label(interface)
-            {
+            // The config's label replaces the one that marks the address. The metric still does.
+            let mark_label = || label(interface).filter(|_| !supports_ifa_proto());
+            if let Some(label) = options.label.as_deref().map(str::to_owned).or_else(mark_label) {
                 message.attributes.push(AddressAttribute::Label(label));
             }
             message.header.scope = match options.scope {

@@ -64,7 +64,7 @@ impl AddressState {
         let name = self.links.get(&ifindex).map_or("", |link| &link.name);
         let options = self.effective_options(address_index);
         let temporary_net = IpNet::new(net.addr(), 31).map_err(io::Error::other)?;
-        let add_again = address::add_request(net, ifindex, name, self.mark, seconds, options);
+        let add_again = address::add_request(net, ifindex, name, self.mark, seconds, options.clone());
         let mut add_temporary =
             address::add_request(temporary_net, ifindex, name, self.mark, seconds, options);
         add_temporary.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));

@@ -61,7 +61,7 @@ impl AddressState {
         let has_route =
             address.net.addr().is_ipv6() && has_subnet(address.net) && !address.options.noprefixroute;
         let diverts = has_route && would_divert_traffic(address.net, &self.host_addresses, &self.peer_ips);
-        AddressOptions { noprefixroute: address.options.noprefixroute || diverts, ..address.options }
+        AddressOptions { noprefixroute: address.options.noprefixroute || diverts, ..address.options.clone() }
     }
 
     /// Updates the routes after an address of the host came or went.

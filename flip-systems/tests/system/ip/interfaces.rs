@@ -374,6 +374,28 @@ fn routes_and_rules_come_and_go_with_their_address() {
     });
 }
 
+#[test]
+#[ignore = "system"]
+fn an_address_has_its_label_and_is_still_known_as_flips() {
+    in_namespace(|| async {
+        let config = written(r#"{"ip": ["10.78.0.9/24", "2001:db8:78::9"], "label": "eth0:vip"}"#);
+        let labelled = || ip("-o address show label eth0:vip");
+
+        let systems = Systems::open(&config).unwrap();
+        for _ in 0..2 {
+            alive(&systems, 0).await.unwrap();
+            assert!(labelled().contains("10.78.0.9/32") && labelled().lines().count() == 1, "{}", labelled());
+        }
+
+        // A later run of the daemon recognises the address, and so removes it.
+        drop(systems);
+        let systems = Systems::open(&config).unwrap();
+        assert!(labelled().contains("10.78.0.9/32"), "{}", labelled());
+        down(&systems, 0).await.unwrap();
+        assert_eq!(labelled(), "");
+    });
+}
+
 /// The host has no address of its own on the link, as on the uplink of a pair of gateways.
 #[test]
 #[ignore = "system"]

@@ -140,8 +140,8 @@ impl DurationForm {
             return;
         }
 
-        let message =
-            format!("this number has no unit, so it means {}", format_duration(self.unit.times(count)));
+        let meaning = format_duration(self.unit.times(count));
+        let message = format!("`{}` has no unit, so it means {meaning}", node.at.path.tail());
         let help =
             format!("write the unit: \"{count}{}\" or \"{count}{}\"", other.symbol(), self.unit.symbol());
         problems.warning(&node.at, message, help);

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use flip_core::config::{CheckKind, Config};
 use flip_core::id::ItemRef;
-use flip_core::internal::HostProblem;
+use flip_core::internal::{HostProblem, without_arguments};
 
 #[cfg(feature = "ip")]
 use crate::ip::HostNetwork;
@@ -74,7 +74,9 @@ impl<'c> HostFiles<'c> {
     }
 
     fn check_program(&mut self, path: &'c str) -> Result<(), String> {
-        let check = || check_executable(Path::new(path)).map_err(|why| format!("{path} {why}"));
+        // A whole command line may have been written as the path.
+        let describe = |why| format!("{} {why}", without_arguments(path));
+        let check = || check_executable(Path::new(path)).map_err(describe);
         self.programs.entry(path).or_insert_with(check).clone()
     }
 

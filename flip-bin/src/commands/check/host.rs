@@ -177,7 +177,7 @@ fn check_hooks(system: &System, scripts: &Scripts, problems: &mut Vec<HostProble
     for (key, program, consequence) in programs(system) {
         let path = || system_key(&system.name, &[key]);
         if let Err(why) = check_executable(Path::new(&program.path)) {
-            let message = format!("{} {why}", program.path);
+            let message = format!("{program} {why}");
             problems.push(HostProblem::warning(path(), message, consequence));
             continue;
         }
@@ -194,14 +194,14 @@ fn check_commands(checks: &[Check], owner: &[String], problems: &mut Vec<HostPro
         let CheckKind::Exec { command, args } = &check.kind else { continue };
         let path = [owner, &["checks".into(), at.to_string(), "command".into()]].concat();
 
+        let program = Executable { path: command.clone(), args: args.clone() };
         if let Err(why) = check_executable(Path::new(command)) {
-            let message = format!("check command {command} {why}");
+            let message = format!("check command {program} {why}");
             let help = "the check will fail until the command can be executed";
             problems.push(HostProblem::warning(path, message, help));
             continue;
         }
 
-        let program = Executable { path: command.clone(), args: args.clone() };
         let is_check = true;
         for warning in lint::check_program(&program, is_check) {
             problems.push(HostProblem::warning(path.clone(), warning.message, warning.help));

@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use super::Capability;
+use crate::base::secret::without_arguments;
 use crate::config::programs::is_program;
 use crate::config::{Check, CheckKind, Config, HANDLERS, HookSettings, IP_UP, RUN_UP, System};
 
@@ -79,7 +80,8 @@ impl Config {
 
         for (system, check) in self.checks_of(server) {
             if let CheckKind::Exec { command, .. } = &check.kind {
-                return Some(format!("a health check in system {} runs {command}", system.name));
+                let program = without_arguments(command);
+                return Some(format!("a health check in system {} runs {program}", system.name));
             }
         }
         self.reason_for_notify(server)

@@ -209,6 +209,7 @@ mod tests {
             "cluster.system.ip.data[0].ip[1].label",
             "cluster.system.ip.data[0].announce.again_after with a unit",
             "cluster.system.ip.data[0].first",
+            "cluster.system.ip.data[0].first[0].start",
             "cluster.system.ip.data[0].first[0].stop as an array",
         ];
         assert_eq!(found, expected);

@@ -99,6 +99,8 @@ pub enum NodeInput<'a> {
     /// A local dependency of an item, such as its link, has failed, or has recovered (`trouble` is
     /// none).
     Usable { item: ItemRef, trouble: Option<String> },
+    /// This process cannot serve any item of the system of this name, or can again (`fault` is none).
+    Serves { system: String, fault: Option<SystemFault> },
     /// The `preflight` hook of the item's script has ended. It tests whether this server could take
     /// the item over.
     Preflight { item: ItemRef, result: Result<(), String> },
@@ -160,6 +162,15 @@ pub trait ScriptRules: fmt::Debug + RefUnwindSafe + Send + Sync {
 
     /// Returns whether a script of this name reads the object `config.NAME`.
     fn has_settings_section(&self, script: &str) -> bool;
+}
+
+/// Why a process cannot serve a system.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SystemFault {
+    /// One line for the operator.
+    pub problem: String,
+    /// True if it may come back by itself. Its end is then followed by a hold-down.
+    pub may_recur: bool,
 }
 
 /// Something that a host lacks for an item, such as an interface or a program.

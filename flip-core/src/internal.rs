@@ -13,7 +13,7 @@ pub use crate::embedded::{
 };
 pub use crate::interface::{
     Alert, ChangeMode, ChangeOptions, CommandFailure, Effect, FailureKind, HostProblem, HostState, NodeInput,
-    NodeOutput, RecoveryCause, ScriptRules, StateWrite, StopReason,
+    NodeOutput, RecoveryCause, ScriptRules, StateWrite, StopReason, SystemFault,
 };
 pub use crate::lifecycle::{
     ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,

@@ -15,6 +15,9 @@ impl Agent {
             // `report_failure` logs the failure of a handler, with its cause. A program has no
             // addresses to announce.
             Event::HookFailed { .. } | Event::Reannounced { .. } => return,
+            // In a program, these come for all items of a system at once, and the cause has a line of
+            // its own.
+            Event::Usable { .. } | Event::Returning { .. } => return,
             Event::Item { item, to: ItemState::Failing, .. }
                 if self.resigned.contains(&item_id(config, *item)) =>
             {

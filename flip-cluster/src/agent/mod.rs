@@ -113,7 +113,7 @@ struct Agent {
     config: Option<Arc<Config>>,
     tags: BTreeMap<String, String>,
     systems: BTreeMap<String, DeclaredSystem>,
-    /// The systems whose items this process cannot serve, and has reported to the node as unusable.
+    /// The systems that this process cannot serve, as it has told the node.
     unserved: BTreeSet<String>,
     handlers: RunningHandlers,
     /// The handlers that have started, and have not reported yet that they are ready.
@@ -218,7 +218,7 @@ impl Agent {
     fn poll_watchdog(&mut self, now: Time) -> Option<Time> {
         let was_blocked = self.is_runtime_blocked();
         let next = self.watchdog.as_mut()?.poll(&self.runtime, now);
-        // This makes the end of the turn report all items as unusable, or as usable again.
+        // This makes the end of the turn report all systems as unserved, or as served again.
         if self.is_runtime_blocked() != was_blocked {
             self.systems_changed = true;
         }

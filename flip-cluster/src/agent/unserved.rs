@@ -1,4 +1,4 @@
-//! Tells the node which items this process cannot serve, so that the node leaves them to other
+//! Tells the node which systems this process cannot serve, so that it leaves their items to other
 //! members. The program serves a system by *declaring* it with a handler. The cluster's config may
 //! list this member for a system that it cannot serve:
 //!
@@ -7,49 +7,43 @@
 //! - The program's runtime is blocked, so that no handler can run.
 
 use flip_core::config::System;
-use flip_core::id::ItemRef;
-use flip_core::internal::NodeInput;
+use flip_core::internal::{NodeInput, SystemFault};
 use flip_runtime::driver::Driver;
 
 use super::Agent;
 
 impl Agent {
-    /// Reports the items of this member's systems as unusable, or as usable again.
+    /// Reports each system of this member that it cannot serve, or can serve again.
     pub(super) fn report_unserved_systems(&mut self, driver: &mut Driver) {
         let Some(config) = self.config.clone() else { return };
 
         for &position in &config.my().systems {
             let system = &config.systems[position];
-            let trouble = self.why_unserved(system);
+            let fault = self.fault_of(system);
 
-            // A problem is reported each time, because the system may have new items. That all is
-            // well is reported only once, after a problem.
-            if trouble.is_some() {
+            // A fault is reported each time, because its cause may have changed, or the node may be
+            // a new one. That all is well is reported only once, after a fault.
+            if fault.is_some() {
                 self.note_unserved(system);
-            } else {
-                let was_unserved = self.unserved.remove(&system.name);
-                if !was_unserved {
-                    continue;
-                }
+            } else if !self.unserved.remove(&system.name) {
+                continue;
             }
-
-            for index in 0..system.items.len() {
-                let item = ItemRef { system: position, item: index };
-                driver.deliver(self, NodeInput::Usable { item, trouble: trouble.clone() });
-            }
+            driver.deliver(self, NodeInput::Serves { system: system.name.clone(), fault });
         }
     }
 
     /// Returns why this process cannot serve a system; none if it can.
-    fn why_unserved(&self, system: &System) -> Option<String> {
+    fn fault_of(&self, system: &System) -> Option<SystemFault> {
         let Some(declared) = self.systems.get(&system.name).filter(|declared| declared.handler.is_some())
         else {
-            return Some("this process has no handler for the system".to_owned());
+            let problem = "this process has no handler for the system".to_owned();
+            return Some(SystemFault { problem, may_recur: false });
         };
         if self.is_runtime_blocked() {
-            return Some("the runtime of this process is blocked".to_owned());
+            let problem = "the runtime of this process is blocked".to_owned();
+            return Some(SystemFault { problem, may_recur: true });
         }
-        declared.shard_count_conflict(system)
+        declared.shard_count_conflict(system).map(|problem| SystemFault { problem, may_recur: false })
     }
 
     /// Records that a system is not served. The first time, it logs a conflict with the cluster.

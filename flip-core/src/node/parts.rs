@@ -135,6 +135,7 @@ impl NodeParts {
             // The rest are findings of the systems (the handlers of items) about this host.
             NodeInput::Observed { item, present } => items.on_observed(base, item, present),
             NodeInput::Usable { item, trouble } => items.on_link_report(base, item, trouble),
+            NodeInput::Serves { system, fault } => items.on_system_report(base, system, fault),
             NodeInput::Preflight { item, result } => items.on_preflight(base, item, result),
             NodeInput::Preparing { item, runs } => {
                 if let Some(at) = base.cx.find_item(item) {

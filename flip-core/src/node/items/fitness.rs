@@ -34,8 +34,8 @@ impl Items {
     /// (`faults.rs`).
     pub(crate) fn unfit(&self, base: &LowerLayers) -> BTreeMap<ItemId, Fitness> {
         let mut unfit = self.health.unfit(&base.cx);
-        for at in self.links.affected_items() {
-            unfit.insert(base.cx.item_id(*at), self.own_fitness(*at));
+        for at in self.links.affected_items(&base.cx.config) {
+            unfit.insert(base.cx.item_id(at), self.own_fitness(at));
         }
         for at in self.preflights.items().filter(|at| self.own_fitness(**at) != Fitness::Fit) {
             unfit.insert(base.cx.item_id(*at), self.own_fitness(*at));
@@ -56,7 +56,7 @@ impl Items {
     /// Returns whether any server may be unfit for any item, even for one without health checks. If
     /// not, placement need not compare the servers item by item in a system that has no checks.
     pub(crate) fn is_any_unfit(&self, base: &LowerLayers) -> bool {
-        self.links.affected_items().next().is_some()
+        self.links.affected_items(&base.cx.config).next().is_some()
             || !self.preflights.is_empty()
             || base.cx.others().any(|server| !base.gossip.facts.of(server).unfit.is_empty())
     }

@@ -23,27 +23,27 @@
 //! holder does not know yet that the others have lost their links too.
 //!
 //! Only the driver looks at the kernel: it reports each fault and its end to
-//! `Items::on_link_report`. The node itself reports a missing script in the same way
-//! (`check_missing_scripts`).
+//! `Items::on_link_report`. A fault of a whole system (`system_faults.rs`) has the same effect on
+//! each of its items.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::event::Event;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
-use crate::config::{Config, ReleaseMechanism};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::faults::FaultKind;
 use crate::node::items::notify::NotifyRun;
+use crate::node::items::system_faults::SystemFaults;
 use crate::report::status::UnusableStatus;
 
 /// How long before a link fault another host's claim of the item still belongs to that fault. A
@@ -55,6 +55,7 @@ const CLAIM_TTL: Duration = Duration::from_secs(30);
 pub(crate) struct LinkFaults {
     // Each one is an item of the config, so the map needs no limit of its own.
     faults: BTreeMap<ItemRef, ItemLinkFault>,
+    pub(super) systems: SystemFaults,
     /// The items that still work with their old definition, and would not with their new one.
     pub(super) broken_redefinitions: BTreeMap<ItemRef, ItemLinkFault>,
     /// The items whose `notify` program is running.
@@ -74,15 +75,62 @@ pub(super) struct ItemLinkFault {
     recovering: bool,
 }
 
+impl ItemLinkFault {
+    pub(super) const fn new(problem: String, now: Time) -> Self {
+        Self { problem, since: now, recovering: false }
+    }
+
+    /// Handles a later report: a problem, or none.
+    pub(super) fn apply_report(&mut self, report: Option<String>, now: Time) -> LinkTransition {
+        match (self.recovering, report) {
+            (false, Some(problem)) => {
+                self.problem = problem;
+                LinkTransition::Unchanged
+            }
+            (true, Some(problem)) => {
+                *self = Self::new(problem, now);
+                LinkTransition::Lost
+            }
+            (false, None) => {
+                self.since = now;
+                self.recovering = true;
+                LinkTransition::Recovering
+            }
+            (true, None) => LinkTransition::Unchanged,
+        }
+    }
+
+    /// Returns none while the problem lasts.
+    pub(super) fn hold_down_end(&self, hold_down: Duration) -> Option<Time> {
+        self.recovering.then(|| self.since + hold_down)
+    }
+
+    pub(super) fn has_recovered(&self, hold_down: Duration, now: Time) -> bool {
+        self.hold_down_end(hold_down).is_some_and(|end| end <= now)
+    }
+}
+
 /// The effect of a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LinkTransition {
+pub(super) enum LinkTransition {
     /// Nothing that others need to know.
     Unchanged,
     /// The item was usable or on its way back, and has a problem.
     Lost,
     /// The problem is solved, and must not come back for a while.
     Recovering,
+    /// The problem is solved, and needs no hold-down.
+    Recovered,
+}
+
+impl LinkTransition {
+    /// Returns the event for a change, which a report of this `trouble` has caused.
+    pub(super) fn event(self, item: ItemRef, trouble: Option<String>, hold_down: Duration) -> Event {
+        match self {
+            Self::Recovering => Event::Returning { item, after: hold_down },
+            _ => Event::Usable { item, trouble },
+        }
+    }
 }
 
 impl Items {
@@ -92,15 +140,19 @@ impl Items {
             return;
         }
 
-        let hold_down = base.cx.config.timing.mature;
-        match self.links.apply_report(at, problem.clone(), base.cx.now) {
-            LinkTransition::Unchanged => return,
-            LinkTransition::Lost => base.cx.event(Event::Usable { item: at, trouble: problem }),
-            LinkTransition::Recovering => base.cx.event(Event::Returning { item: at, after: hold_down }),
+        let transition = self.links.apply_report(at, problem.clone(), base.cx.now);
+        if transition == LinkTransition::Unchanged {
+            return;
         }
 
+        let hold_down = base.cx.config.timing.mature;
+        base.cx.event(transition.event(at, problem, hold_down));
         self.table.mark_fitness_changed();
-        self.run_link_timer(base);
+        // A link may have thousands of items, so their reports leave the pass over all faults to
+        // the timer.
+        if transition == LinkTransition::Recovering {
+            base.cx.timers.set_earlier(NodeTimer::LinkRecovery, base.cx.now + hold_down);
+        }
     }
 
     /// Makes items usable again that have had no problem for long enough.
@@ -111,32 +163,9 @@ impl Items {
             self.table.mark_fitness_changed();
         }
 
+        self.end_system_hold_downs(base);
         self.expire_notify_waits(base.cx.now);
         base.cx.timers.set_or_cancel(NodeTimer::LinkRecovery, self.links.next_deadline(hold_down));
-    }
-
-    /// Marks items as unusable while this server lacks their script, and as recovering once it is
-    /// there.
-    pub(crate) fn check_missing_scripts(&mut self, base: &mut LowerLayers) {
-        let config = Arc::clone(&base.cx.config);
-        for (system, spec) in config.systems.iter().enumerate() {
-            // Items that the kernel releases are addresses. Their faults come from the driver, and
-            // must not be cleared here.
-            if spec.release == ReleaseMechanism::Kernel || !config.takes_part(config.me, system) {
-                continue;
-            }
-
-            let problem = config.missing_script(system).map(|name| {
-                format!("script {name} is missing on this server: install it and run `flip reload`")
-            });
-            if problem.is_none() && !self.links.faults.keys().any(|at| at.system == system) {
-                continue;
-            }
-
-            for item in 0..spec.items.len() {
-                self.on_link_report(base, ItemRef { system, item }, problem.clone());
-            }
-        }
     }
 
     /// Ends the hold-down of a link that has come back, if the item would be on no server
@@ -171,7 +200,7 @@ impl Items {
 
         // Without contact, only the item's other links can show that a peer has taken it.
         let claimed_at = self.table.item(at).holding.claimed_at;
-        let fault = self.links.faults.get(&at);
+        let fault = self.links.reported_fault(at);
         claimed_at.zip(fault).is_none_or(|(claimed_at, fault)| claimed_at + CLAIM_TTL < fault.since)
     }
 
@@ -221,7 +250,8 @@ impl LinkFaults {
     /// Remaps positions after a config change. The fault of a redefined item is forgotten: the
     /// driver checks it again, and reports only faults. Returns whether any was forgotten.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
-        let Self { faults, broken_redefinitions, notify_runs, no_arp_links } = self;
+        let Self { faults, systems, broken_redefinitions, notify_runs, no_arp_links } = self;
+        systems.reindex(to);
         to.by_item(notify_runs);
         to.by_item(broken_redefinitions);
 
@@ -238,20 +268,12 @@ impl LinkFaults {
     /// Handles the kernel's report about an item: a problem, or none.
     fn apply_report(&mut self, at: ItemRef, report: Option<String>, now: Time) -> LinkTransition {
         match (self.faults.get_mut(&at), report) {
-            (Some(fault), Some(problem)) if !fault.recovering => {
-                fault.problem = problem;
-                LinkTransition::Unchanged
-            }
-            (_, Some(problem)) => {
-                self.faults.insert(at, ItemLinkFault { problem, since: now, recovering: false });
+            (Some(fault), report) => fault.apply_report(report, now),
+            (None, Some(problem)) => {
+                self.faults.insert(at, ItemLinkFault::new(problem, now));
                 LinkTransition::Lost
             }
-            (Some(fault), None) if !fault.recovering => {
-                fault.since = now;
-                fault.recovering = true;
-                LinkTransition::Recovering
-            }
-            (_, None) => LinkTransition::Unchanged,
+            (None, None) => LinkTransition::Unchanged,
         }
     }
 
@@ -259,13 +281,19 @@ impl LinkFaults {
     pub(super) fn set_broken_redefinition(&mut self, at: ItemRef, problem: String, now: Time) -> bool {
         let is_new = self.broken_redefinitions.get(&at).is_none_or(|fault| fault.problem != problem);
         if is_new {
-            self.broken_redefinitions.insert(at, ItemLinkFault { problem, since: now, recovering: false });
+            self.broken_redefinitions.insert(at, ItemLinkFault::new(problem, now));
         }
         is_new
     }
 
     fn worst_fault(&self, at: ItemRef) -> Option<&ItemLinkFault> {
-        self.broken_redefinitions.get(&at).or(self.faults.get(&at))
+        self.broken_redefinitions.get(&at).or_else(|| self.reported_fault(at))
+    }
+
+    /// Returns the worse of an item's own fault and that of its system.
+    fn reported_fault(&self, at: ItemRef) -> Option<&ItemLinkFault> {
+        let faults = self.systems.get(at.system).into_iter().chain(self.faults.get(&at));
+        faults.min_by_key(|fault| fault.recovering)
     }
 
     /// Returns whether an item's `notify` program is still running.
@@ -274,25 +302,29 @@ impl LinkFaults {
     }
 
     /// Returns the items that have a fault, or wait for their `notify` program.
-    pub(super) fn affected_items(&self) -> impl Iterator<Item = &ItemRef> {
-        self.faults.keys().chain(self.broken_redefinitions.keys()).chain(self.notify_runs.keys())
+    pub(super) fn affected_items(&self, config: &Config) -> impl Iterator<Item = ItemRef> {
+        let single =
+            self.faults.keys().chain(self.broken_redefinitions.keys()).chain(self.notify_runs.keys());
+        let of_systems = self.systems.affected().flat_map(|system| {
+            (0..config.systems[system].items.len()).map(move |item| ItemRef { system, item })
+        });
+        single.copied().chain(of_systems)
     }
 
     /// Removes and returns the items that have had no problem for `hold_down`.
     fn take_recovered(&mut self, hold_down: Duration, now: Time) -> Vec<ItemRef> {
-        let is_recovered = |fault: &ItemLinkFault| fault.recovering && fault.since + hold_down <= now;
-        let items: Vec<_> =
-            self.faults.iter().filter(|(_, fault)| is_recovered(fault)).map(|(at, _)| *at).collect();
-        self.faults.retain(|_, fault| !is_recovered(fault));
+        let recovered = self.faults.iter().filter(|(_, fault)| fault.has_recovered(hold_down, now));
+        let items: Vec<_> = recovered.map(|(at, _)| *at).collect();
+        self.faults.retain(|_, fault| !fault.has_recovered(hold_down, now));
         items
     }
 
     /// Returns when the next item will have had no problem for `hold_down`, or its `notify` program
     /// times out.
     fn next_deadline(&self, hold_down: Duration) -> Option<Time> {
-        let links = self.faults.values().filter(|fault| fault.recovering);
+        let links = self.faults.values().filter_map(|fault| fault.hold_down_end(hold_down));
         let programs = self.notify_runs.values().map(|run| run.deadline);
-        links.map(|fault| fault.since + hold_down).chain(programs).min()
+        links.chain(programs).chain(self.systems.next_deadline(hold_down)).min()
     }
 
     /// Returns how fit this node is for an item, by its link state.
@@ -322,7 +354,7 @@ impl LinkFaults {
 
     /// Returns whether clients cannot reach an item here.
     pub(crate) fn is_unusable(&self, at: ItemRef) -> bool {
-        self.faults.get(&at).is_some_and(|fault| !fault.recovering)
+        self.reported_fault(at).is_some_and(|fault| !fault.recovering)
     }
 }
 

@@ -66,6 +66,7 @@ mod preflight;
 pub(crate) mod queue;
 pub(crate) mod retry;
 pub(crate) mod steps;
+mod system_faults;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
@@ -165,7 +166,7 @@ impl Items {
     /// Starts the health checks, and publishes that they have no result yet. Other servers need
     /// that to place the items.
     pub(crate) fn initialize(&mut self, base: &mut LowerLayers) {
-        self.check_missing_scripts(base);
+        self.update_system_faults(base);
         if self.health.has_checks {
             self.table.mark_fitness_changed();
             self.start_checks(base);

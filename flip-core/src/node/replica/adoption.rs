@@ -116,7 +116,7 @@ impl ReplicaManager {
             items.table.cancel_waits(at);
         }
 
-        items.check_missing_scripts(base);
+        items.update_system_faults(base);
         // If a system exists in several versions, it may have to wait while another one is in use.
         items.choose_versions(base);
         items.schedule_first_checks(base, new_checks);

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use super::files::{ITEMS, LEADER, SYSTEM};
 use super::{Exit, Fleet, Machine, RunEvent};
-use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::embedded::{Declaration, DeclarationKind, EditScope, MemberOptions, item_owner};
-use crate::interface::{CommandFailure, FailureKind, HostState, NodeInput};
+use crate::interface::{CommandFailure, FailureKind, HostState, NodeInput, SystemFault};
 use crate::io::Command;
 use crate::node::Node;
 
@@ -161,10 +160,9 @@ impl Fleet {
         let config = Arc::clone(config);
         self.feed(at, NodeInput::Host(HostState::OnlyObserves(true)));
         for &system in &config.my().systems {
-            for item in 0..config.systems[system].items.len() {
-                let trouble = Some("no handler".to_owned());
-                self.feed(at, NodeInput::Usable { item: ItemRef { system, item }, trouble });
-            }
+            let system = config.systems[system].name.clone();
+            let fault = Some(SystemFault { problem: "no handler".into(), may_recur: false });
+            self.feed(at, NodeInput::Serves { system, fault });
         }
     }
 

@@ -19,6 +19,7 @@ pub use crate::lifecycle::{
     ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,
     NodeRun, Server, ServerFile, StoredMembership, StoredNodeState, WaitReason,
 };
+pub use crate::node::explain::partial_status::{ItemSelection, PartialStatus};
 pub use crate::node::gossip::script_facts::{check_fact_limits, check_fact_name};
 pub use crate::node::released::{internal_input, released_output};
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};

@@ -6,13 +6,14 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use flip_core::event::ItemState;
-use flip_core::status::{ItemStatus, MemberState, Status};
+use flip_core::internal::{ItemSelection, PartialStatus};
+use flip_core::status::{ItemStatus, MemberState};
 use serde::Serialize;
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::error::{ApiError, ApiResult, ErrorResponses};
-use super::status::current_status;
+use super::status::partial_status;
 use super::{ApiState, json};
 
 /// How long the loop may take to answer.
@@ -65,12 +66,12 @@ pub struct ReadinessResponse {
     ),
 )]
 pub async fn readyz(State(api): State<ApiState>) -> ApiResult {
-    let ready = readiness(&*current_status(&api).await?);
+    let ready = readiness(&partial_status(&api, ItemSelection::InTrouble).await?);
     let code = if ready.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok((code, json::response(&ready)).into_response())
 }
 
-fn readiness(status: &Status) -> ReadinessResponse {
+fn readiness(status: &PartialStatus) -> ReadinessResponse {
     let own = status.members.iter().find(|member| member.is_self);
     // `immature_ms` is set while a server that has just started accepts no items.
     let joined = own.is_some_and(|own| own.state == MemberState::Up && own.immature_ms.is_none());

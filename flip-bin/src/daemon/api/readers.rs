@@ -10,7 +10,7 @@
 use axum::http::Method;
 use flip_core::plan::Plan;
 use flip_core::record::Record;
-use flip_core::status::{CheckStatus, FailureStatus, Status};
+use flip_core::status::{CheckStatus, FailureStatus, ItemStatus, MemberStatus, Status};
 use flip_core::why::{ItemExplanation, PlacementObstacle, WaitReason};
 
 use super::queue::RequestCost;
@@ -104,23 +104,31 @@ impl Redact for FailureStatus {
     }
 }
 
+impl Redact for ItemStatus {
+    fn redact(&mut self) {
+        self.checks.redact();
+        self.failure.redact();
+    }
+}
+
+impl Redact for MemberStatus {
+    fn redact(&mut self) {
+        self.troubles.values_mut().for_each(String::redact);
+    }
+}
+
 impl Redact for Status {
     fn redact(&mut self) {
-        for item in &mut self.items {
-            item.checks.redact();
-            item.failure.redact();
-        }
+        // Two fields hold foreign text that is quoted elsewhere: the problems that servers report,
+        // and the config parser's error.
+        let problems = self.members.iter().flat_map(|member| member.troubles.values());
+        let invalid = self.catalog.iter().flat_map(|catalog| &catalog.invalid);
+        let mut quoted: Vec<_> = problems.chain(invalid).filter(|text| !text.is_empty()).cloned().collect();
 
-        // Two fields hold foreign text: the problems that servers report, and the config parser's
-        // error.
-        let problems = self.members.iter_mut().flat_map(|member| member.troubles.values_mut());
-        let invalid = self.catalog.iter_mut().flat_map(|catalog| &mut catalog.invalid);
-        let mut quoted = Vec::new();
-        for text in problems.chain(invalid) {
-            let original = std::mem::replace(text, REDACTED.to_owned());
-            if !original.is_empty() {
-                quoted.push(original);
-            }
+        self.items.redact();
+        self.members.redact();
+        if let Some(catalog) = &mut self.catalog {
+            catalog.invalid.redact();
         }
 
         // Hints and other sentences in the status quote those texts after a colon. Replace the

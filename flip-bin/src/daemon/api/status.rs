@@ -11,7 +11,7 @@ use axum::extract::State;
 use bytes::Bytes;
 use flip_core::config::{Config, SystemKind};
 use flip_core::hint::OperatorHint;
-use flip_core::internal::HealthSummary;
+use flip_core::internal::{HealthSummary, ItemSelection, PartialStatus};
 use flip_core::status::{HealthLevel, ItemStatus, KeyStatus, MemberStatus, Status};
 use flip_systems::flip::CommandError;
 use serde::{Deserialize, Serialize};
@@ -100,6 +100,12 @@ pub async fn current_status(api: &ApiState) -> Result<Arc<Status>, ApiError> {
     with_timeout(NODE_RESPONSE_TIMEOUT, async { api.node.status().await.ok_or(CommandError::Ended) }).await
 }
 
+/// Returns the members and some items, not redacted.
+pub async fn partial_status(api: &ApiState, selection: ItemSelection) -> Result<PartialStatus, ApiError> {
+    let status = async { api.node.partial_status(selection).await.ok_or(CommandError::Ended) };
+    with_timeout(NODE_RESPONSE_TIMEOUT, status).await
+}
+
 /// Responds with a part of the current status.
 async fn respond_with_part<T: Serialize, F>(api: &ApiState, role: ClientRole, part: F) -> ApiResult
 where
@@ -173,7 +179,8 @@ pub struct MembersResponse {
     responses((status = 200, body = MembersResponse, description = "all servers"), ErrorResponses),
 )]
 pub async fn members(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
-    respond_with_part(&api, role, |status| Ok(MembersResponse { members: status.members.clone() })).await
+    let members = role.redacted(partial_status(&api, ItemSelection::None).await?.members);
+    json::render_blocking(move || Ok(json::response(&MembersResponse { members }))).await
 }
 
 /// One server.
@@ -187,12 +194,12 @@ pub async fn member(
     Extension(role): Extension<ClientRole>,
     PathName(server): PathName,
 ) -> ApiResult {
-    respond_with_part(&api, role, move |status| {
-        let found = status.members.iter().find(|member| member.id == server).cloned();
+    let members = partial_status(&api, ItemSelection::None).await?.members;
+    let Some(member) = members.into_iter().find(|member| member.id == server) else {
         let hint = "GET /v1/members lists all servers";
-        found.ok_or_else(|| ApiError::not_found(format!("server {server} not found")).hint(hint))
-    })
-    .await
+        return Err(ApiError::not_found(format!("server {server} not found")).hint(hint));
+    };
+    Ok(json::response(&role.redacted(member)))
 }
 
 /// Selects items.
@@ -207,8 +214,8 @@ pub struct ItemFilter {
 }
 
 impl ItemFilter {
-    fn select<'a>(&'a self, status: &'a Status) -> impl Iterator<Item = &'a ItemStatus> {
-        status.items.iter().filter(|item| self.matches_system(item) && self.matches_holder(item))
+    fn select<'a>(&'a self, items: &'a [ItemStatus]) -> impl Iterator<Item = &'a ItemStatus> {
+        items.iter().filter(|item| self.matches_system(item) && self.matches_holder(item))
     }
 
     fn matches_system(&self, item: &ItemStatus) -> bool {
@@ -239,7 +246,7 @@ pub async fn items(
     QueryParams(filter): QueryParams<ItemFilter>,
 ) -> ApiResult {
     respond_with_part(&api, role, move |status| {
-        Ok(ItemsResponse { items: filter.select(status).cloned().collect() })
+        Ok(ItemsResponse { items: filter.select(&status.items).cloned().collect() })
     })
     .await
 }
@@ -256,21 +263,19 @@ pub async fn item(
     PathName(name): PathName,
     QueryParams(filter): QueryParams<ItemFilter>,
 ) -> ApiResult {
-    respond_with_part(&api, role, move |status| {
-        let mut found = filter.select(status).filter(|item| item.item == name);
-        match (found.next(), found.next()) {
-            (Some(item), None) => Ok(item.clone()),
-            (None, _) => {
-                let place = filter.holder.as_ref().map(|id| format!(" on {id}")).unwrap_or_default();
-                Err(ApiError::not_found(format!("item {name} not found{place}")).hint("see GET /v1/items"))
-            }
-            (Some(one), Some(other)) => {
-                let message = format!("item {name} exists in systems {} and {}", one.system, other.system);
-                Err(ApiError::ambiguous(message))
-            }
+    let items = role.redacted(partial_status(&api, ItemSelection::Named(name.clone())).await?.items);
+    let mut found = filter.select(&items);
+    match (found.next(), found.next()) {
+        (Some(item), None) => Ok(json::response(item)),
+        (None, _) => {
+            let place = filter.holder.as_ref().map(|id| format!(" on {id}")).unwrap_or_default();
+            Err(ApiError::not_found(format!("item {name} not found{place}")).hint("see GET /v1/items"))
         }
-    })
-    .await
+        (Some(one), Some(other)) => {
+            let message = format!("item {name} exists in systems {} and {}", one.system, other.system);
+            Err(ApiError::ambiguous(message))
+        }
+    }
 }
 
 /// All systems, in listed order.

@@ -8,6 +8,7 @@ pub(crate) mod gauges;
 pub(crate) mod hints;
 mod moves;
 mod obstacles;
+pub(crate) mod partial_status;
 mod plan;
 pub(crate) mod ready;
 pub(crate) mod standby;

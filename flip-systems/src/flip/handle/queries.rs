@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use flip_core::catalog::Catalog;
+use flip_core::internal::{ItemSelection, PartialStatus};
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::status::Status;
 use flip_core::why::{ItemExplanation, ItemMoveSummary};
@@ -28,6 +29,12 @@ impl Handle {
     /// Like `status`, but a script may get a cached status.
     pub(in crate::flip) async fn status_for(&self, origin: RequestOrigin) -> Option<Arc<Status>> {
         self.request(move |event_loop, driver| event_loop.status(&driver.node, origin)).await
+    }
+
+    /// Like `status`, for the members and some items.
+    #[doc(hidden)]
+    pub async fn partial_status(&self, selection: ItemSelection) -> Option<PartialStatus> {
+        self.request(move |_, driver| driver.node.partial_status(&selection, clock::now())).await
     }
 
     /// Explains why an item is where it is. `item` is its name, one of its addresses, or

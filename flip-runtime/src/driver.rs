@@ -16,7 +16,7 @@ mod receive;
 mod released;
 mod shutdown;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -86,7 +86,7 @@ pub struct Driver {
     completion_sender: mpsc::UnboundedSender<Completion>,
     completions: mpsc::UnboundedReceiver<Completion>,
     /// The results of effects that the node has not been given yet.
-    immediate_results: VecDeque<NodeInput<'static>>,
+    immediate_results: Vec<NodeInput<'static>>,
     /// The callers that wait for the response to a command.
     pending_commands: HashMap<u64, Box<dyn Requester>>,
     /// The last id of a command or a connection.
@@ -125,7 +125,7 @@ impl Driver {
             stream_reply: None,
             completion_sender,
             completions,
-            immediate_results: VecDeque::new(),
+            immediate_results: Vec::new(),
             pending_commands: HashMap::new(),
             last_id: 0,
             is_voter_state_unsaved: false,
@@ -221,6 +221,14 @@ impl Driver {
     pub fn deliver(&mut self, app: &mut impl EffectHandler, input: NodeInput<'_>) {
         self.report_suspend(app);
         self.node.handle_input(input, self.env.now());
+        self.finish_input(app);
+    }
+
+    /// Like [`Self::deliver`], for inputs that have arrived together.
+    #[doc(hidden)]
+    pub fn deliver_batch(&mut self, app: &mut impl EffectHandler, inputs: Vec<NodeInput<'_>>) {
+        self.report_suspend(app);
+        self.node.handle_batch(inputs, self.env.now());
         self.finish_input(app);
     }
 
@@ -348,8 +356,8 @@ impl Driver {
     /// Carries out the outputs of an input, and passes their immediate results to the node.
     fn finish_input(&mut self, app: &mut impl EffectHandler) {
         self.drain_outputs(app);
-        while let Some(result) = self.immediate_results.pop_front() {
-            self.node.handle_input(result, self.env.now());
+        while !self.immediate_results.is_empty() {
+            self.node.handle_batch(std::mem::take(&mut self.immediate_results), self.env.now());
             self.drain_outputs(app);
         }
     }
@@ -450,7 +458,7 @@ impl Driver {
         }
 
         if let Some(result) = app.handle_effect(&self.node, effect) {
-            self.immediate_results.push_back(result);
+            self.immediate_results.push(result);
         }
     }
 

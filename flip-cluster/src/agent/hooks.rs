@@ -115,6 +115,7 @@ impl Agent {
         let releases: Vec<_> = std::iter::once(first).chain(others).take(MAX_RESULTS_PER_TURN).collect();
 
         let mut unfinished = UnfinishedHandlers::default();
+        let mut hook_results = Vec::new();
         for Release { item, hook, result, must_finish } in releases {
             if let Err(error) = result {
                 let name = full_name(&driver.node, item);
@@ -129,8 +130,9 @@ impl Agent {
             self.handlers.remove(item);
             // The hook succeeds even if the handler has failed, because the handler is gone either
             // way. A failed `down` hook would keep the item from all other members.
-            driver.deliver(self, hook_done(hook, Ok(())));
+            hook_results.push(hook_done(hook, Ok(())));
         }
+        driver.deliver_batch(self, hook_results);
 
         if let Some(error) = unfinished.into_error() {
             tracing::error!("{error}");
@@ -171,9 +173,9 @@ impl Agent {
     /// Completes the `alive` hooks of all handlers that are still warming up, when this member
     /// leaves. The node takes no step for an item while its hook runs, so it could not revoke them.
     pub(super) fn end_all_warm_ups(&mut self, driver: &mut Driver) {
-        for item in self.warm_ups.items() {
-            self.end_warm_up(driver, item);
-        }
+        let hooks = self.warm_ups.items().into_iter().filter_map(|item| self.warm_ups.finish(item));
+        let results = hooks.map(|hook| hook_done(hook, Ok(()))).collect();
+        driver.deliver_batch(self, results);
     }
 
     /// Fails the warm-ups whose time is over. Returns when to call it again.

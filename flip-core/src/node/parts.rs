@@ -5,7 +5,8 @@
 //! 2. The part that the input is for changes its state.
 //! 3. The items learn what has changed. Lower parts cannot call them, and queue *pending changes*
 //!    instead.
-//! 4. `settle` counts the quorum, runs the steps of the items, and sends the messages.
+//! 4. `settle` counts the quorum, runs the steps of the items, and sends the messages. Inputs
+//!    that arrive together, such as the results of many hooks, share this stage.
 //!
 //! The driver then fetches the results with `NodeParts::next_output`. `replica` manages this node's
 //! copy of the catalog.
@@ -54,11 +55,23 @@ enum ConfigChange {
 }
 
 impl NodeParts {
-    /// Handles one input completely.
-    pub(crate) fn handle(&mut self, input: NodeInput<'_>, now: Time) {
+    /// Handles inputs that have arrived together, and settles once for all of them.
+    pub(crate) fn handle<'a>(&mut self, inputs: impl IntoIterator<Item = NodeInput<'a>>, now: Time) {
+        let mut must_settle = false;
+        for input in inputs {
+            must_settle |= self.route(input, now);
+        }
+        if must_settle {
+            self.settle();
+        }
+    }
+
+    /// Takes an input through the first three stages. Returns whether the node has to settle.
+    fn route(&mut self, input: NodeInput<'_>, now: Time) -> bool {
         // The driver repeats this input in each turn of its loop, so it skips the other stages.
         if let NodeInput::Host(state) = input {
-            return self.set_host_state(state);
+            self.set_host_state(state);
+            return false;
         }
 
         let must_settle = self.prepare_input(now);
@@ -76,7 +89,8 @@ impl NodeParts {
             NodeInput::Config(config) => {
                 // `switch_config` ends with `settle`, so the last stages are not repeated below.
                 let config = replica.with_resolved_hosts(config);
-                return self.switch_config(config, ConfigChange::Own);
+                self.switch_config(config, ConfigChange::Own);
+                return false;
             }
 
             NodeInput::Datagram { from, data } => {
@@ -84,7 +98,7 @@ impl NodeParts {
                 // each. The exception is if `prepare_input` has found something to do.
                 let is_accepted = self.on_datagram(from, data);
                 if !is_accepted && !must_settle {
-                    return;
+                    return false;
                 }
             }
             NodeInput::Unreachable { addr } => {
@@ -162,7 +176,7 @@ impl NodeParts {
         }
 
         self.items.apply_pending_changes(&mut self.base);
-        self.settle();
+        true
     }
 
     /// Sets the clock, and first of all ends leases that are over. Returns true if a lease may have

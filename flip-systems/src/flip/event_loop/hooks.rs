@@ -114,25 +114,23 @@ impl EventLoop {
 
     /// Passes the result of a hook to the node, and those of others that have ended too.
     pub(super) fn handle_hook_results(&mut self, driver: &mut Driver, first: HookCompletion) {
-        self.handle_hook_result(driver, first);
-        for _ in 1..MAX_HOOK_RESULTS_PER_TURN {
-            let Ok(completion) = self.hook_results.try_recv() else { break };
-            self.handle_hook_result(driver, completion);
+        let others = std::iter::from_fn(|| self.hook_results.try_recv().ok());
+        let completions: Vec<_> =
+            std::iter::once(first).chain(others).take(MAX_HOOK_RESULTS_PER_TURN).collect();
+
+        let mut results = Vec::new();
+        for HookCompletion { hook, result, delay } in completions {
+            self.running_hooks.remove(&hook);
+            // A hook that asks for another call has not failed.
+            let is_ok = result.is_ok() || delay.is_some();
+            self.metrics.hook_ended(hook, is_ok, clock::now());
+            results.push(NodeInput::HookDone { hook, result, delay });
         }
-    }
 
-    fn handle_hook_result(&mut self, driver: &mut Driver, completion: HookCompletion) {
-        let HookCompletion { hook, result, delay } = completion;
-        self.running_hooks.remove(&hook);
-
-        // The hook may have queued messages on the bus. They are sent before its result is handled,
-        // because the node may stop after that.
+        // The hooks may have queued messages on the bus. They are sent before the results are
+        // handled, because the node may stop after that.
         self.flush_bus(driver);
-
-        // A hook that asks for another call has not failed.
-        let is_ok = result.is_ok() || delay.is_some();
-        self.metrics.hook_ended(hook, is_ok, clock::now());
-        driver.deliver(self, NodeInput::HookDone { hook, result, delay });
+        driver.deliver_batch(self, results);
     }
 }
 

@@ -1,5 +1,6 @@
-//! A global allocator that counts the bytes on the heap. All members of a scenario run on one
-//! thread, so that thread's count, divided by their number, estimates the memory of one member.
+//! A global allocator that counts the bytes on the heap, and those ever allocated. All members of a
+//! scenario run on one thread, so that thread's heap, divided by their number, estimates the memory
+//! of one member.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -7,6 +8,7 @@ use std::cell::Cell;
 thread_local! {
     // The count is signed, because a thread may free memory that another thread has allocated.
     static ALLOCATED: Cell<isize> = const { Cell::new(0) };
+    static REQUESTED: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The system's allocator, with a counter for each thread.
@@ -17,7 +19,13 @@ pub(crate) fn allocated() -> usize {
     usize::try_from(ALLOCATED.get()).unwrap_or_default()
 }
 
+/// Returns the bytes that this thread has ever allocated; zero under another allocator.
+pub(crate) fn requested() -> u64 {
+    REQUESTED.get()
+}
+
 fn count(added: usize, removed: usize) {
+    REQUESTED.set(REQUESTED.get() + added as u64);
     ALLOCATED.set(ALLOCATED.get() + added.cast_signed() - removed.cast_signed());
 }
 

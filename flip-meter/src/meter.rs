@@ -29,7 +29,7 @@ use flip_runtime::os::lock;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, sleep};
 
-use crate::network;
+use crate::{heap, network};
 
 /// The modelled duration of one system call.
 const SYSCALL_TIME: Duration = Duration::from_micros(5);
@@ -55,6 +55,8 @@ pub(crate) struct Account {
     pub(crate) is_voter: bool,
     pub(crate) generation: u64,
     pub(crate) cpu_time: Duration,
+    /// The bytes that it has allocated, whether or not it has freed them since.
+    pub(crate) allocated: u64,
     /// The processor time of the longest turn since the last [`Meter::reset_longest_turns`].
     pub(crate) longest_turn: Duration,
     /// The datagrams that it sent, and the exchanges that it began on streams.
@@ -194,8 +196,12 @@ impl Meter {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), flip::Error>> {
         self.state().begin_poll(member);
+        let allocated_before = heap::requested();
         let result = task.as_mut().poll(cx);
-        self.state().end_poll(member);
+
+        let mut state = self.state();
+        state.accounts[member].allocated += heap::requested() - allocated_before;
+        state.end_poll(member);
         result
     }
 }

@@ -19,18 +19,24 @@ pub enum Report {
     Rest(RestReport),
 }
 
-/// Processor time and traffic.
+/// Processor time, traffic and allocations.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Cost {
     pub cpu_ms: f64,
     /// Datagrams, and exchanges on streams.
     pub messages: f64,
     pub kb: f64,
+    pub allocated_kb: f64,
 }
 
 impl Cost {
     pub(crate) fn scaled(self, factor: f64) -> Self {
-        Self { cpu_ms: self.cpu_ms * factor, messages: self.messages * factor, kb: self.kb * factor }
+        Self {
+            cpu_ms: self.cpu_ms * factor,
+            messages: self.messages * factor,
+            kb: self.kb * factor,
+            allocated_kb: self.allocated_kb * factor,
+        }
     }
 
     pub(crate) fn rounded_excess_over(self, other: Self) -> Self {
@@ -38,11 +44,12 @@ impl Cost {
             cpu_ms: (self.cpu_ms - other.cpu_ms).round(),
             messages: (self.messages - other.messages).round(),
             kb: (self.kb - other.kb).round(),
+            allocated_kb: (self.allocated_kb - other.allocated_kb).round(),
         }
     }
 
     fn serialize_as_list<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        [self.cpu_ms, self.messages, self.kb].map(rounded).serialize(serializer)
+        [self.cpu_ms, self.messages, self.kb, self.allocated_kb].map(rounded).serialize(serializer)
     }
 }
 
@@ -124,6 +131,7 @@ impl AccountChanges {
             cost.cpu_ms += (after.cpu_time - before.cpu_time).as_secs_f64() * 1e3;
             cost.messages += (after.messages - before.messages) as f64;
             cost.kb += (after.bytes - before.bytes) as f64 / 1e3;
+            cost.allocated_kb += (after.allocated - before.allocated) as f64 / 1e3;
             count += 1;
         }
         (cost, count)

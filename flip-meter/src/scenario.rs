@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use flip::test::Network;
-use flip::{Builder, Cluster, Profile, Shard, System};
+use flip::{Builder, Cluster, Lease, Profile, Shard, System};
 use flip_runtime::os::lock;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -47,6 +47,12 @@ pub struct Scenario {
     calls: JoinSet<Result<Option<Member>, flip::Error>>,
     /// The number of members that have ever been started.
     started: usize,
+    /// The numbers of the members that have left or were killed, the latest one last.
+    gone: Vec<usize>,
+    /// The small system of `Step::Add`, as one member has declared it.
+    jobs: Option<System<String>>,
+    /// The number of steps so far, from which new names are made.
+    events: u64,
     profile: Profile,
     /// The longest virtual time that one event may take.
     patience: Duration,
@@ -57,6 +63,7 @@ pub struct Scenario {
 }
 
 struct Member {
+    number: usize,
     cluster: Cluster,
     systems: Vec<System<Shard>>,
 }
@@ -91,6 +98,9 @@ impl Scenario {
             members: BTreeMap::new(),
             calls: JoinSet::new(),
             started: 0,
+            gone: Vec::new(),
+            jobs: None,
+            events: 0,
             profile: Profile::default(),
             patience: Duration::from_secs(60),
             cpu_deadline: Duration::MAX,
@@ -131,7 +141,7 @@ impl Scenario {
         let before = self.meter.state().accounts.clone();
         let start = Instant::now();
 
-        let minimum = self.begin(event)?;
+        let minimum = self.begin(event).await?;
         let progress = self.follow(event, start).await;
 
         let changes = AccountChanges::new(before, self.meter.state().accounts.clone());
@@ -142,18 +152,57 @@ impl Scenario {
     }
 
     /// Starts an event, and returns the fewest moves of shards that it needs.
-    fn begin(&mut self, event: Step) -> anyhow::Result<u64> {
-        let count = match event {
-            Step::Join(count) => return Ok(self.start_members(count)),
-            Step::Leave(count) | Step::Kill(count) | Step::KillVoter(count) => count,
-            _ => 0,
-        };
+    async fn begin(&mut self, event: Step) -> anyhow::Result<u64> {
+        self.events += 1;
+        match event {
+            Step::Join(count) => {
+                self.started += count;
+                return Ok(self.start_members((self.started - count..self.started).collect()));
+            }
+            Step::Return(count) => {
+                let first = self.gone.len().checked_sub(count).context("too few members have gone")?;
+                let numbers = self.gone.split_off(first);
+                // Those that were killed are still cut off.
+                self.network.heal();
+                lock(&self.ledger).killed.clear();
+                return Ok(self.start_members(numbers));
+            }
+            Step::Leave(count) | Step::Kill(count) | Step::KillVoter(count) => {
+                return self.stop_members(event, count);
+            }
+            Step::Add => self.add_job().await?,
+            Step::Tag => self.newest()?.set_tag("step", self.events).await?,
+            Step::Scrape => drop(self.newest()?.metrics().await?),
+            _ => {}
+        }
+        Ok(0)
+    }
 
+    fn newest(&self) -> anyhow::Result<&Cluster> {
+        let newest = self.members.values().max_by_key(|member| member.number);
+        Ok(&newest.context("no member is left")?.cluster)
+    }
+
+    async fn add_job(&mut self) -> anyhow::Result<()> {
+        let name = format!("job{}", self.events);
+        match &self.jobs {
+            Some(jobs) => jobs.add(name).await?,
+            None => {
+                let handler = |lease: Lease<String>| async move { lease.revoked().await };
+                self.jobs = Some(self.newest()?.spread("jobs", [name], handler).await?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops `count` members, and returns how many shards they had.
+    fn stop_members(&mut self, event: Step, count: usize) -> anyhow::Result<u64> {
         let loads = self.loads();
         let mut minimum = 0;
         for _ in 0..count {
             let (addr, member) = self.remove_oldest(matches!(event, Step::KillVoter(_)))?;
             minimum += loads[&addr];
+            self.gone.push(member.number);
 
             if matches!(event, Step::Leave(_)) {
                 self.calls.spawn(async move { member.cluster.leave().await.map(|()| None) });
@@ -166,19 +215,19 @@ impl Scenario {
         Ok(minimum)
     }
 
-    /// Starts `count` members, and returns how many shards they get in an even distribution.
-    fn start_members(&mut self, count: usize) -> u64 {
-        for number in self.started..self.started + count {
+    /// Starts members, and returns how many shards they get in an even distribution.
+    fn start_members(&mut self, numbers: Vec<usize>) -> u64 {
+        let count = numbers.len();
+        for number in numbers {
             let builder = Cluster::builder("bench", SECRET)
                 .bind(format!("10.0.{}.{}", number / 250, number % 250 + 1))
                 .id(format!("m{}", number + 1))
                 .seeds(SEEDS)
                 .profile(self.profile)
                 .network(&self.network);
-            self.calls.spawn(join(builder, self.shards, Arc::clone(&self.ledger)));
+            self.calls.spawn(join(builder, number, self.shards, Arc::clone(&self.ledger)));
         }
 
-        self.started += count;
         u64::from(self.shards) * count as u64 / (self.members.len() + count).max(1) as u64
     }
 
@@ -334,6 +383,7 @@ impl Scenario {
 
 async fn join(
     builder: Builder,
+    number: usize,
     shards: u32,
     ledger: Arc<Mutex<Ledger>>,
 ) -> Result<Option<Member>, flip::Error> {
@@ -347,5 +397,5 @@ async fn join(
         let count = SHARDS_PER_SYSTEM.min(shards - first);
         systems.push(cluster.shards(&format!("s{first}"), count, handler).await?);
     }
-    Ok(Some(Member { cluster, systems }))
+    Ok(Some(Member { number, cluster, systems }))
 }

@@ -14,6 +14,10 @@ pub enum Step {
     Leave(usize),
     Kill(usize),
     KillVoter(usize),
+    Return(usize),
+    Add,
+    Tag,
+    Scrape,
     Wait(Duration),
     Rest(Duration),
     FastProfile,
@@ -31,6 +35,9 @@ Events, each of which prints a line of JSON. Without a number, it is 1:
   join:N            N members start at once. The first three are the seeds
   leave:N, kill:N   The oldest N members that do not vote leave, or are cut off
   kill-voter:N      The same for voters
+  return:N          The last N members that have gone start again under their ids
+  add               A member adds an item to a small system. The first `add` declares it
+  tag, scrape       A member sets a tag, or encodes its metrics
   wait:SECONDS      Nothing happens
   rest:SECONDS      The same, and its cost is subtracted from that of later events
 
@@ -56,6 +63,10 @@ impl FromStr for Step {
             "leave" => Self::Leave(count(value)?),
             "kill" => Self::Kill(count(value)?),
             "kill-voter" => Self::KillVoter(count(value)?),
+            "return" => Self::Return(count(value)?),
+            "add" => Self::Add,
+            "tag" => Self::Tag,
+            "scrape" => Self::Scrape,
             "wait" => Self::Wait(seconds(value)?),
             "rest" => Self::Rest(seconds(value)?),
             "profile" if value == "fast" => Self::FastProfile,

@@ -1,6 +1,8 @@
 //! The cost of events, in counts that repeat by seed. A term that grows with the square of the
 //! members, or with the shards that do not move, fails one of these.
 
+mod allocations;
+
 use flip_meter::{EventReport, Report, RestReport, Scenario};
 
 /// Takes steps, and returns the report of the last one. No step may lose a lease or give a shard
@@ -90,6 +92,16 @@ async fn the_shards_of_a_dead_member_are_served_half_a_second_after_its_lease() 
         let event = event(&mut scenario, "kill").await;
         assert!(event.served_s.unwrap() <= 2.5, "{event:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_returns_under_its_id_has_its_shards_as_soon_as_a_new_one() {
+    let (mut scenario, _) = cluster(6, 256).await;
+    let new = event(&mut scenario, "join").await;
+    let back = event(&mut scenario, "leave return").await;
+
+    assert_few_moves(&back);
+    assert!(back.served_s.unwrap() <= new.served_s.unwrap() + 0.1, "{new:?}, {back:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -44,6 +44,7 @@ const ALL: &[(&str, &str)] = &[
     ("GET", "/v1/reload"),
     ("POST", "/v1/plan"),
     ("POST", "/v1/edit"),
+    ("POST", "/v1/check"),
     ("GET", "/v1/catalog"),
     ("GET", "/v1/keys"),
     ("POST", "/v1/keys"),

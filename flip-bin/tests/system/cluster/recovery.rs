@@ -200,7 +200,7 @@ fn wrong_commands_are_undone() {
     assert_recovers(&cluster);
     assert!(cluster.status(0).unwrap().items.iter().any(|item| item.isolated == "drop"));
 
-    type_line(&cluster, "flip system set ip config.interface=eht0");
+    type_line(&cluster, "flip system set ip config.interface=eht0 --allow-unserved");
     wait_until_unheld(&cluster);
     let [set] = code("The interface is misspelt.");
     type_line(&cluster, &set);

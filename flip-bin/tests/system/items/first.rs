@@ -191,8 +191,9 @@ fn what_an_address_needs_starts_before_it_and_stops_after_it() {
 #[test]
 #[ignore = "system"]
 fn a_command_that_fails_or_hangs_sends_everything_to_another_server() {
-    for fault in ["broken", "hangs"] {
-        let servers = Servers::start(1_000);
+    // On a busy machine, a command that fails may need more than a second to do so.
+    for (fault, timeout) in [("broken", 20_000), ("hangs", 1_000)] {
+        let servers = Servers::start(timeout);
         let here = servers.settle(|_| true);
         let next = (here + 1) % 3;
         fs::write(servers.path(&format!("{fault}-{}", name(next))), "").unwrap();

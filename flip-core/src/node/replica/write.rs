@@ -35,12 +35,15 @@ impl ReplicaManager {
 
         let mut results = Vec::new();
         let is_due = replica.batched_joins_due(base).is_none_or(|due| due <= base.cx.now);
-        while !replica.store.is_writing() && is_due {
+        let was_proposing = replica.voter_changes.is_proposing();
+        let mut has_new_proposal = false;
+        while !replica.store.is_writing() && is_due && !has_new_proposal {
             replica.agreement.awaits_first_voter_set = base.cx.voting.is_unfounded();
             replica.has_balancer = base.expects_balancer();
             if let Some(batch) = replica.next_batch(base, &self.adoption.wanted, &mut results) {
                 base.cx.emit(replica.store.begin(batch, &replica.catalog));
             }
+            has_new_proposal = !was_proposing && replica.voter_changes.is_proposing();
             // Requests may have waited behind others that have left nothing to write.
             if !replica.has_due_requests() {
                 break;
@@ -61,6 +64,9 @@ impl ReplicaManager {
         // While a member runs an older release, an edit of the voters is first proposed to the
         // present voters. This sends such a proposal, if there is a new one.
         self.propose(base);
+        if has_new_proposal && self.replica.has_due_requests() {
+            self.write_next(base);
+        }
     }
 
     /// Merges the batch that has been written. If the write failed, refuses its edits and returns

@@ -83,9 +83,12 @@ impl Replica {
             requests = self.apply_together(base, requests, draft);
         }
 
+        let was_proposing = self.voter_changes.is_proposing();
         let mut held = Vec::new();
         for request in requests {
-            if self.must_wait(&request) {
+            // A new proposal is mostly agreed at once, and would refuse the next one until then.
+            let follows_proposal = !was_proposing && self.voter_changes.is_proposing();
+            if follows_proposal || self.must_wait(&request) {
                 held.push(request);
             } else {
                 self.apply_alone(base, request, draft);

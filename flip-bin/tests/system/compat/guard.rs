@@ -1,11 +1,15 @@
 //! The guard for older releases (`config::releases`) is compared with such a release: it must load
-//! each config that the guard passes, and refuse each one that the guard holds back.
+//! each config that the guard passes, and refuse one for each key that the guard holds back.
+//!
+//! A *variant* is a key with one of its values. Starting the release takes long, so the variants
+//! that pass are tried several in one config.
 
 use std::path::Path;
 use std::process::Command;
 
-use flip_core::config::reference::{Key, Values, sections};
+use flip_core::config::reference::{ConfigSection, Key, Values, sections};
 use flip_core::config::releases::{DOWNGRADE_TARGETS, new_keys};
+use flip_core::config::{ConfigOverrides, ConfigSource, load};
 use flip_core::internal::{ValueKind, kinds_of};
 use serde_json::{Map, Value, json};
 
@@ -14,6 +18,8 @@ use crate::support::flip;
 
 /// The commits of `DOWNGRADE_TARGETS`.
 const COMMITS: [&str; 3] = ["a547dcd", "0991801", "22b1e62"];
+
+type Keys = Map<String, Value>;
 
 /// Returns a config that has an object of a section, and the JSON pointer to that object. The
 /// sections that are left out concern one server alone.
@@ -56,7 +62,7 @@ fn config_with(section: &str) -> Option<(Value, String)> {
 }
 
 /// Returns the example of a key, and variants of it with other values. Not all of them are valid.
-fn variants(section: &str, key: &Key) -> Vec<Map<String, Value>> {
+fn variants(section: &str, key: &Key) -> Vec<Keys> {
     let mut values = match &key.values {
         Values::Number(range, _) => vec![json!(range.start()), json!(range.end())],
         Values::Words(words) => words.iter().map(|word| json!(word)).collect(),
@@ -73,7 +79,7 @@ fn variants(section: &str, key: &Key) -> Vec<Map<String, Value>> {
         values.extend([json!("/bin/true"), json!(["/bin/true", "-x"])]);
     }
 
-    let example: Map<_, _> = serde_json::from_str(&format!("{{{}}}", key.example)).unwrap();
+    let example: Keys = serde_json::from_str(&format!("{{{}}}", key.example)).unwrap();
     let mut variants = vec![example.clone()];
     for value in values {
         let mut variant = example.clone();
@@ -83,41 +89,109 @@ fn variants(section: &str, key: &Key) -> Vec<Map<String, Value>> {
     variants
 }
 
-fn loads(program: &Path, file: &Path) -> bool {
-    let mut check = Command::new(program);
-    check.args(["check", "--id", "web1", "--config"]).arg(file);
-    check.arg("--state-dir").arg(file.with_file_name("state"));
-    check.output().unwrap().status.success()
+/// Tries variants in one section of a config.
+struct Trial<'a> {
+    section: &'a ConfigSection,
+    base: Value,
+    pointer: String,
+    /// The feature version of the release.
+    version: u16,
+    file: &'a Path,
+}
+
+impl Trial<'_> {
+    fn config(&self, keys: &Keys) -> Value {
+        let mut config = self.base.clone();
+        config.pointer_mut(&self.pointer).unwrap().as_object_mut().unwrap().extend(keys.clone());
+        config
+    }
+
+    fn is_valid(&self, keys: &Keys) -> bool {
+        let text = self.config(keys).to_string();
+        let overrides = ConfigOverrides { id: Some("web1"), ..ConfigOverrides::default() };
+        load(&ConfigSource { file: "cluster.json", text: &text }, &overrides).is_ok()
+    }
+
+    fn passes_guard(&self, keys: &Keys) -> bool {
+        new_keys(&self.config(keys)).iter().all(|key| key.version <= self.version)
+    }
+
+    fn is_loaded_by(&self, program: &Path, keys: &Keys) -> bool {
+        std::fs::write(self.file, self.config(keys).to_string()).unwrap();
+        let mut check = Command::new(program);
+        check.args(["check", "--id", "web1", "--config"]).arg(self.file);
+        check.arg("--state-dir").arg(self.file.with_file_name("state"));
+        check.output().unwrap().status.success()
+    }
+
+    /// Returns the valid variants that the guard passes, and one for each key that it holds back.
+    fn sorted_variants(&self) -> (Vec<Keys>, Vec<Keys>) {
+        let (mut passed, mut held_back) = (Vec::new(), Vec::new());
+        for key in &self.section.keys {
+            let valid = variants(self.section.name, key).into_iter().filter(|keys| self.is_valid(keys));
+            let (old, new): (Vec<_>, Vec<_>) = valid.partition(|keys| self.passes_guard(keys));
+            passed.extend(old);
+            held_back.extend(new.into_iter().next());
+        }
+        (passed, held_back)
+    }
+
+    /// Returns the variants that this version loads, and the release does not.
+    fn refused_by_release(&self, mut variants: Vec<Keys>) -> Vec<Keys> {
+        let mut refused = Vec::new();
+        while !variants.is_empty() {
+            let mut merged = Keys::new();
+            let group: Vec<_> = variants.extract_if(.., |keys| self.try_merge(&mut merged, keys)).collect();
+            if self.is_loaded_by(&released(), &merged) {
+                continue;
+            }
+
+            // `flip check` also needs the files that a config names.
+            let is_refused =
+                |keys: &Keys| !self.is_loaded_by(&released(), keys) && self.is_loaded_by(flip(), keys);
+            refused.extend(group.into_iter().filter(is_refused));
+        }
+        refused
+    }
+
+    /// Adds a variant to others, unless it replaces one of them or makes them invalid.
+    fn try_merge(&self, merged: &mut Keys, variant: &Keys) -> bool {
+        let mut both = merged.clone();
+        both.extend(variant.clone());
+
+        let fits = both.len() == merged.len() + variant.len() && self.is_valid(&both);
+        if fits {
+            *merged = both;
+        }
+        fits
+    }
 }
 
 #[test]
 #[ignore = "scripts/dev/compat runs it"]
-fn the_release_loads_exactly_the_configs_that_the_guard_passes() {
+fn the_release_loads_the_configs_that_the_guard_passes_and_no_others() {
     let commit = std::env::var("FLIP_RELEASE").expect("scripts/dev/compat sets it");
     let (_, version) = DOWNGRADE_TARGETS[COMMITS.iter().position(|known| *known == commit).unwrap()];
     let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("cluster.json");
+    let file = &dir.path().join("cluster.json");
 
-    let (mut passed, mut held_back, mut wrong) = (0, 0, Vec::new());
-    for section in sections() {
+    let (mut passed_count, mut held_back_count, mut wrong) = (0, 0, Vec::new());
+    for section in &sections() {
         let Some((base, pointer)) = config_with(section.name) else { continue };
-        for variant in section.keys.iter().flat_map(|key| variants(section.name, key)) {
-            let mut config = base.clone();
-            config.pointer_mut(&pointer).unwrap().as_object_mut().unwrap().extend(variant.clone());
-            std::fs::write(&file, config.to_string()).unwrap();
-            if !loads(flip(), &file) {
-                continue;
-            }
+        let trial = Trial { section, base, pointer, version, file };
+        let (passed, held_back) = trial.sorted_variants();
+        passed_count += passed.len();
+        held_back_count += held_back.len();
 
-            let passes = new_keys(&config).iter().all(|key| key.version <= version);
-            *if passes { &mut passed } else { &mut held_back } += 1;
-            if passes != loads(&released(), &file) {
-                wrong.push(format!("{}: {} passes: {passes}", section.name, Value::Object(variant)));
-            }
+        for keys in trial.refused_by_release(passed) {
+            wrong.push(format!("{}: the release refuses {}", section.name, Value::Object(keys)));
+        }
+        for keys in held_back.into_iter().filter(|keys| trial.is_loaded_by(&released(), keys)) {
+            wrong.push(format!("{}: the release loads {}", section.name, Value::Object(keys)));
         }
     }
 
-    println!("the guard passes {passed} configs, and holds back {held_back}");
+    println!("the guard passes {passed_count} variants, and holds back {held_back_count}");
     assert!(wrong.is_empty(), "correct `config::releases`: {wrong:#?}");
-    assert!(passed > 150 && held_back > 20, "too few of the variants are valid");
+    assert!(passed_count > 150 && held_back_count > 15, "too few of the variants are valid");
 }

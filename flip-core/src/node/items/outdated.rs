@@ -107,6 +107,10 @@ impl Items {
     }
 
     pub(crate) fn adoption(&self, base: &LowerLayers, at: ItemRef) -> Adoption {
+        // Another tool serves it on this host, as during `flip trial end`.
+        if self.has_external_copy(base, base.cx.config.me, base.cx.item_id(at)) {
+            return Adoption::Served;
+        }
         if self.links.fitness(at) == Fitness::Unhealthy {
             let status = self.unusable_status(base, at, base.cx.now);
             return Adoption::Failed(status.map(|status| status.why).unwrap_or_default());

@@ -40,18 +40,31 @@ pub struct FileEditOutcome {
     /// How often flip refused an earlier file of the template, and the admin had to use
     /// `--replace`.
     pub refusals: usize,
-    /// How many typos the admin has made, and how many reloads and commands with one were refused.
-    pub typos: usize,
-    pub refused_typos: usize,
     /// The first failure, if there was one.
     pub failure: Option<String>,
     /// One line for each notable event, if a timeline was asked for.
     pub timeline: Vec<String>,
 }
 
+/// The typos of a seed.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct TypoCount {
+    /// How many the admin has made.
+    pub made: usize,
+    /// How many reloads and commands with one were refused.
+    pub refused: usize,
+}
+
 /// Plays the admin of a seed, up to the first failure.
 #[must_use]
 pub fn run_file_edits(seed: u64, with_timeline: bool) -> FileEditOutcome {
+    run_file_edits_counting_typos(seed, with_timeline).0
+}
+
+/// Like [`run_file_edits`], and also counts the typos.
+#[must_use]
+pub fn run_file_edits_counting_typos(seed: u64, with_timeline: bool) -> (FileEditOutcome, TypoCount) {
     let mut admin = Admin::new(seed, with_timeline);
     admin.rest();
     for _ in 0..STEPS {
@@ -62,13 +75,14 @@ pub fn run_file_edits(seed: u64, with_timeline: bool) -> FileEditOutcome {
     admin.rest();
     admin.make_typos();
 
-    FileEditOutcome { timeline: admin.fleet.timeline.unwrap_or_default(), ..admin.outcome }
+    (FileEditOutcome { timeline: admin.fleet.timeline.unwrap_or_default(), ..admin.outcome }, admin.typos)
 }
 
 struct Admin {
     fleet: Fleet,
     judge: Judge,
     outcome: FileEditOutcome,
+    typos: TypoCount,
     is_pair: bool,
     /// The machines that belong to the cluster, with the file on each.
     files: BTreeMap<usize, Document>,
@@ -113,6 +127,7 @@ impl Admin {
             fleet,
             judge: Judge::default(),
             outcome: FileEditOutcome::default(),
+            typos: TypoCount::default(),
             is_pair: server_count == 2,
             files: BTreeMap::new(),
             loaded: BTreeMap::new(),

@@ -90,7 +90,7 @@ impl Admin {
             Way::Race => self.race(typo),
             Way::Start => self.start_with(typo),
         };
-        self.outcome.typos += 1;
+        self.typos.made += 1;
         self.judge_service(typo, has_succeeded);
 
         self.correct(typo, &good_file);
@@ -135,7 +135,7 @@ impl Admin {
             self.fail(format!("the dry run says {preview:?}, but the change {result:?}"));
         }
         if is_refused {
-            self.outcome.refused_typos += 1;
+            self.typos.refused += 1;
             self.run(Duration::from_secs(1));
             self.judge_refusal(typo, moves);
         }

@@ -79,7 +79,8 @@ impl Metrics {
 
 fn encode_gauges(text: &mut Exposition, node: &Node, now: Time) {
     let config = node.config();
-    let gauges = node.gauges(now);
+    // No metric of the library counts exposed items.
+    let gauges = node.gauges_given(&[], now);
     text.begin("flip_quorum_seen", "gauge").sample(&[], node.has_quorum().into());
     text.begin("flip_quorum_size", "gauge").sample(&[], config.quorum as u64);
     text.begin("flip_leases_held", "gauge").sample(&[], gauges.leases as u64);

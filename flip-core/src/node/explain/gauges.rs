@@ -10,7 +10,7 @@ use crate::config::SystemKind;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::cases::Case;
-use crate::report::status::{ExposureCause, MemberState};
+use crate::report::status::{ExposureCause, ExposureStatus, MemberState};
 use crate::rules::view::Liveness;
 
 /// Current counts of members, items and leases, as one node sees them.
@@ -48,7 +48,8 @@ pub struct Gauges {
 }
 
 impl Observer<'_> {
-    pub(crate) fn gauges(&self, now: Time) -> Gauges {
+    /// Returns the gauges for these exposed items, which take much longer to find than the rest.
+    pub(crate) fn gauges(&self, exposed: &[ExposureStatus], now: Time) -> Gauges {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let servers = 0..cx.config.servers.len();
         let ItemCensus { states, active } = self.item_census();
@@ -67,7 +68,7 @@ impl Observer<'_> {
             ..Gauges::default()
         };
 
-        for exposed in self.exposed_items(now).into_iter().flatten() {
+        for exposed in exposed {
             *gauges.exposed.entry(exposed.by).or_default() += exposed.items.len();
         }
 

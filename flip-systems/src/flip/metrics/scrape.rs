@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use flip_core::config::Config;
 use flip_core::event::{ItemState, Refusal};
 use flip_core::node::Gauges;
-use flip_core::status::{ExposureCause, MemberState};
+use flip_core::status::{ExposureCause, MemberState, Status};
 use flip_core::{Node, Time};
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::gauge::Gauge;
@@ -86,10 +86,11 @@ impl Metrics {
     }
 
     fn collect_gauges(&self, node: &Node, now: Time) {
-        let gauges = node.gauges(now);
+        let status = node.status(now);
+        let gauges = node.gauges_given(status.exposed.as_deref().unwrap_or_default(), now);
         self.collect_members(node, &gauges, now);
         self.collect_items(node.config(), &gauges);
-        self.collect_health(node, now);
+        self.collect_health(node, &status);
         self.collect_config(node);
     }
 
@@ -139,8 +140,7 @@ impl Metrics {
         set_gauge(&self.series.draining_connections, gauges.older_connections as usize);
     }
 
-    fn collect_health(&self, node: &Node, now: Time) {
-        let status = node.status(now);
+    fn collect_health(&self, node: &Node, status: &Status) {
         self.series.health_level.set(status.level().code().into());
 
         self.series.pool_failing.clear();

@@ -71,6 +71,16 @@ pub struct MemberFacts {
     pub host_has: BTreeSet<ItemId>,
 }
 
+/// The next version of a node's own facts. Its fields are those of [`MemberFacts`].
+pub(crate) struct OwnFactsUpdate {
+    pub(crate) generation: u64,
+    pub(crate) departing: bool,
+    /// The items whose state may have changed since the last version. `None` is standby.
+    pub(crate) states: Vec<(ItemId, Option<(ItemState, Time)>)>,
+    pub(crate) unfit: BTreeMap<ItemId, Fitness>,
+    pub(crate) host_has: BTreeSet<ItemId>,
+}
+
 impl MemberFacts {
     fn unfit_in_standby(&self) -> impl Iterator<Item = (&ItemId, &Fitness)> {
         self.unfit.iter().filter(|(item, _)| !self.held.contains_key(item))
@@ -239,37 +249,60 @@ impl FactStore {
         Some(changes)
     }
 
-    /// Returns the deltas that lead from the known facts of a server to `new`, one for each
-    /// datagram. The result is empty if more has changed than a delta can express: it has only the
-    /// states of items and `departing`.
-    pub(crate) fn deltas(&self, server: usize, new: &MemberFacts, now: Time) -> Vec<FactsDelta> {
-        let old = self.of(server);
-        if old.generation != new.generation || old.unfit != new.unfit || old.host_has != new.host_has {
-            return Vec::new();
-        }
+    /// Applies the changes of this node's own facts, and numbers the result. Returns the deltas that
+    /// lead to it, one for each datagram. There are none if more has changed than a delta can
+    /// express: it has only the states of items and `departing`.
+    pub(crate) fn apply_own(&mut self, me: usize, update: OwnFactsUpdate, now: Time) -> Vec<FactsDelta> {
+        let OwnFactsUpdate { generation, departing, states, unfit, host_has } = update;
+        self.digest = OnceLock::new();
+        self.note_host_items(me, &host_has);
 
-        let mut changes = Vec::new();
-        for item in old.held.keys().filter(|item| !new.held.contains_key(item)) {
-            changes.push(ItemFact { item: item.0, state: WIRE_STANDBY, age_ms: 0 });
-        }
-        for (item, &(state, since)) in &new.held {
-            if old.held.get(item) != Some(&(state, since))
-                && let Some(state) = pack(Some(state), Fitness::Fit)
-            {
-                changes.push(ItemFact { item: item.0, state, age_ms: age_ms(since, now) });
+        let own = self.servers.entry(me).or_default();
+        let fits_deltas = own.generation == generation && own.unfit == unfit && own.host_has == host_has;
+        let (mut changes, mut for_wire) = (ItemStateChanges::new(), Vec::new());
+        for (item, after) in states {
+            let before = match after {
+                Some(after) => own.held.insert(item, after),
+                None => own.held.remove(&item),
+            };
+            if before == after {
+                continue;
             }
+
+            changes.push((item, before.map(|(state, _)| state), after.map(|(state, _)| state)));
+            for_wire.extend(match after {
+                Some((state, since)) => pack(Some(state), Fitness::Fit).map(|state| ItemFact {
+                    item: item.0,
+                    state,
+                    age_ms: age_ms(since, now),
+                }),
+                None => Some(ItemFact { item: item.0, state: WIRE_STANDBY, age_ms: 0 }),
+            });
         }
 
-        let mut parts: Vec<_> = changes.chunks(limits::FACTS_PER_DATAGRAM).collect();
+        let mut parts: Vec<_> = for_wire.chunks(limits::FACTS_PER_DATAGRAM).collect();
         if parts.is_empty() {
             // No item has changed, but an empty delta still carries `departing`.
             parts.push(&[]);
         }
-        let MemberFacts { generation, departing, .. } = *new;
-        let numbered = (old.seq + 1..).zip(parts);
-        numbered
+        let numbered = (own.seq + 1..).zip(parts).filter(|_| fits_deltas);
+        let deltas: Vec<_> = numbered
             .map(|(seq, part)| FactsDelta { generation, seq, departing, changes: part.to_vec() })
-            .collect()
+            .collect();
+
+        let seq = deltas.last().map_or(own.seq + 1, |last| last.seq);
+        *own =
+            MemberFacts { generation, seq, departing, held: std::mem::take(&mut own.held), unfit, host_has };
+        self.update_indexes(me, &changes);
+        deltas
+    }
+
+    fn note_host_items(&mut self, server: usize, host_has: &BTreeSet<ItemId>) {
+        if host_has.is_empty() {
+            self.with_host_items.remove(&server);
+        } else {
+            self.with_host_items.insert(server);
+        }
     }
 
     /// Like [`Self::replace`], for a caller that does not need the changes.
@@ -280,11 +313,7 @@ impl FactStore {
     /// Replaces the facts of a server. Returns what changed.
     pub fn replace(&mut self, server: usize, facts: MemberFacts) -> ItemStateChanges {
         self.digest = OnceLock::new();
-        if facts.host_has.is_empty() {
-            self.with_host_items.remove(&server);
-        } else {
-            self.with_host_items.insert(server);
-        }
+        self.note_host_items(server, &facts.host_has);
 
         let old = self.servers.insert(server, facts).unwrap_or_default();
         let new = &self.of(server).held;
@@ -390,6 +419,20 @@ mod tests {
         MemberFacts { generation: 3, seq: 1, held, ..MemberFacts::default() }
     }
 
+    /// Returns the deltas of a node whose facts change from `old` to `new`.
+    fn deltas(old: &MemberFacts, new: &MemberFacts, now: Time) -> Vec<FactsDelta> {
+        let items: BTreeSet<_> = old.held.keys().chain(new.held.keys()).collect();
+        let states = items.into_iter().map(|item| (*item, new.held.get(item).copied())).collect();
+        let MemberFacts { generation, departing, unfit, host_has, .. } = new.clone();
+
+        let mut store = FactStore::new(1);
+        store.put(0, old.clone());
+        let deltas =
+            store.apply_own(0, OwnFactsUpdate { generation, departing, states, unfit, host_has }, now);
+        assert_eq!(store.of(0).held, new.held);
+        deltas
+    }
+
     #[test]
     fn deltas_lead_to_the_same_facts_and_only_in_their_order() {
         let now = Time::from_millis(900);
@@ -397,9 +440,9 @@ mod tests {
         let mut new = holding(50..150, ItemState::Active, Time::from_millis(500));
         new.held.insert(ItemId(0), old.held[&ItemId(0)]);
         let mut store = FactStore::new(2);
+        let deltas = deltas(&old, &new, now);
         store.put(1, old);
 
-        let deltas = store.deltas(1, &new, now);
         assert_eq!(
             deltas.iter().map(|delta| (delta.seq, delta.changes.len())).collect::<Vec<_>>(),
             [(2, 64), (3, 64), (4, 21)]
@@ -426,10 +469,10 @@ mod tests {
         store.put(0, old.clone());
 
         let unfit = [(ItemId(1), Fitness::Unhealthy)].into();
-        assert_eq!(store.deltas(0, &MemberFacts { unfit, ..old.clone() }, now), []);
-        assert_eq!(store.deltas(0, &MemberFacts { generation: 4, ..old.clone() }, now), []);
+        assert_eq!(deltas(&old, &MemberFacts { unfit, ..old.clone() }, now), []);
+        assert_eq!(deltas(&old, &MemberFacts { generation: 4, ..old.clone() }, now), []);
         let departure = FactsDelta { generation: 3, seq: 2, departing: true, changes: Vec::new() };
-        assert_eq!(store.deltas(0, &MemberFacts { departing: true, ..old }, now), [departure]);
+        assert_eq!(deltas(&old, &MemberFacts { departing: true, ..old.clone() }, now), [departure]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use std::time::Duration;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
-use crate::rules::facts::MemberFacts;
+use crate::rules::facts::{MemberFacts, OwnFactsUpdate};
 use crate::wire::items::ItemMessage;
 use crate::wire::long::LongMessage;
 use crate::wire::message::{FactsMessage, FullState, Message};
@@ -29,17 +29,11 @@ const REPEAT_DELAYS: [Duration; 2] = [Duration::from_millis(120), Duration::from
 impl Gossip {
     /// Publishes which items this node holds, which it is unfit for, and which its host has outside
     /// of flip.
-    pub(crate) fn publish_own_facts(&mut self, cx: &mut Ctx, members: &Membership, items: MemberFacts) {
-        let me = cx.config.me;
-        let mut facts =
-            MemberFacts { generation: cx.generation, departing: members.leaving.is_some(), ..items };
+    pub(crate) fn publish_own_facts(&mut self, cx: &mut Ctx, members: &Membership, update: OwnFactsUpdate) {
         // There are no deltas if more than the states of items has changed. The whole facts are
         // sent then.
-        let deltas = self.facts.deltas(me, &facts, cx.now);
-        facts.seq = deltas.last().map_or(self.facts.of(me).seq + 1, |last| last.seq);
-
-        cx.facts_seq = facts.seq;
-        self.facts.put(me, facts);
+        let deltas = self.facts.apply_own(cx.config.me, update, cx.now);
+        cx.facts_seq = self.facts.of(cx.config.me).seq;
         self.revision += 1;
 
         let deltas: Vec<_> = deltas.into_iter().map(ItemMessage::Delta).collect();

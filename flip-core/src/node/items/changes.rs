@@ -38,6 +38,7 @@ impl Items {
         // Placement has to be computed again if the item begins or ceases to fail here. It also
         // prefers an item's present holder, so `outdates_placement` checks for a change of that.
         self.table.facts_dirty = true;
+        self.table.unpublished.insert(base.cx.item_id(at));
         self.table.own_change_affects_placement |= from == ItemState::Failing || to == ItemState::Failing;
         self.table.own_change_affects_placement |= self.outdates_placement(base.cx.config.me, at, Some(to));
         self.table.schedule(at);

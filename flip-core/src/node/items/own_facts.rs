@@ -6,11 +6,12 @@
 
 use std::time::Duration;
 
+use crate::base::event::ItemState;
 use crate::base::limits;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::rules::facts::MemberFacts;
+use crate::rules::facts::OwnFactsUpdate;
 use crate::wire::message::facts_fit;
 
 impl Items {
@@ -38,13 +39,25 @@ impl Items {
 
     /// Publishes to all servers which items this node has, and for which ones it is unfit.
     pub(crate) fn publish_facts(&mut self, base: &mut LowerLayers) {
-        let facts = MemberFacts {
-            held: self.table.held(&base.cx.config),
+        let state_of = |item| {
+            let state = base.cx.find_item(item).map(|at| self.table.slot(at).state());
+            (item, state.filter(|(state, _)| *state != ItemState::Standby))
+        };
+        let update = OwnFactsUpdate {
+            generation: base.cx.generation,
+            departing: base.members.leaving.is_some(),
+            states: self.table.unpublished.iter().copied().map(state_of).collect(),
             unfit: self.unfit(base),
             host_has: self.external_copies.ids(),
-            ..MemberFacts::default()
         };
-        base.gossip.publish_own_facts(&mut base.cx, &base.members, facts);
+        self.table.unpublished.clear();
+        base.gossip.publish_own_facts(&mut base.cx, &base.members, update);
+
+        debug_assert!(
+            self.table.not_in_standby.len() > limits::MAX_ITEMS_PER_TURN
+                || base.gossip.facts.of(base.cx.config.me).held == self.table.held(&base.cx.config),
+            "the changes must add up to the states of all items"
+        );
     }
 }
 

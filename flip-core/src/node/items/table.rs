@@ -58,6 +58,8 @@ pub(crate) struct ItemTable {
     pub(crate) queue: StepQueue,
     /// Something has changed since this node last published its facts.
     pub(crate) facts_dirty: bool,
+    /// The items whose state has changed since then.
+    pub(crate) unpublished: BTreeSet<ItemId>,
     /// When the facts were last published because of such a change.
     pub(crate) facts_published_at: Option<Time>,
     /// This node's fitness or the state of an item here has changed in a way that affects
@@ -139,6 +141,7 @@ impl ItemTable {
             is_placement_pending: _,
             queue,
             facts_dirty: _,
+            unpublished: _,
             facts_published_at: _,
             own_change_affects_placement: _,
             is_startup_done: _,

@@ -4,7 +4,7 @@
 //! lists. An `ItemId` is the item's name on the wire. Unlike the id, a position changes with the
 //! config.
 
-use std::collections::BTreeMap;
+use hashbrown::HashTable;
 
 use crate::base::id::{ItemId, ItemRef};
 use crate::config::Config;
@@ -15,20 +15,25 @@ pub struct ItemIndex {
     ids: Vec<ItemId>,
     /// For each system, the position of its first item.
     system_starts: Vec<usize>,
-    by_id: BTreeMap<ItemId, usize>,
+    /// The positions, by the items' ids, which are hashes already. It is never iterated.
+    by_id: HashTable<u32>,
 }
 
 impl ItemIndex {
     /// The items of `config`, in listed order.
     #[must_use]
     pub fn new(config: &Config) -> Self {
-        let mut ids = Vec::new();
+        let mut ids = Vec::with_capacity(config.item_count());
         let mut system_starts = Vec::new();
         for system in &config.systems {
             system_starts.push(ids.len());
             ids.extend(system.items.iter().map(|item| item.id));
         }
-        let by_id = ids.iter().enumerate().map(|(at, id)| (*id, at)).collect();
+
+        let mut by_id = HashTable::with_capacity(ids.len());
+        for (at, id) in (0..).zip(&ids) {
+            by_id.insert_unique(id.0, at, |at| ids[*at as usize].0);
+        }
         Self { ids, system_starts, by_id }
     }
 
@@ -60,7 +65,7 @@ impl ItemIndex {
     /// Position of the item with this id.
     #[must_use]
     pub fn find(&self, id: ItemId) -> Option<usize> {
-        self.by_id.get(&id).copied()
+        self.by_id.find(id.0, |at| self.ids[*at as usize] == id).map(|at| *at as usize)
     }
 
     /// The id of the item at a position.

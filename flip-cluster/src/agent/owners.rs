@@ -9,9 +9,10 @@
 
 mod snapshot;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flip_core::config::{Config, System};
+use flip_core::config::Config;
 use flip_core::id::ItemId;
 use flip_core::internal::item_owner;
 use flip_core::{Node, Time};
@@ -37,12 +38,6 @@ struct SystemOwners {
     owner_positions: Vec<Option<u32>>,
 }
 
-impl SystemOwners {
-    fn new(system: &System) -> Self {
-        Self { names: Arc::new(ItemNames::new(system)), owner_positions: Vec::new() }
-    }
-}
-
 /// The items that a server has reported as active.
 #[derive(Default)]
 struct ServerReport {
@@ -54,9 +49,20 @@ struct ServerReport {
 }
 
 impl ServerReport {
-    /// Returns the items of this report that `other` lacks, or has with another time.
-    fn difference(&self, other: &Self) -> impl Iterator<Item = ItemId> {
-        self.items.iter().filter(|item| other.items.binary_search(item).is_err()).map(|(id, _)| *id)
+    /// Returns the items that only one of two reports has, or that they have with different times.
+    fn differences(&self, other: &Self) -> Vec<ItemId> {
+        let (mut ours, mut theirs) = (&self.items[..], &other.items[..]);
+        let mut differences = Vec::new();
+        while let ([our, our_rest @ ..], [their, their_rest @ ..]) = (ours, theirs) {
+            if our != their {
+                differences.push(our.min(their).0);
+            }
+            ours = if our <= their { our_rest } else { ours };
+            theirs = if their <= our { their_rest } else { theirs };
+        }
+
+        differences.extend(ours.iter().chain(theirs).map(|(item, _)| *item));
+        differences
     }
 }
 
@@ -65,7 +71,7 @@ impl OwnerTable {
     /// each position, which is `None` unless that server is a member that is up.
     pub(super) fn update(&mut self, node: &Node, config: &Arc<Config>, members: &[Option<Member>]) {
         if self.config.as_ref().is_none_or(|known| !Arc::ptr_eq(known, config)) {
-            self.switch_config(config);
+            self.switch_config(node, config, members);
         }
 
         // Without a quorum nobody is declared dead, so the reports of others may be of any age, and
@@ -88,7 +94,7 @@ impl OwnerTable {
             let previous = std::mem::replace(report, ServerReport { version, items });
 
             // Only an item that has entered or left this report can have another owner.
-            for item in previous.difference(report).chain(report.difference(&previous)) {
+            for item in previous.differences(report) {
                 let Some(at) = node.item_ref(item) else { continue };
                 let owner = item_owner(node, item, is_member);
                 self.systems[at.system].owner_positions[at.item] = owner.map(|server| server as u32);
@@ -105,20 +111,42 @@ impl OwnerTable {
         }
     }
 
-    /// Switches to a new config. The owners stay valid only if it has the same items, and all known
-    /// servers keep their positions.
-    fn switch_config(&mut self, config: &Arc<Config>) {
-        let has_same_items = self.systems.len() == config.systems.len()
-            && self.systems.iter().zip(&config.systems).all(|(known, system)| known.names.matches(system));
-        let keeps_servers =
-            self.config.as_ref().is_some_and(|previous| keeps_server_positions(previous, config));
-        self.config = Some(Arc::clone(config));
+    /// Switches to a new config. Only the owners of systems with other items, and those that have
+    /// left the config, are looked up again.
+    fn switch_config(&mut self, node: &Node, config: &Arc<Config>, members: &[Option<Member>]) {
+        let previous = self.config.replace(Arc::clone(config));
+        let previous_servers = previous.iter().flat_map(|previous| &previous.servers);
+        let positions: BTreeMap<_, _> = config.servers.iter().map(|server| &server.id).zip(0..).collect();
+        let moved_to: Vec<Option<u32>> =
+            previous_servers.map(|server| positions.get(&server.id).copied()).collect();
 
-        if !has_same_items {
-            self.systems = config.systems.iter().map(SystemOwners::new).collect();
+        let reports = std::mem::take(&mut self.reports);
+        self.reports.resize_with(config.servers.len(), ServerReport::default);
+        for (report, position) in reports.into_iter().zip(&moved_to) {
+            if let Some(position) = position {
+                self.reports[*position as usize] = report;
+            }
         }
-        if !has_same_items || !keeps_servers {
-            self.forget_owners();
+
+        let look_up =
+            |item| item_owner(node, item, |server| members[server].is_some()).map(|server| server as u32);
+        let mut known = std::mem::take(&mut self.systems);
+        for system in &config.systems {
+            let owners = match known.iter().position(|known| known.names.matches(system)) {
+                Some(position) => {
+                    let mut owners = known.swap_remove(position);
+                    for (owner, item) in owners.owner_positions.iter_mut().zip(&owners.names.ids) {
+                        *owner =
+                            owner.and_then(|server| moved_to[server as usize].or_else(|| look_up(*item)));
+                    }
+                    owners
+                }
+                None => SystemOwners {
+                    names: Arc::new(ItemNames::new(system)),
+                    owner_positions: system.items.iter().map(|item| look_up(item.id)).collect(),
+                },
+            };
+            self.systems.push(owners);
         }
     }
 
@@ -129,11 +157,4 @@ impl OwnerTable {
             system.owner_positions = vec![None; system.names.ids.len()];
         }
     }
-}
-
-/// Returns whether each server of `previous` has the same position in `config`.
-fn keeps_server_positions(previous: &Config, config: &Config) -> bool {
-    let previous_ids = previous.servers.iter().map(|server| &server.id);
-    let ids = config.servers.iter().map(|server| &server.id);
-    ids.take(previous.servers.len()).eq(previous_ids)
 }

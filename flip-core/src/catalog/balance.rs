@@ -76,16 +76,9 @@ pub(crate) fn next_round(
     }
 
     let mut to_store = Vec::new();
-    for (system, spec) in config.systems.iter().enumerate().filter(|(_, spec)| is_balanced_in_rounds(spec)) {
-        let mut members = placement::members(config, system);
-        members.retain(|server| source.is_available(*server));
-        if members.is_empty() {
-            continue;
-        }
-
-        let mut round =
-            Round { config, catalog, source, system, homes: placement::homes(config, system), members };
-        if round.is_uneven() || round.has_items_away_from_home() {
+    for mut round in rounds(config, catalog, source) {
+        let spec = &config.systems[round.system];
+        if round.needs_evening_out() {
             round.even_out();
         }
         round.spread_never_held(&mut total_loads);
@@ -99,6 +92,28 @@ pub(crate) fn next_round(
         }
     }
     to_store
+}
+
+/// Returns false if [`next_round`] would be empty. While items move, this takes a fraction of the
+/// time.
+pub(crate) fn may_need_round(config: &Config, catalog: &Catalog, source: &impl BalanceSource) -> bool {
+    rounds(config, catalog, source).any(|round| round.needs_evening_out())
+        || !next_round(config, catalog, source).is_empty()
+}
+
+/// Returns the round of each system that has a member to give items to.
+fn rounds<'a, S: BalanceSource>(
+    config: &'a Config,
+    catalog: &'a Catalog,
+    source: &'a S,
+) -> impl Iterator<Item = Round<'a, S>> {
+    let systems = (0..config.systems.len()).filter(|system| is_balanced_in_rounds(&config.systems[*system]));
+    systems.filter_map(move |system| {
+        let mut members = placement::members(config, system);
+        members.retain(|server| source.is_available(*server));
+        let homes = placement::homes(config, system);
+        (!members.is_empty()).then_some(Round { config, catalog, source, system, members, homes })
+    })
 }
 
 /// The round of one system.
@@ -125,6 +140,10 @@ impl<S: BalanceSource> Round<'_, S> {
             loads[*home] += 1;
         }
         loads
+    }
+
+    fn needs_evening_out(&self) -> bool {
+        self.is_uneven() || self.has_items_away_from_home()
     }
 
     fn is_uneven(&self) -> bool {

@@ -77,11 +77,8 @@ impl ReplicaManager {
         replica.balancer.remember_homes(base, items);
         let warm_up = longest_warm_up(base);
         let source = NodeBalanceSource { base, items, former_homes: &replica.balancer.former_homes, warm_up };
-        let round = balance::next_round(&cx.config, &replica.catalog, &source);
-        if round.is_empty() {
-            replica.balancer.needed_since = None;
-            replica.balancer.forget_returned(base);
-            return;
+        if !balance::may_need_round(&cx.config, &replica.catalog, &source) {
+            return replica.balancer.note_all_even(base);
         }
 
         // The voters take turns by id, because positions in the config may differ between servers.
@@ -95,6 +92,10 @@ impl ReplicaManager {
         let due = needed_since + BACKUP_DELAY * rank + max_wait;
 
         if now >= due {
+            let round = balance::next_round(&cx.config, &replica.catalog, &source);
+            if round.is_empty() {
+                return replica.balancer.note_all_even(base);
+            }
             replica.balancer.needed_since = None;
             replica.queued.homes = round;
             self.write_next(base);
@@ -129,8 +130,9 @@ impl Balancer {
         }
     }
 
-    /// Forgets the homes that have returned, once all is even.
-    fn forget_returned(&mut self, base: &LowerLayers) {
+    /// Notes that no round is needed, and forgets the homes that have returned.
+    fn note_all_even(&mut self, base: &LowerLayers) {
+        self.needed_since = None;
         self.former_homes
             .retain(|_, home| base.cx.server_with(*home).is_some_and(|home| !is_available(base, home)));
     }
@@ -138,6 +140,6 @@ impl Balancer {
 
 fn collect_delay(base: &LowerLayers) -> Duration {
     let servers = base.cx.config.servers.len() as u32;
-    let for_servers = PER_SERVER_COLLECT_DELAY * servers * base.members.overload_factor(&base.cx);
-    (COLLECT_DELAY + for_servers).min(MAX_COLLECT_DELAY)
+    let delay = COLLECT_DELAY + PER_SERVER_COLLECT_DELAY * servers;
+    (delay * base.members.overload_factor(&base.cx)).min(MAX_COLLECT_DELAY)
 }

@@ -157,7 +157,10 @@ impl Driver {
 
         // This first input also carries out the outputs that the node has had since its creation.
         self.deliver(app, NodeInput::Timeout);
+        // The time that the last turn has taken after its datagrams.
+        let mut last_turn_rest = Duration::ZERO;
         loop {
+            let began = self.env.now();
             self.handle_due_timers(app);
             if let Some(wakeup) = wakeup.take() {
                 app.handle_wakeup(self, wakeup);
@@ -171,13 +174,16 @@ impl Driver {
                 self.handle_completion(app, completion);
             }
             self.receive_frames(app, frame.take());
-            let has_more_datagrams = self.receive_datagrams(app, &mut buffer);
+            let other_work = last_turn_rest + self.env.now().since(began);
+            let has_more_datagrams = self.receive_datagrams(app, &mut buffer, other_work);
+            let received = self.env.now();
 
             // A datagram may make a timer due at once, which need not cost another turn.
             if self.exit.is_none() {
                 self.handle_due_timers(app);
             }
             let deadline = if self.exit.is_none() { self.end_turn(app) } else { None };
+            last_turn_rest = self.env.now().since(received);
             if let Some(exit) = self.exit {
                 // Dropping the channels tells the waiting callers that the node has ended.
                 self.pending_commands.clear();

@@ -13,14 +13,21 @@ use crate::net::udp::UdpEvent;
 /// How many datagrams are taken in one turn, so that a flood does not delay the timers.
 pub const MAX_DATAGRAMS_PER_TURN: usize = 256;
 
-/// How long a turn may spend on datagrams, however few they are. Frames get the same time.
+/// How long a turn may spend on frames, however few they are. Datagrams get at least this time.
 const MAX_RECEIVE_TIME: Duration = Duration::from_millis(20);
 
 impl Driver {
-    /// Takes at most [`MAX_DATAGRAMS_PER_TURN`] datagrams, within [`MAX_RECEIVE_TIME`]. Returns
-    /// whether there may be more.
-    pub(super) fn receive_datagrams(&mut self, app: &mut impl EffectHandler, buffer: &mut [u8]) -> bool {
-        let deadline = self.env.now() + MAX_RECEIVE_TIME;
+    /// Takes at most [`MAX_DATAGRAMS_PER_TURN`] datagrams. Returns whether there may be more.
+    ///
+    /// They get as much time as all other work has had since the last call. Otherwise a busy node
+    /// would fall ever further behind, and read the answers to its renewals when the leases are over.
+    pub(super) fn receive_datagrams(
+        &mut self,
+        app: &mut impl EffectHandler,
+        buffer: &mut [u8],
+        other_work: Duration,
+    ) -> bool {
+        let deadline = self.env.now() + other_work.max(MAX_RECEIVE_TIME);
         for _ in 0..MAX_DATAGRAMS_PER_TURN {
             match self.sockets.try_recv(buffer) {
                 Some(UdpEvent::Datagram { from, len }) => {
